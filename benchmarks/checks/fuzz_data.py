@@ -24,8 +24,7 @@ from raft.core.argument import to_dict
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.tokens.encoding import encode_rows
-from raft.data.tokens.preferences import encode_scored_pairs
+from raft.data.tokens.encoding import encode_rows, encode_scored_pairs
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.config import RewardConfig
 from raft.rewards.source import Candidate

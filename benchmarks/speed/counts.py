@@ -13,7 +13,7 @@ import numpy as np
 sys.path.insert(0, str(Path(__file__).resolve().parents[2]))
 
 from raft.data.tokens.batching import PACKED, Batching, padded, plan_epoch, shard_rows
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 
 NUM_ROWS, NUM_RANKS, MICRO_BATCH = 1024, 8, 8
 

@@ -353,7 +353,7 @@ def sft_rows(name: str, measuring: Measuring, limit: dict[str, float]) -> Iterat
     """Tokens and FLOP per second of optimizer steps with the engine, on full rows with loss on every token."""
     from raft.core.config import TrainingConfig
     from raft.data.tokens.batching import collate
-    from raft.data.tokens.encoding import TokenRow
+    from raft.data.tokens.token_rows import TokenRow
     from raft.engine.engine import Engine
     from raft.engine.losses import next_token_loss
 

@@ -29,7 +29,7 @@ from benchmarks.common import peak_rss_mib, run_raft, silence
 from benchmarks.learning import conversation, print_table
 from benchmarks.tasks.trial import SMOL_135M, Result, Rows
 from raft.core.environment import set_defaults
-from raft.data.files.values import iter_values
+from raft.data.files.raw_rows import iter_values
 from raft.runs.files import write_jsonl
 
 RUNS = ["raft sft", "trl sft 1", "trl sft 2", "raft reward", "raft reward --spoiled_pairs=false", "trl reward 1"]

@@ -29,8 +29,8 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from benchmarks.learning import MODEL, bits, difference, print_table
 from benchmarks.tasks.trial import EIGHT_RESPONSES, raft
 from raft.core.errors import UserError
-from raft.data.dialogues import parse_markup
-from raft.data.files.values import iter_values
+from raft.data.files.raw_rows import iter_values
+from raft.data.messages import parse_markup
 from raft.evaluation.blind import count_verdicts, write_sheet
 from raft.evaluation.verdict.measures import repeats_itself
 from raft.rollout.samples import Sample

@@ -11,7 +11,7 @@ from typing import Any
 
 from benchmarks.checks.compare_commits import find_tree
 from raft.core.resources import located
-from raft.data.files.values import iter_values
+from raft.data.files.raw_rows import iter_values
 
 CONFIGS = Path(__file__).resolve().parent
 ROOT = str(CONFIGS.parents[1])

@@ -11,7 +11,7 @@ from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.core.errors import UserError
 from raft.data.tokens.batching import Batch
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.losses import read_in_chunks
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import entropy

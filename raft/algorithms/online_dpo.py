@@ -20,7 +20,7 @@ from raft.algorithms.loop.rounds import check_compares_responses, check_keeps_du
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.scoring import without_kl_differences
 from raft.core.config import TrainingConfig
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.build import preference_batching
 from raft.engine.engine import Engine, at_snapshot, take_snapshot
 from raft.engine.loop import count_steps

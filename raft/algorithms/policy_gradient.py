@@ -32,7 +32,7 @@ from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.scoring import without_kl_differences
 from raft.algorithms.raft import max_kept, select
 from raft.core.config import TrainingConfig
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn
 from raft.functional.advantages import Advantages, Floats, advantages, is_binary, signed

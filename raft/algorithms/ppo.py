@@ -30,7 +30,7 @@ from raft.core.errors import UserError
 from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batch
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import loading_for
 from raft.engine.checkpoint import follow_schedule
 from raft.engine.engine import Engine

@@ -11,7 +11,7 @@ This code deviates from the paper in six ways:
 
 * The optimizer and the learning-rate schedule continue from one iteration to the next.
 * Held-out responses are sampled at a temperature of their own.
-* The loss can use the sampling temperature: see ``raft.data.tokens.sampled``.
+* The loss can use the sampling temperature: see ``raft.data.tokens.token_rows``.
 * Without ``--learning_rate``, the run chooses its learning rate: see ``raft.algorithms.loop.step_size``.
 * With a learned reward, or a *checker* (a reward that verifies correctness) that accepts free text, the loss has an
   *anchor*, which is a KL term that keeps the policy near the reference policy: see ``raft.functional.losses``.
@@ -43,10 +43,8 @@ from raft.core.config import TrainingConfig, require
 from raft.core.errors import UserError
 from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
-from raft.data.tokens.batching import Batch, Batching
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.prefix_tree import measuring_groups
-from raft.data.tokens.sampled import PLAIN, fitted_as_sampled
+from raft.data.tokens.batching import Batch, Batching, measuring_groups
+from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, TokenRow, with_sampling_settings
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
 from raft.engine.losses import next_token_loss, read_in_chunks
@@ -103,7 +101,7 @@ class Raft(Configured):
         selected = [with_served_order(sample, run.template) for sample in selected]
         rows = [sample.token_row() for sample in selected]
         if self.config.raft.loss_distribution == "sampling":
-            rows = fitted_as_sampled(rows, [sample.sampled_with for sample in selected])
+            rows = with_sampling_settings(rows, [sample.sampled_with for sample in selected])
 
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
@@ -280,7 +278,7 @@ def kl_loss(model: Any, batch: Batch) -> LossSums:
 
 def _logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     """Map logits (B, K, V) to each target's log-probability as it was sampled, and the KL at temperature 1."""
-    if PLAIN.keys() & batch.values.keys():
+    if NEUTRAL_SETTINGS.keys() & batch.values.keys():
         return in_slices(_sampled_logprob_and_kl, logits, batch, _LOGITS_PER_SLICE)
     return torch.stack(logprob_and_kl(logits, batch.at_targets(REFERENCE)), -1)
 
@@ -291,7 +289,7 @@ def _sampled_logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     The backward pass recomputes the KL's distribution, so that only one is stored, as without the anchor.
     """
     _, kl = checkpoint(logprob_and_kl, logits, batch.at_targets(REFERENCE), use_reentrant=False)
-    settings = {name: batch.at_targets(name) for name in PLAIN if name in batch.values}
+    settings = {name: batch.at_targets(name) for name in NEUTRAL_SETTINGS if name in batch.values}
     sampled = as_sampled(logits, batch.targets, **settings, limits=None)
     return torch.stack([token_logprobs(sampled, batch.targets.clamp(min=0)), kl], -1)
 

@@ -152,8 +152,8 @@ def score(
         raise UserError(f"raft.score: got {type(rows).__name__}, expected rows; a path belongs in dataset_path=...")
     if rows is None:
         return _call("score", config, flags, to_stdout=False)
-    path = in_memory.keep("rows", rows)
-    stored_rows = in_memory.by_path(path)  # a reward may call raft.score too, which replaces the stored rows
+    path = in_memory.register_rows("rows", rows)
+    stored_rows = in_memory.rows_by_path(path)  # a reward may call raft.score too, which replaces the stored rows
     scored = _call("score", config, {**flags, "dataset_path": path}, to_stdout=False)
     if not (flags.get("num_rows") or (config and config.files.num_rows)):
         scored = _with_skipped(
@@ -182,7 +182,7 @@ def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> A
         return _call_within_run(name, config, flags, **options)
     start_command()
     registered.clear()  # functions of an earlier call
-    in_memory.libraries.clear()
+    in_memory.array_libraries.clear()
     load_discard_rule.cache_clear()
     config = agreed_config(COMMANDS[name], partial(_checked, name, config, flags))
     return _run(name, config, **options)
@@ -281,7 +281,7 @@ def _start_streams(config: Any) -> None:
 def _as_flag_value(flag: str, value: Any) -> Any:
     """Convert a keyword to a flag value: rows and functions become registered names, and path objects strings."""
     if flag.endswith("dataset_path") and in_memory.is_collection(value):
-        return in_memory.keep(flag, value)
+        return in_memory.register_rows(flag, value)
     if flag.startswith("environment") and isinstance(value, Mapping):
         return [f"{name}={_as_flag_value(flag, item)}" for name, item in value.items()]
     if isinstance(value, list | tuple):

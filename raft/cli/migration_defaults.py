@@ -332,7 +332,7 @@ def _names_set(nodes: list[ast.AST]) -> Iterator[str]:
 
 def first_row(dataset_path: str | None, directory: Path) -> dict[str, Any]:
     """Read the first row of a local data file; return {} for any other data set."""
-    from raft.data.files.values import iter_values
+    from raft.data.files.raw_rows import iter_values
 
     name = (dataset_path or "").partition(",")[0]
     for path in (Path(name), directory / name):

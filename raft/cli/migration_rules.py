@@ -14,7 +14,7 @@ from typing import Any
 from raft.cli.flags import TRUE_WORDS
 from raft.core import text_files
 from raft.core.errors import UserError
-from raft.data.dialogues import ROLES, TOOL_ROLES
+from raft.data.messages import ROLES, TOOL_ROLES
 
 STAGES = {"pt": "sft", "sft": "sft", "rm": "reward", "dpo": "dpo", "ppo": "ppo"}
 SIGNS = {

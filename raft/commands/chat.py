@@ -27,10 +27,10 @@ from raft.data.chat.markup import SYSTEM
 from raft.data.chat.thoughts import with_thoughts
 from raft.data.chat.tool_calls import Schema, objects_in, schemas_of, with_tools
 from raft.data.databases import schema_of
-from raft.data.dialogues import PREFILL, Message
 from raft.data.expected_calls import as_json_schema
-from raft.data.files.values import iter_values
+from raft.data.files.raw_rows import iter_values
 from raft.data.loading import load_rows
+from raft.data.messages import PREFILL, Message
 from raft.models.pretrained import silence_libraries
 from raft.models.saved_task import ModelTask
 from raft.rollout.answering_config import AnswerConfig

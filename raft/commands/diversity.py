@@ -18,11 +18,11 @@ from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.text_files import entries
+from raft.data.files.raw_rows import SUFFIXES, iter_values, suffix_of
 from raft.data.files.streams import TextFile
-from raft.data.files.values import SUFFIXES, iter_values, suffix_of
 from raft.data.formats import instances_of
 from raft.data.reading import check_encoding, encoding_argument
-from raft.data.rows import NAMES, plain_name
+from raft.data.rows import KNOWN_COLUMNS, plain_name
 from raft.functional.diversity import length_report, token_report
 from raft.functional.words import tokenize
 from raft.runs.files import json_safe
@@ -113,7 +113,7 @@ def read_responses(path: Path, column: str | None = None, encoding: str | None =
             hint = f" To compare the run's first and last held-out responses: {command}"
         raise UserError(f"--files: got {kind} {path}, expected a file of responses.{hint}")
     if path.name.lower().endswith(SUFFIXES) and suffix_of(str(path)) != ".txt":
-        values = iter_values(str(path), encoding=encoding, names={*NAMES, plain_name(column or "text")})
+        values = iter_values(str(path), encoding=encoding, names={*KNOWN_COLUMNS, plain_name(column or "text")})
         responses = [response for source, value in values for response in _responses(value, source, column)]
     else:
         responses = _lines(path, encoding)

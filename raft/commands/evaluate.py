@@ -47,9 +47,10 @@ from raft.data.chat import jinja_template
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.files.locations import HELD_OUT
-from raft.data.loading import Dataset, listed
+from raft.data.loading import Dataset
+from raft.data.rows import format_counts
 from raft.data.seen_prompts import Digests
-from raft.data.split import spelled_alike
+from raft.data.split import spelling_key
 from raft.evaluation.accuracy import labels_of
 from raft.evaluation.page.evaluation import write_evaluation_page
 from raft.evaluation.results import Result, describe, describe_rows, summarize, summarize_rival
@@ -218,7 +219,7 @@ def _load_subjects(
     texts = config.models
     sources = find_sources([(FLAG, text) for text in texts if names_model(text)])
     names = sampler_names(texts, sources)
-    seen = [seen_by.get(text, seen_prompts.NOTHING) for text in texts]
+    seen = [seen_by.get(text, seen_prompts.NO_DIGESTS) for text in texts]
     seen_by_any = seen_prompts.union(seen_in_examples(config.guidance.sampling_examples), *seen)
     templates = [sampler.template for sampler in samplers]
     data = _read(config, task)
@@ -320,7 +321,7 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
     )
     has_smaller_splits = upgrade.kept(run).split != "end"
     if held_out_percent == evaluated_percent or (has_smaller_splits and held_out_percent > evaluated_percent):
-        return unknown_training(subject.name, seen_prompts.NOTHING, task)  # the file may have changed
+        return unknown_training(subject.name, seen_prompts.NO_DIGESTS, task)  # the file may have changed
 
     if held_out_percent:
         flags = f"--validation_split_percentage {held_out_percent:g}"
@@ -502,7 +503,7 @@ def _load_unseen(
         "num_dropped": len(rows) - len(fitting[0]),
         "num_seen": len(fitting[0]) - len(unseen[0]),
         "num_prompts": len(kept[0]),
-        "num_distinct": len(kept[0] if task.agent else {spelled_alike(prompt.messages) for prompt in kept[0]}),
+        "num_distinct": len(kept[0] if task.agent else {spelling_key(prompt.messages) for prompt in kept[0]}),
         "first_rows": config.evaluate.num_rows if _num_rows_applies(config) else None,
     }
 
@@ -524,7 +525,7 @@ def _read(config: EvaluateConfig, task: Task) -> Dataset:
     else:
         data = replace(task.prompts(), files=[evaluated or task.dataset_path])
     if data.skipped.left_out:
-        note(f"skipped: {listed(data.skipped.left_out)}")
+        note(f"skipped: {format_counts(data.skipped.left_out)}")
     return data
 
 

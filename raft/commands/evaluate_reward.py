@@ -108,7 +108,7 @@ def read_cards(report: ReportOptions) -> dict[Path, str]:
 def _pairs_of(task: Task) -> list[Row]:
     if task.validation_split_percentage:  # raft reward holds out rows of train
         return task.held_out({"preference"})
-    return task.rows({"preference"}, splits=TEST).with_wrong  # scores in the file may be this reward's own
+    return task.rows({"preference"}, splits=TEST).all_rows_in_order  # scores in the file may be this reward's own
 
 
 def _new_pairs(rows: Sequence[Row], task: Task, config: EvaluateRewardConfig) -> list[Row]:

@@ -23,7 +23,7 @@ from raft.core.errors import reason_of
 from raft.core.memory import free_memory
 from raft.core.precision import resolve_dtype
 from raft.data.tokens.batching import PACKED, collate, padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import text_batching
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss

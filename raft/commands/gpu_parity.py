@@ -24,7 +24,7 @@ from raft.core.internals.of_peft import lora_matrices
 from raft.core.precision import resolve_dtype
 from raft.core.resources import located
 from raft.data.tokens.batching import Batch, collate, collate_packed
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import build_policy, load_trainable, supports_prefix_sharing, text_batching
 from raft.engine.engine import Engine
 from raft.engine.losses import micro_batches, next_token_loss

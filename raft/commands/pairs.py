@@ -16,7 +16,7 @@ from raft.core import text_files
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.errors import UserError, brief
-from raft.data.dialogues import assistant, user
+from raft.data.messages import assistant, user
 from raft.functional.selection import select_pairs
 from raft.rollout.discards import rewards_for_pairs
 from raft.rollout.samples import Sample, read_samples, turns_as_json

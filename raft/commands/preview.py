@@ -32,10 +32,16 @@ from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.rows import Row, Tally
-from raft.data.tokens.encoding import Overlong, encode_rows
-from raft.data.tokens.options import NO_LIMIT, TrainOn, needed_length, rows_to_measure
-from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs, without_lost_prompts
-from raft.data.tokens.turns import settings_for
+from raft.data.tokens.conversations import Overlong, TrainOn, thinking_settings_for
+from raft.data.tokens.encoding import (
+    NO_LIMIT,
+    encode_preferences,
+    encode_rows,
+    encode_scored_pairs,
+    needed_length,
+    rows_to_measure,
+    without_lost_prompts,
+)
 from raft.models.config_json import context_in
 from raft.models.pretrained import silence_libraries
 from raft.models.tokenizer import load_tokenizer, special_in_messages, with_ordinary_tokens
@@ -144,7 +150,7 @@ def read(
         task = replace(task, prompt_max_length=limit, is_limit_open=not options.max_length)
         limit = task.prompt_limit(data, template, room=sys.maxsize)
     elif options.stage != "reward":
-        if not options.chat_template_kwargs and (settings := settings_for(data.rows, template)):
+        if not options.chat_template_kwargs and (settings := thinking_settings_for(data.rows, template)):
             say(why_thinking_follows_data(settings))
             set_defaults(template.tokenizer, settings)
         model = ModelConfig(

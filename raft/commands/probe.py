@@ -35,7 +35,7 @@ from raft.core.terminal import warn_once
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.data.chat.tool_calls import schemas_of
-from raft.data.files.values import in_memory
+from raft.data.files.raw_rows import in_memory
 from raft.evaluation.probe import report
 from raft.evaluation.probe.advice import (
     DATA,

@@ -31,12 +31,11 @@ from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.core.terminal import note, trial
 from raft.data import seen_prompts
-from raft.data.cells import json_text
 from raft.data.chat.tool_calls import schemas_of
-from raft.data.expected_calls import COLUMN, expected_in
-from raft.data.nested_fields import field_at
+from raft.data.expected_calls import CALLS_COLUMN, expected_in
+from raft.data.nested_values import field_at, json_text
 from raft.data.other_columns import is_metadata
-from raft.data.rows import REPLIES
+from raft.data.rows import REPLY_COLUMNS
 from raft.data.tool_rows import response_for
 from raft.evaluation.accuracy import best_constant, describe_labels
 from raft.evaluation.probe.findings import FEW_CUT_OFF
@@ -251,7 +250,7 @@ def _load_prompts(
     A sampler without a tokenizer, such as an endpoint, gets the prompts of any length.
     """
     name = config.model.model_name_or_path
-    at_start = seen_at_start(config) if names_model(name) else seen_prompts.NOTHING
+    at_start = seen_at_start(config) if names_model(name) else seen_prompts.NO_DIGESTS
     config = with_models_split(config, {name: at_start})
     task = Task.of(config, agent)
     data = task.split({"prompt"})
@@ -298,7 +297,7 @@ def _call_responses(prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
     """Format the expected tool calls as SFT would. Any other column would pass on rows that expect no call."""
     texts = {}
     for i, prompt in enumerate(prompts):
-        expected = expected_in(prompt.extra.get(COLUMN), [tool["name"] for tool in schemas_of(prompt.messages)])
+        expected = expected_in(prompt.extra.get(CALLS_COLUMN), [tool["name"] for tool in schemas_of(prompt.messages)])
         if expected is not None:
             texts[i] = response_for(expected)
     return {"": texts} if texts else {}
@@ -309,7 +308,7 @@ def _column_responses(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[st
 
     A cell qualifies if it is a text, a number, or a reference of ``rule:json``.
     """
-    likely = [*REPLIES, "solution", *config.reading.reference_paths]
+    likely = [*REPLY_COLUMNS, "solution", *config.reading.reference_paths]
     others = (name for prompt in prompts for name in prompt.extra if not is_metadata(name))
     columns: dict[str, dict[int, str]] = {}
     for column in dict.fromkeys([*likely, *others]):

@@ -14,7 +14,8 @@ from raft.core.http_client import RemoteSettings
 from raft.core.model_identity import digest_of_origin
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
-from raft.data.loading import Dataset, listed
+from raft.data.loading import Dataset
+from raft.data.rows import format_counts
 from raft.models.pretrained import MODEL_FLAG, model_in, silence_libraries
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent, check_calls, load_agent
@@ -83,7 +84,7 @@ def _task(config: SampleConfig, agent: Agent | None) -> Task:
 def _read(task: Task) -> Dataset:
     data = task.prompts()
     if data.skipped.left_out:
-        warn_once(f"skipped: {listed(data.skipped.left_out)}")
+        warn_once(f"skipped: {format_counts(data.skipped.left_out)}")
     if data.held_out and distributed.is_main():
         print(f"skipping {len(data.held_out)} prompts, which a run holds out (--validation_split_percentage 0: none)")
     return data
@@ -96,7 +97,7 @@ def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) 
     limit = task.prompt_limit(data, sampler.template, sampler.context - config.sampling.output_max_length)
     prompts, counts = encode_prompts(data.rows, sampler.template, max_length=limit, flag="--dataset_path")
     if counts:
-        warn_once(f"prompts: {listed(counts)}")
+        warn_once(f"prompts: {format_counts(counts)}")
     sampler.check_prompts(prompts)
     return prompts
 

@@ -25,10 +25,9 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.data.chat.sampled_calls import Called
 from raft.data.chat.tool_calls import calls_in, structured, uses_tools, with_calls
-from raft.data.dialogues import assistant
-from raft.data.loading import listed
+from raft.data.messages import assistant
 from raft.data.other_columns import as_text
-from raft.data.rows import RESPONSES, Row
+from raft.data.rows import RESPONSE_COLUMNS, Row, format_counts
 from raft.models.pretrained import silence_libraries
 from raft.rewards.loading import load_rewards
 from raft.rewards.rewards import Rewards, Scored
@@ -100,7 +99,7 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
     if not rows:
         raise UserError(f"--dataset_path {files.dataset_path}: got only prompts without a response.")
     if skipped:
-        _log(f"skipped rows: {listed(skipped)}")
+        _log(f"skipped rows: {format_counts(skipped)}")
     return rows
 
 
@@ -122,13 +121,13 @@ def with_responses(rows: list[Row], *, takes_lists: bool = False) -> list[Row]:
 
     def has_response(row: Row) -> bool:
         is_answered = row.kind == "conversation" and not _replies_with_reference(row)
-        return is_answered or any(name in row.extra for name in RESPONSES)
+        return is_answered or any(name in row.extra for name in RESPONSE_COLUMNS)
 
     def completed(row: Row) -> Row:
         if row.kind != "prompt" and not _replies_with_reference(row):
             return row
         prompt = row.as_prompt()
-        name = next((name for name in RESPONSES if row.extra.get(name) is not None), "response")
+        name = next((name for name in RESPONSE_COLUMNS if row.extra.get(name) is not None), "response")
         cell = row.extra.get(name)
         if (
             isinstance(cell, list)

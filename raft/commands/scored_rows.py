@@ -5,7 +5,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from raft.data.dialogues import user
+from raft.data.messages import user
 from raft.data.rows import Row
 from raft.rewards.references import contradicting
 from raft.rewards.spec import parse_specs

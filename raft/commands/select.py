@@ -16,7 +16,7 @@ from raft.commands.scored_rows import contradicted, with_free_names
 from raft.commands.steps_config import SelectConfig
 from raft.core import text_files
 from raft.core.errors import UserError
-from raft.data.rows import listed
+from raft.data.rows import format_counts
 from raft.functional.selection import select
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rewards.references import CONTRADICTION
@@ -60,7 +60,7 @@ def main(config: SelectConfig) -> str:
     reasons = Counter(sample.discarded for sample in samples if sample.discarded)
     print(
         f"wrote {len(kept)} of {len(samples)} samples to {output}"
-        + (f"; discarded: {listed(reasons)}" if reasons else "")
+        + (f"; discarded: {format_counts(reasons)}" if reasons else "")
     )
     return str(output)
 

@@ -10,7 +10,7 @@ from typing import Any
 from raft.core.errors import UserError, did_you_mean
 
 PREFIX = "raft:"
-GYM = "reasoning-gym:"  # prompts that raft.data.files.values generates
+GYM = "reasoning-gym:"  # prompts that raft.data.files.raw_rows generates
 FILES = {
     "prompts": "data/prompts/train.jsonl",
     "held_out_prompts": "data/prompts/held_out.jsonl",

@@ -29,7 +29,7 @@ def decode(data: bytes) -> str:
 # Read JSON that may be truncated, edited by hand or hostile; errors name the file and line.
 #
 # For the toolkit's own files (run records, contracts, adapters, settings) and HTTP bodies. Data sets have a stricter
-# reader, ``raft.data.files.values``.
+# reader, ``raft.data.files.raw_rows``.
 
 MAX_DEPTH = 100
 """Maximum nesting of lists and objects. Valid files have under ten levels, and hundreds would overflow the stack."""

@@ -14,19 +14,57 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, field, replace
 from datetime import date, datetime, time
-from decimal import Decimal
+from enum import Enum
 from functools import cached_property
 from io import StringIO
-from typing import Any, NoReturn
+from typing import Any
 
-from raft.core import text_files
-from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.data.dialogues import FLAG_COLUMNS, ROLES, TOOL_ROLES, parse_markup, quote, raise_field_error
-from raft.data.literals import date_text, is_abridged, is_printed, printed, respelled, structured
-from raft.data.rows import CHOICES, NAMES, PASSAGES, REPLIES, Readers, Reads, Role, Row, plain_name
+from raft.data.messages import FLAG_COLUMNS, ROLES, TOOL_ROLES, parse_markup, quote, raise_field_error
+from raft.data.nested_values import date_text, is_abridged, is_printed, parse_nested, printed, respelled
+from raft.data.rows import CHOICE_COLUMNS, KNOWN_COLUMNS, PASSAGES, REPLY_COLUMNS, Row, plain_name
 
 Columns = dict[str, Any]
+Reads = Callable[[str], bool]
+
+
+class Role(Enum):
+    """The use of a column, which decides how ``raft.data.cells`` decodes it."""
+
+    SHOWN = "a part of the prompt"
+    RESPONSE = "the text to train on"
+    RESPONSES = "one recorded response, or a list of them"
+    ANSWER = "one correct answer"
+    ANSWERS = "a correct text, or a list of accepted ones"
+    INDEX = "the number of the correct choice"
+    JSON = "a correct object"
+    STRUCTURE = "a list or an object, such as choices or tests"
+    VALUE = "any other reference, whose rule also takes it as text"
+    NUMBER = "a number"
+    SETTING = "flags for the loss, or settings for the chat template"
+    STORED = "a list or an object of a sample that raft has written"
+
+
+@dataclass(frozen=True)
+class Readers:
+    """A description of the columns that a task reads. The three functions take a column name.
+
+    Attributes:
+        reads: whether anything reads the column. Such a column is not reported as unused.
+        names: whether a reward asks for the column by name, perhaps as the answer.
+        is_own: whether the user's own code reads the column.
+        roles: the role of each column that built-in rules and samplers read.
+        has_rewards: False if only a later command can score the responses.
+    """
+
+    reads: Reads = lambda name: False
+    names: Reads = lambda name: False
+    is_own: Reads = lambda name: False
+    roles: Mapping[str, Role] = field(default_factory=dict)
+    has_rewards: bool = True
+
+
+NO_READERS = Readers()
 
 EXCEL_LIMIT = 32_767  # characters in a cell
 DIALOGUES = ("messages", "conversations")
@@ -34,10 +72,10 @@ CANDIDATES = ("chosen", "rejected", "positive", "negative")
 _NEVER_TEXT = (*DIALOGUES, "history", "margin", "response_tokens", "chosen_tokens", "rejected_tokens", "loss_mask")
 _PAIR_COLUMNS = (*CANDIDATES, "preferred_output", "non_preferred_output")
 _ROLE_BY_NAME = {
-    **dict.fromkeys((*_NEVER_TEXT, *CHOICES, "tools", "functions", "turns"), Role.STRUCTURE),
+    **dict.fromkeys((*_NEVER_TEXT, *CHOICE_COLUMNS, "tools", "functions", "turns"), Role.STRUCTURE),
     **dict.fromkeys((*FLAG_COLUMNS, "chat_template_kwargs"), Role.SETTING),
     **dict.fromkeys((*PASSAGES, "context", "passage", "story"), Role.SHOWN),
-    **dict.fromkeys((*REPLIES, "solution"), Role.RESPONSE),
+    **dict.fromkeys((*REPLY_COLUMNS, "solution"), Role.RESPONSE),
     "margin": Role.NUMBER,
 }
 _SAMPLE_COLUMNS = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")  # columns of stored samples
@@ -104,7 +142,12 @@ class Cells:
             raw = {name: self._from_type(str(name), value, types.get(name), rename) for name, value in raw.items()}
             return raw, rename(raw)
         for name, text in raw.items():
-            if self._role(name, raw) or plain_name(name) in NAMES or name not in given or self.readers.names(name):
+            if (
+                self._role(name, raw)
+                or plain_name(name) in KNOWN_COLUMNS
+                or name not in given
+                or self.readers.names(name)
+            ):
                 self._check_length(name, text, source)
         before_renaming = raw | {
             name: self._shown(name, name, raw[name], source) for name in raw if plain_name(name) in self.shown
@@ -189,10 +232,10 @@ class Cells:
             _refuse_abridged(name, text, source)
             text = respelled(text)
         if role is Role.SETTING and plain_name(name) not in _NEVER_TEXT:
-            return False if text.strip().lower() == "false" else structured(text)
+            return False if text.strip().lower() == "false" else parse_nested(text)
         if role is Role.STORED:
-            return structured(text) if text.strip() else None
-        if role is Role.RESPONSE and self.trains and _is_list_of(structured(text), str):
+            return parse_nested(text) if text.strip() else None
+        if role is Role.RESPONSE and self.trains and _is_list_of(parse_nested(text), str):
             self._warn(name, f"is trained on as text. If its cells are meant as lists, save {_AS_JSONL}")
         return text
 
@@ -200,7 +243,7 @@ class Cells:
         """Whether a cell holds declared JSON, messages, or objects for a reward, such as a rubric."""
         if not text.startswith(("[", "{")):
             return False
-        if plain_name(name) in (*NAMES, *_PAIR_COLUMNS):
+        if plain_name(name) in (*KNOWN_COLUMNS, *_PAIR_COLUMNS):
             return self.holds_json(name) or bool(_SPEAKER.search(text))
         return text.startswith(("{", "[{")) and not self._asked(name) and self.readers.reads(name)
 
@@ -209,7 +252,7 @@ class Cells:
         if name == "context" and messages_in(value := printed(text)):
             return value
         if not (text.startswith(("[", "{")) and self._has_only(column, *_LIST_FORMS, "object")):
-            if plain_name(column) not in self.shown and _is_list_of(structured(text), str):
+            if plain_name(column) not in self.shown and _is_list_of(parse_nested(text), str):
                 self._warn(name, f"is shown as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
         _refuse_abridged(name, text, source)
@@ -239,7 +282,7 @@ class Cells:
         return [*value, text] if value and role is Role.ANSWERS else value
 
     def _from_type(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
-        """Decode a typed cell. ``column_type`` is its entry in ``raft.data.files.arrow.Types``."""
+        """Decode a typed cell. ``column_type`` is its entry in ``raft.data.files.raw_rows.Types``."""
         if isinstance(value, list | dict) and not self._is_used(name):  # skip large cells such as embeddings
             return value
         if isinstance(value, datetime) and value.time() == time():
@@ -377,8 +420,8 @@ def speaker(turn: Mapping[str, Any]) -> str:
 
 def messages_in(cell: Any) -> list[Any]:
     """Return the messages that a cell holds, with calls and results; an empty list if it holds anything else."""
-    value = structured(cell)
-    turns = [*map(structured, value)] if isinstance(value, list) else [value]  # Json features: one string per item
+    value = parse_nested(cell)
+    turns = [*map(parse_nested, value)] if isinstance(value, list) else [value]  # Json features: one string per item
     are_messages = all(
         isinstance(turn, dict) and turn.keys() & _CONTENT_KEYS and speaker(turn) in _ANY_ROLE for turn in turns
     )
@@ -394,14 +437,14 @@ def with_structures(row: Columns, source: str, takes_any_messages: Reads) -> Col
     row = dict(row)
     for name in _NEVER_TEXT:
         if isinstance(text := row.get(name), str):
-            row[name] = structured(text) if text.strip() else None
+            row[name] = parse_nested(text) if text.strip() else None
     for name in ("tools", "functions"):  # as Python prints them; JSON stays text for rewards that parse it
         if isinstance(text := row.get(name), str) and re.match(r"\s*\[\s*\{?'", text):
-            row[name] = structured(text)
+            row[name] = parse_nested(text)
     if isinstance(row.get("margin"), str):
         with suppress(ValueError):
             row["margin"] = float(row["margin"])
-    for name in ("prompt", "text", "input", *CANDIDATES, *REPLIES):
+    for name in ("prompt", "text", "input", *CANDIDATES, *REPLY_COLUMNS):
         if not isinstance(text := row.get(name), str):
             continue
         if "\r\n" in text and parse_markup(unix := text.replace("\r\n", "\n")):
@@ -414,9 +457,9 @@ def with_structures(row: Columns, source: str, takes_any_messages: Reads) -> Col
 def _text_or_messages(name: str, row: Columns, source: str, *, takes_any: bool) -> Any:
     """Parse a string cell as messages if it clearly holds some; otherwise return the string."""
     text = row[name]
-    start, value = _MESSAGES_AS_TEXT.match(text), structured(text)
+    start, value = _MESSAGES_AS_TEXT.match(text), parse_nested(text)
     # A plain question may ask for a conversation in JSON, so the response to such a question stays a string.
-    may_be_text = name in REPLIES and not isinstance(row.get("prompt"), list)
+    may_be_text = name in REPLY_COLUMNS and not isinstance(row.get("prompt"), list)
     are_plain = start and all(map(role_of, value if isinstance(value, list) else [value]))
     if (turns := messages_in(value)) and (takes_any or are_plain):
         is_reply = isinstance(value, list) and ROLES.get(speaker(turns[0])) == "assistant"
@@ -426,85 +469,3 @@ def _text_or_messages(name: str, row: Columns, source: str, *, takes_any: bool) 
     if value is text and start and "[" in start[0] and not may_be_text and re.search(r"""['"](role|from)['"]""", text):
         raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
     return text
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Parse a column that is declared to hold JSON objects or lists. A table may store them as strings.
-
-AS_JSON = ":json"
-"""Suffix in ``reference_columns``, as in ``answer:json``: the column holds JSON values, never messages."""
-
-
-def parse_json(text: str) -> Any:
-    """Parse JSON by the standard; raise ValueError also for NaN, Infinity and a key that occurs twice in an object."""
-    return _STRICT_DECODER.decode(text)
-
-
-def json_value(cell: object) -> dict[str, Any] | list[Any]:
-    """Convert a cell to an object or a list of plain JSON values; raise ValueError with what was found instead.
-
-    A string may be in a code fence, or use Python's syntax. NaN becomes null, and a date becomes an ISO 8601 string.
-    """
-    try:
-        value = _parse_leniently(cell) if isinstance(cell, str) else cell
-        value = json.loads(json.dumps(value, default=_from_library_type), parse_constant=_null_for_nan)
-        text_files.parse_json(json.dumps(value, ensure_ascii=False).encode(), "")
-    except (RecursionError, UnicodeError, TypeError, UserError) as error:
-        raise ValueError("JSON with invalid Unicode or keys, or too deep a nesting") from error
-    if not isinstance(value, dict | list):
-        raise ValueError(text_files.type_name(value))
-    return value
-
-
-def json_text(cell: object) -> str:
-    """Write a cell as the response that a model should give, on one line; raise as :func:`json_value` does."""
-    return json.dumps(json_value(cell), ensure_ascii=False)
-
-
-def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
-    """Remove the keys whose value is null, at any depth, except those in ``keep``."""
-    if isinstance(value, dict):
-        return {key: without_nulls(item, keep) for key, item in value.items() if item is not None or key in keep}
-    return [without_nulls(item, keep) for item in value] if isinstance(value, list) else value
-
-
-def _parse_leniently(text: str) -> Any:
-    text = text.strip().removeprefix("```json").strip("`")
-    try:
-        return json.loads(text, object_pairs_hook=_with_unique_keys)
-    except json.JSONDecodeError as error:
-        if (value := structured(text)) is text:
-            raise ValueError(f"invalid JSON ({error.msg} at character {error.pos + 1})") from None
-        return value
-
-
-def _from_library_type(value: Any) -> Any:
-    """Convert a value of Arrow or NumPy."""
-    if isinstance(value, date | time):
-        return date_text(value)
-    if isinstance(value, Decimal):
-        return int(value) if value == value.to_integral_value() else float(value)
-    if hasattr(value, "tolist"):
-        return value.tolist()
-    raise ValueError(f"a value of the type {type(value).__name__}")
-
-
-def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
-    fields: dict[str, Any] = {}
-    for key, value in pairs:
-        if key in fields:
-            raise ValueError(f"the key {quote(key)} twice")
-        fields[key] = value
-    return fields
-
-
-def _refuse_constant(name: str) -> NoReturn:
-    raise ValueError(f"the number {name}")
-
-
-def _null_for_nan(name: str) -> None:
-    if name != "NaN":  # a missing value of pandas
-        _refuse_constant(name)
-
-
-_STRICT_DECODER = json.JSONDecoder(object_pairs_hook=_with_unique_keys, parse_constant=_refuse_constant)

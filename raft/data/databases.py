@@ -13,9 +13,9 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.terminal import until_next_command
 from raft.core.text_files import decode
-from raft.data.nested_fields import field_at
+from raft.data.nested_values import field_at
 
-PLACE = re.compile(r"\{([\w.]+)\}")
+COLUMN_PLACEHOLDER = re.compile(r"\{([\w.]+)\}")
 """A placeholder for a column in a database path, as in ``database/{db_id}``."""
 SUFFIXES = (".sqlite", ".sqlite3", ".db")
 _CREATE_TABLE = re.compile(r"\bCREATE\s+TABLE\b", re.IGNORECASE)
@@ -47,10 +47,12 @@ def databases_of(places: str, column: Callable[[str], object]) -> tuple[Database
 
     databases = list[Database]()
     for path in places.split(","):
-        if (placeholder := PLACE.fullmatch(path)) and _CREATE_TABLE.search(script := column_value(placeholder)):
+        if (placeholder := COLUMN_PLACEHOLDER.fullmatch(path)) and _CREATE_TABLE.search(
+            script := column_value(placeholder)
+        ):
             databases.append(Database(f"the column {placeholder[1]}", script))
         else:
-            databases += databases_at(PLACE.sub(column_value, path))
+            databases += databases_at(COLUMN_PLACEHOLDER.sub(column_value, path))
     return tuple(databases)
 
 

@@ -20,10 +20,10 @@ from raft.data.chat.json_schema import (
     with_inner_mapped,
 )
 from raft.data.chat.tool_calls import OPENER, Call, Schema, split_calls
-from raft.data.dialogues import check_encodable, raise_field_error
-from raft.data.literals import structured
+from raft.data.messages import check_encodable, raise_field_error
+from raft.data.nested_values import parse_nested
 
-COLUMN = "expected_calls"
+CALLS_COLUMN = "expected_calls"
 """The column from which rewards read the expected calls as JSON text, whichever column had them in the file."""
 OMITTED = ""
 """In BFCL's list of accepted values, this marks an optional argument."""
@@ -54,11 +54,11 @@ class Expected:
 
 def expected_in(cell: Any, tools: Collection[str]) -> list[Expected] | None:
     """Read a call, a list of calls, or an answer with calls, also as text. Return None for any other value."""
-    value = structured(cell)
+    value = parse_nested(cell)
     if isinstance(value, str):
         return of_calls(split_calls(value)[1]) or None if OPENER.search(value) else None
     expected: list[Expected] = []
-    for item in map(structured, value if isinstance(value, list) else [value]):
+    for item in map(parse_nested, value if isinstance(value, list) else [value]):
         if not isinstance(item, dict):
             return None
         if "tool_calls" in item:
@@ -77,7 +77,7 @@ def of_calls(calls: Iterable[Call]) -> list[Expected]:
 
 
 def as_cell(expected: Iterable[Expected]) -> str:
-    """Serialise expected calls as the JSON text that is stored under ``COLUMN``."""
+    """Serialise expected calls as the JSON text that is stored under ``CALLS_COLUMN``."""
     return json.dumps([call.as_json() for call in expected], ensure_ascii=False, default=str)
 
 
@@ -85,7 +85,7 @@ def _parse_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] 
     item = {key: value for key, value in item.items() if value is not None}  # Arrow adds missing keys as null
     name, key = item.get("name"), next((key for key in _ARGUMENT_KEYS if key in item), None)
     if isinstance(name, str) and (key or (name in tools and item.keys() <= _CALL_KEYS)):
-        arguments = structured(item[key] or {}) if key else {}
+        arguments = parse_nested(item[key] or {}) if key else {}
         return [Expected(name, arguments if isinstance(arguments, dict) else str(arguments))]
     if len(item) != 1:
         return None

@@ -14,7 +14,8 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.text_files import type_name
 from raft.data.chat.tool_calls import split_calls, uses_tools
-from raft.data.dialogues import (
+from raft.data.dialects import with_openai_messages
+from raft.data.messages import (
     FLAG_COLUMNS,
     JSON_REMEDY,
     UNSUPPORTED_COLUMNS,
@@ -38,7 +39,6 @@ from raft.data.dialogues import (
     with_system,
     with_tool_column,
 )
-from raft.data.logged_messages import tidied
 from raft.data.rows import PAIR_PROMPTS, ColumnFormat, Row, Tally, check_pair_is_complete, describe_unknown, format_of
 from raft.data.tokens.prefix_tree import common_prefix_length
 
@@ -102,7 +102,7 @@ def _parse(raw: object, source: str, has_added_nulls: bool) -> Row:
     if not is_pair and layout.prompt and columns[layout.prompt] == []:
         raise SkipRow(SKIPPED_EMPTY_PROMPT)
 
-    tidy = tidied(columns, layout.columns, source, has_added_nulls=has_added_nulls)
+    tidy = with_openai_messages(columns, layout.columns, source, has_added_nulls=has_added_nulls)
     if is_pair:
         row = _parse_preference(layout, tidy, source)
     elif layout.prompt == "text":

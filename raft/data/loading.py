@@ -10,15 +10,15 @@ from raft.core.environment import growing_heap
 from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
-from raft.data.dialogues import changed
+from raft.data.cells import NO_READERS, Readers
 from raft.data.files.locations import HELD_OUT, advice_on_unsplit_file, find_files
 from raft.data.formats import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
-from raft.data.leftovers import had_only_an_end
+from raft.data.messages import changed
 from raft.data.reading import ReadingConfig, reason
+from raft.data.response_checks import BY_SCORES, advice_on_votes, had_only_an_end
 from raft.data.row_reader import RowReader
-from raft.data.rows import NO_READERS, Readers, Row, Tally, listed
+from raft.data.rows import Row, Tally, format_counts
 from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out, split_rows
-from raft.data.votes import BY_SCORES, advice_on_votes
 
 SKIPPED_NO_RESPONSE = "prompt without a response"
 CUT_UNANSWERED = "end of a conversation without an answer"
@@ -56,7 +56,7 @@ class Dataset:
     wrong: list[Row] = field(default_factory=list)  # the rows that load_rows skipped because of their Row.fault
 
     @property
-    def with_wrong(self) -> list[Row]:
+    def all_rows_in_order(self) -> list[Row]:
         """``rows`` and ``wrong`` together, in file order."""
         return sorted([*self.rows, *self.wrong], key=lambda row: row.number or 0) if self.wrong else self.rows
 
@@ -207,7 +207,7 @@ def _report_columns(reader: RowReader, rows: Sequence[Row], name: str, say: Call
 
 
 def _refuse_empty(where: str, kinds: Collection[str], skipped: Tally) -> NoReturn:
-    contents = f"only skipped rows ({listed(skipped)})" if skipped else "no rows"
+    contents = f"only skipped rows ({format_counts(skipped)})" if skipped else "no rows"
     message = f"{where}: found {contents}, expected {_describe_kinds(kinds)}"
     if any(skip_reason.startswith(BY_SCORES) for skip_reason in skipped):
         message = f"{where}: found {contents}, expected pairs whose chosen response has the higher score. Correct the "
@@ -267,15 +267,15 @@ def load_split(
     if held_out.eval_dataset_path is None:
         percentage = held_out.validation_split_percentage
         if getattr(held_out, "is_split_open", False):  # the percentage is a minimum, raised for a small file
-            counted_rows = data.with_wrong
+            counted_rows = data.all_rows_in_order
             if max_rows == len(counted_rows) < ROWS_THAT_SUFFICE:  # use the size of the whole file, despite max_rows
                 skipping = replace(reading, invalid_rows="skip")
                 larger_load = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None)
-                counted_rows = larger_load.with_wrong
+                counted_rows = larger_load.all_rows_in_order
             percentage = enough_to_hold_out(counted_rows, percentage)
         # Split the wrong rows too, so that a command that keeps them holds out the same prompts.
         rows, held_out_rows = (
-            [row for row in side if not row.fault] for side in split_rows(data.with_wrong, percentage)
+            [row for row in side if not row.fault] for side in split_rows(data.all_rows_in_order, percentage)
         )
         if not rows:
             _refuse_empty(f"the training rows of --dataset_path {dataset_path}", kinds, data.skipped)

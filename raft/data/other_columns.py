@@ -11,10 +11,10 @@ from string import ascii_uppercase
 from typing import Any, Protocol
 
 from raft.core.errors import UserError
-from raft.data.dialects import structured
-from raft.data.dialogues import raise_field_error, string, user
-from raft.data.nested_fields import as_spelled_in
-from raft.data.rows import CHOICES, NAMES, NO_READERS, PASSAGES, REPLIES, Readers, Reads, Row, plain_name
+from raft.data.cells import NO_READERS, Readers, Reads
+from raft.data.messages import raise_field_error, string, user
+from raft.data.nested_values import as_spelled_in, parse_nested
+from raft.data.rows import CHOICE_COLUMNS, KNOWN_COLUMNS, PASSAGES, REPLY_COLUMNS, Row, plain_name
 
 _MEDIA = re.compile(r"(image|img|video|audio)s?(_?(path|url|file|name|id)s?)*")
 _CHOICE_COLUMN = re.compile(r"(?:(?:option|choice)_?|op)([a-j])")
@@ -94,7 +94,7 @@ class OtherColumns:
         if template:
             used |= {name for name in row.extra if template.reads(origins.get(name, name))}
             self._template_text = "".join(template.texts)
-            self.shown |= dict.fromkeys(name for name in (*references, *REPLIES) if template.reads(name))
+            self.shown |= dict.fromkeys(name for name in (*references, *REPLY_COLUMNS) if template.reads(name))
         others = {name: value for name, value in row.extra.items() if name not in used and not _is_empty(value)}
         if isinstance(others.get("history"), list) and len(row.messages) > 2 * len(others["history"]):
             del others["history"]  # its turns are in the prompt
@@ -123,7 +123,7 @@ class OtherColumns:
             return origins.get(name, name)
 
         def is_read_by_reward(name: str) -> bool:
-            return name in NAMES and any(map(self.is_named_by_reward, {name, name_in_file(name)}))
+            return name in KNOWN_COLUMNS and any(map(self.is_named_by_reward, {name, name_in_file(name)}))
 
         reward_columns = {*filter(is_read_by_reward, others)}
         hidden = {*references, *reward_columns.intersection(_JOINED_BY_GUESS)}
@@ -134,7 +134,7 @@ class OtherColumns:
         row, added, present = _with_needed_text(row, self._needed(row, visible))
         self.joined |= dict.fromkeys(map(name_in_file, added))
         self.shown |= dict.fromkeys(
-            name_in_file(name) for name in added if name in reward_columns and name not in CHOICES
+            name_in_file(name) for name in added if name in reward_columns and name not in CHOICE_COLUMNS
         )
         return row, added + present
 
@@ -176,7 +176,7 @@ class OtherColumns:
         names = [column for column in self._columns_next_to_text if not is_metadata(column)]
         if not names:
             return ""
-        reply = next((name for name in names if plain_name(name) in (*REPLIES, "solution", "label")), names[0])
+        reply = next((name for name in names if plain_name(name) in (*REPLY_COLUMNS, "solution", "label")), names[0])
         flags = f"--columns prompt=text {quote(f'response={reply}')}"
         return (
             f"{path}: found {', '.join(names[:MAX_NAMED])} next to the column text, so the rows may be prompts or "
@@ -219,7 +219,7 @@ class OtherColumns:
                 unused.append(in_file)
         if not unused:
             return
-        reply = next((name for name in unused if plain_name(name) in (*REPLIES, "solution")), None)
+        reply = next((name for name in unused if plain_name(name) in (*REPLY_COLUMNS, "solution")), None)
         names = ", ".join(sorted(unused, key=lambda name: name != reply)[:MAX_NAMED])
         if len(unused) > MAX_NAMED:
             names += f" and {len(unused) - MAX_NAMED} more"
@@ -248,7 +248,7 @@ def label_of(row: Row) -> str:
 
 def as_text(name: str, value: Any) -> str:
     """Format a column as a part of a prompt: choices with letters, passages as paragraphs, other values as JSON."""
-    if plain_name(name) in CHOICES and (choices := _choices_by_letter(structured(value))):
+    if plain_name(name) in CHOICE_COLUMNS and (choices := _choices_by_letter(parse_nested(value))):
         return "\n".join(f"{letter}. {text}" for letter, text in choices.items())
     if _is_text(value):
         return value if isinstance(value, str) else "\n\n".join(value)
@@ -300,8 +300,8 @@ def _choice_columns(columns: Collection[str]) -> dict[str, str]:
 
 def choices_of(columns: Mapping[str, Any]) -> dict[str, str]:
     """Return the texts of a row's choices by the labels that its prompt shows; {} if it has none."""
-    for name in CHOICES:
-        if choices := _choices_by_letter(structured(columns.get(name))):
+    for name in CHOICE_COLUMNS:
+        if choices := _choices_by_letter(parse_nested(columns.get(name))):
             return choices
     letters = _choice_columns([name for name, value in columns.items() if value is not None])
     is_list = {"A", "B", "C"} <= letters.keys()
@@ -321,7 +321,7 @@ def _needed(row: Row, others: Mapping[str, Any]) -> Iterator[Needed]:
     for name in dict.fromkeys([*([] if is_complete else ["instruction"]), *before, *after]):
         if name in others and (is_question or _is_text(others[name])):
             yield [name], as_text(name, others[name]), name not in after
-    for name in CHOICES:
+    for name in CHOICE_COLUMNS:
         if name in others and (is_question or _is_text(others[name]) or _choices_by_letter(others[name])):
             yield [name], as_text(name, others[name]), False
     letters = _choice_columns(others)

@@ -9,12 +9,10 @@ from typing import Any, Literal
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, brief, did_you_mean
-from raft.data.cells import AS_JSON
-from raft.data.dialects import structured
-from raft.data.dialogues import OWN_PROMPT, user
-from raft.data.nested_fields import MAX_NAMED, as_spelled_in, describe_missing, field_at, is_null
+from raft.data.messages import PROMPT_PLACEHOLDER, user
+from raft.data.nested_values import AS_JSON, MAX_NAMED, as_spelled_in, describe_missing, field_at, is_null, parse_nested
 from raft.data.other_columns import cell_text
-from raft.data.rows import ASKING, CHOICES, NAMES, REPLIES, plain_name
+from raft.data.rows import ASKING, CHOICE_COLUMNS, KNOWN_COLUMNS, REPLY_COLUMNS, plain_name
 
 _WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
 """Columns with responses, which never leak into the prompt and so need not be hidden as references."""
@@ -113,7 +111,7 @@ class ReadingConfig:
         """List the reference columns of a row that could be taken for a part of its prompt."""
         starts = [f"{plain_name(path)}." for path in self.reference_paths]
         named = (name for name in map(str, row) if any(path.startswith(f"{plain_name(name)}.") for path in starts))
-        return [name for name in named if plain_name(name) not in (*REPLIES, *_WITH_RESPONSES)]
+        return [name for name in named if plain_name(name) not in (*REPLY_COLUMNS, *_WITH_RESPONSES)]
 
     def renamed(self, row: object) -> object:
         """Apply ``--columns`` to a row. A renamed column replaces an existing column of the same name."""
@@ -136,19 +134,19 @@ class ReadingConfig:
 
     def named_replies(self, row: Mapping[str, Any]) -> list[str]:
         """List the columns of a renamed row that ``columns`` has named as the response."""
-        return [name for name, _ in self._names() if name in REPLIES and name != "answer" and name in row]
+        return [name for name, _ in self._names() if name in REPLY_COLUMNS and name != "answer" and name in row]
 
     def outranked(self, row: Mapping[str, Any]) -> list[str]:
         """List the reply columns that are overridden, because ``--columns`` names another column as the response."""
         named = self.named_replies(row)
-        return [name for name in REPLIES if named and name not in named and row.get(name) is not None]
+        return [name for name in REPLY_COLUMNS if named and name not in named and row.get(name) is not None]
 
     @property
     def header_names(self) -> frozenset[str]:
         """The names by which the header of a table is recognised."""
         parts = {part for _, text in self._names() for part in (text, *text.split("+"))}
         parts |= {*(self.template.paths if self.template else ()), *self.reference_paths}
-        return NAMES | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
+        return KNOWN_COLUMNS | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
 
     @property
     def joined(self) -> set[str]:
@@ -209,16 +207,16 @@ class ForEnvironments(ReadingConfig):
     """Reading for an environment, whose ``reset`` gives the prompt of a row that has none."""
 
     def posed(self, row: object) -> object:
-        """Insert the placeholder ``OWN_PROMPT`` if a row's prompt is missing or empty."""
+        """Insert the placeholder ``PROMPT_PLACEHOLDER`` if a row's prompt is missing or empty."""
         if not isinstance(row, dict) or row.get("instances"):
             return row
         prompt = row.get("prompt")
         if isinstance(prompt, list) and prompt and isinstance(last := prompt[-1], dict):
             if last.get("role") == "system":
-                return row | {"prompt": [*prompt, user(OWN_PROMPT)]}
-            return row | {"prompt": [*prompt[:-1], last | {"content": OWN_PROMPT}]} if last == user("") else row
+                return row | {"prompt": [*prompt, user(PROMPT_PLACEHOLDER)]}
+            return row | {"prompt": [*prompt[:-1], last | {"content": PROMPT_PLACEHOLDER}]} if last == user("") else row
         has_other = any(plain_name(name) in ASKING and value for name, value in row.items())
-        return row if prompt or has_other else row | {"prompt": OWN_PROMPT}
+        return row if prompt or has_other else row | {"prompt": PROMPT_PLACEHOLDER}
 
 
 def reason(error: UserError, source: str) -> str:
@@ -260,7 +258,7 @@ class PromptTemplate:
         """Whether a row leaves every placeholder empty."""
         return not any(_text_of(row, path, source).strip() for path in self.paths)
 
-    def _contents_of(self, prompt: str) -> list[str]:
+    def column_texts_in(self, prompt: str) -> list[str]:
         """Recover the column values from a prompt that this template built; [] for any other prompt.
 
         Returns two strings: the prompt without the template's first and last text, and without any of its texts.
@@ -313,8 +311,8 @@ def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
         detail = detail or f"found the columns {', '.join(known_paths[:MAX_NAMED])}"
         remedy = did_you_mean(path, known_paths) or f" If the braces are text, double them: {{{{{path}}}}}."
         raise UserError(f"{source}: {TEMPLATE_FLAG} needs {{{path}}}, but {detail}.{remedy}")
-    items = structured(value)  # a table has a list as text
+    items = parse_nested(value)  # a table has a list as text
     has_lines = isinstance(items, list) and bool(items) and all(isinstance(item, str) for item in items)
-    if has_lines and plain_name(path) not in CHOICES:
+    if has_lines and plain_name(path) not in CHOICE_COLUMNS:
         return "\n".join(items)
     return cell_text(path, value)

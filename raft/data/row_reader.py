@@ -9,34 +9,19 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.data import tool_rows as calls
-from raft.data.cells import CANDIDATES, DIALOGUES, Cells, json_text, messages_in, role_of, without_nulls
+from raft.data.cells import CANDIDATES, DIALOGUES, NO_READERS, Cells, Readers, Role, messages_in, role_of
 from raft.data.chat.tool_calls import OPENER, Schema, schemas_of
 from raft.data.databases import schema_of
 from raft.data.dialects import standardized
-from raft.data.dialogues import OWN_PROMPT, UNREADABLE_CALL, assistant, changed, raise_field_error, user
-from raft.data.expected_calls import COLUMN as EXPECTED_CALLS
+from raft.data.expected_calls import CALLS_COLUMN as EXPECTED_CALLS
 from raft.data.files.locations import iter_hub_values
-from raft.data.files.values import effective_suffix, has_one_schema, is_local, iter_values
+from raft.data.files.raw_rows import effective_suffix, has_one_schema, is_local, iter_values
 from raft.data.formats import SKIPPED_UNWANTED, instances_of, parse_row
-from raft.data.leftovers import without_leftovers
-from raft.data.nested_fields import as_spelled_in, field_at
+from raft.data.messages import PROMPT_PLACEHOLDER, UNREADABLE_CALL, assistant, changed, raise_field_error, user
+from raft.data.nested_values import as_spelled_in, field_at, json_text, without_nulls
 from raft.data.other_columns import QUALITY_TAGS, OtherColumns, label_of
 from raft.data.reading import PromptTemplate, ReadingConfig
-from raft.data.rows import (
-    ASKING,
-    NO_READERS,
-    REPLIES,
-    RESPONSES,
-    ColumnFormat,
-    Readers,
-    Role,
-    Row,
-    Tally,
-    format_of,
-    plain_name,
-)
-from raft.data.tool_rows import fault_of_reference, fault_of_responses, has_unreadable_call, with_mended_calls
-from raft.data.votes import (
+from raft.data.response_checks import (
     SKIPPED_NO_WINNER,
     Ballot,
     advice_on_chosen,
@@ -44,7 +29,10 @@ from raft.data.votes import (
     thumb_of,
     warn_of_thumbs,
     with_faults,
+    without_leftovers,
 )
+from raft.data.rows import ASKING, REPLY_COLUMNS, RESPONSE_COLUMNS, ColumnFormat, Row, Tally, format_of, plain_name
+from raft.data.tool_rows import fault_of_reference, fault_of_responses, has_unreadable_call, with_mended_calls
 
 Columns = dict[str, Any]
 MAX_ROW = 10_000_000  # characters; a tokenizer needs over 100 bytes for each
@@ -209,7 +197,7 @@ class RowReader:
                 columns, origins = standardize(columns)
         elif not has_turns:
             # The template's text goes in last: standardizing would parse it if it looked like JSON or a dialogue.
-            columns, origins = standardize(visible | {"prompt": OWN_PROMPT})
+            columns, origins = standardize(visible | {"prompt": PROMPT_PLACEHOLDER})
             columns["prompt"] = self._filled(template, in_file | row, source)
 
         # The column label is not among these tags, because only the whole data set shows what its values mean.
@@ -243,8 +231,8 @@ class RowReader:
         if "tools" not in row and "functions" not in row:
             return row, None
         find = partial(calls.Reference.find, has_added_nulls=self._has_added_nulls)
-        reference = find(row, (*calls.REFERENCES, *(RESPONSES if self._only_prompts else ())))
-        for name in (*CANDIDATES, *(RESPONSES if self.trains else ())):
+        reference = find(row, (*calls.REFERENCES, *(RESPONSE_COLUMNS if self._only_prompts else ())))
+        for name in (*CANDIDATES, *(RESPONSE_COLUMNS if self.trains else ())):
             if reply_calls := find(row, [name]):
                 row = self._with_reply(row, reply_calls.column, reply_calls, source)
         if reference and self.trains:
@@ -260,7 +248,7 @@ class RowReader:
         by_plain_name = {plain_name(str(name)): value for name, value in filled.items()}
         if not (_has_reply(by_plain_name) or "chosen" in by_plain_name):
             return self._with_reply(row, "response", reference, source)
-        name = next((name for name in filled if plain_name(str(name)) in RESPONSES), None)
+        name = next((name for name in filled if plain_name(str(name)) in RESPONSE_COLUMNS), None)
         extends_reply = reference.expected and plain_name(reference.column) == "tool_calls"
         if name and extends_reply and isinstance(row[name], str) and not OPENER.search(row[name]):
             return row | {name: reference.reply(row[name])}
@@ -350,7 +338,7 @@ class RowReader:
         columns = {}
         for column, value in (renamed | row).items():
             for name in (str(column), plain_name(str(column))):
-                is_lost = name not in present and name not in ("prompt", *REPLIES) and value is not None
+                is_lost = name not in present and name not in ("prompt", *REPLY_COLUMNS) and value is not None
                 if is_lost and self._readers.names(name):
                     columns[name] = value
         return columns
@@ -359,7 +347,7 @@ class RowReader:
         """Whether a row is a sample that raft has written, for a prompt that this template has built."""
         if not {"sample_id", "finish_reason"} <= row.extra.keys():
             return False
-        return any(template._contents_of(turn["content"]) for turn in row.messages if turn["role"] == "user")
+        return any(template.column_texts_in(turn["content"]) for turn in row.messages if turn["role"] == "user")
 
     def json_replies(self, row: Columns, source: str) -> dict[str, str]:
         """Return column -> JSON text for the replies that ``rule:json`` or ``--reference_columns`` declares as JSON.
@@ -368,7 +356,7 @@ class RowReader:
         """
         texts = {}
         for name, value in row.items():
-            is_reply = plain_name(str(name)) in (*REPLIES, "solution")
+            is_reply = plain_name(str(name)) in (*REPLY_COLUMNS, "solution")
             if not (is_reply and self.reading.holds_json(name)) or _is_missing(value):
                 continue
             try:
@@ -398,11 +386,11 @@ class RowReader:
 
     def text_is_prompt(self, columns: Columns) -> bool:
         """Whether the column ``text`` is a prompt and not a document, because the user has named a response to it."""
-        names_reply = self.reading.names(*REPLIES) or "answer" in self.reading.reference_paths
+        names_reply = self.reading.names(*REPLY_COLUMNS) or "answer" in self.reading.reference_paths
         if not (self.trains and names_reply):
             return False
         layout = _layout(columns)
-        has_reply = any(columns.get(name) is not None for name in REPLIES)
+        has_reply = any(columns.get(name) is not None for name in REPLY_COLUMNS)
         return layout is not None and layout.prompt == "text" and has_reply
 
     def parse(self, raw: object, source: str) -> list[Row]:
@@ -445,7 +433,7 @@ def _is_document(row: Columns) -> bool:
 
 def _has_reply(columns: Columns) -> bool:
     last_turns = (turn for name in DIALOGUES for turn in messages_in(columns.get(name))[-1:])
-    return any(name in columns for name in (*REPLIES, "solution")) or "assistant" in map(role_of, last_turns)
+    return any(name in columns for name in (*REPLY_COLUMNS, "solution")) or "assistant" in map(role_of, last_turns)
 
 
 def _is_missing(value: object) -> bool:

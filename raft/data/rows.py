@@ -3,16 +3,15 @@
 import difflib
 import functools
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from enum import Enum
 from itertools import islice
 from typing import Any, Literal
 
 from raft.core.errors import UserError
 from raft.core.text_files import type_name
-from raft.data.dialogues import PREFILL, Message, assistant, quote, raise_field_error, user
+from raft.data.messages import PREFILL, Message, assistant, quote, raise_field_error, user
 
 Kind = Literal["text", "conversation", "preference", "prompt"]
 
@@ -41,7 +40,7 @@ class Row:
     branches: tuple[tuple[Message, ...], ...] = ((), ())  # turns between prompt and reply: (chosen, rejected)
     prefill: str = ""  # the start of an answer, if the prompt column ends with one
     number: int | None = field(default=None, compare=False)  # index among all rows read, including skipped ones
-    _typed_ends: tuple[str, ...] = ()  # the end tokens that raft.data.leftovers removed from the answers
+    _typed_ends: tuple[str, ...] = ()  # the end tokens that raft.data.response_checks removed from the answers
     _later: tuple[Message, ...] = ()  # the turns of a conversation with tools that follow its prompt
     _steps: tuple[int, ...] = ()  # negative indices in messages + _later of the answers that give expected calls
 
@@ -164,12 +163,12 @@ FORMATS = (
     *map(ColumnFormat, ("instruction", "question", "query", "text")),
     *(ColumnFormat("input", (reply,)) for reply in ("response", "answer")),  # a config may have renamed output
 )
-RESPONSES = ("response", "completion", "output")
-REPLIES = (*RESPONSES, "answer")
+RESPONSE_COLUMNS = ("response", "completion", "output")
+REPLY_COLUMNS = (*RESPONSE_COLUMNS, "answer")
 PASSAGES = ("contexts", "passages", "paragraph", "article", "document", "documents", "schema", "sql_context", "table")
-CHOICES = ("choices", "options")
-NAMES = frozenset({
-    *(name for layout in FORMATS for name in layout.columns), *PASSAGES, *CHOICES, "passage", "story", "system",
+CHOICE_COLUMNS = ("choices", "options")
+KNOWN_COLUMNS = frozenset({
+    *(name for layout in FORMATS for name in layout.columns), *PASSAGES, *CHOICE_COLUMNS, "passage", "story", "system",
     "system_prompt", "history", "margin", "label", "prompt_id", "problem", "solution", "conversation", "turns",
     "chosen_messages", "rejected_messages", "chosen_response", "rejected_response", "chat_template_kwargs", "tests",
 })  # fmt: skip
@@ -234,7 +233,7 @@ def _describe_keys(items: tuple[tuple[str, bool], ...], likely_prompt: str) -> s
 
 
 class Tally(Counter[str]):
-    """Counts of rows by reason. A reason in ``of_kept_rows`` is a remark on kept rows, any other a reason to skip.
+    """Counts of rows by reason. A reason in ``remark_reasons`` is a remark on kept rows, any other a reason to skip.
 
     ``first`` has the location of the first row for each reason, such as ``file.jsonl:12``.
     """
@@ -242,7 +241,7 @@ class Tally(Counter[str]):
     def __init__(self) -> None:
         super().__init__()
         self.first: dict[str, str] = {}
-        self.of_kept_rows: set[str] = set()
+        self.remark_reasons: set[str] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Tally, (), vars(self), None, iter(self.items())
@@ -256,71 +255,30 @@ class Tally(Counter[str]):
         """Count a kept row, for each of the reasons."""
         for reason in reasons:
             self.add(reason, source)
-        self.of_kept_rows.update(reasons)
+        self.remark_reasons.update(reasons)
 
     def merged(self, other: Tally) -> Tally:
         """Add two tallies; the rows of ``other`` come later."""
         both = Tally()
         both.update(self + other)
-        both.first, both.of_kept_rows = other.first | self.first, self.of_kept_rows | other.of_kept_rows
+        both.first, both.remark_reasons = other.first | self.first, self.remark_reasons | other.remark_reasons
         return both
 
     @property
     def left_out(self) -> dict[str, int]:
         """Counts of skipped rows by reason."""
-        return {reason: count for reason, count in self.items() if reason not in self.of_kept_rows}
+        return {reason: count for reason, count in self.items() if reason not in self.remark_reasons}
 
     @property
     def remarks(self) -> dict[str, int]:
         """Counts of remarks on kept rows."""
-        return {reason: count for reason, count in self.items() if reason in self.of_kept_rows}
+        return {reason: count for reason, count in self.items() if reason in self.remark_reasons}
 
 
-def listed(counts: Mapping[str, int]) -> str:
+def format_counts(counts: Mapping[str, int]) -> str:
     """Format counts by reason, the largest first: ``5 x reply is empty, 1 x prompt without a response``."""
     return ", ".join(f"{count} x {reason}" for reason, count in sorted(counts.items(), key=lambda item: -item[1]))
 
 
 # ----------------------------------------------------------------------------------------------------------------------
 # How a task's rewards and samplers use the columns of its data.
-
-Reads = Callable[[str], bool]
-
-
-class Role(Enum):
-    """The use of a column, which decides how ``raft.data.cells`` decodes it."""
-
-    SHOWN = "a part of the prompt"
-    RESPONSE = "the text to train on"
-    RESPONSES = "one recorded response, or a list of them"
-    ANSWER = "one correct answer"
-    ANSWERS = "a correct text, or a list of accepted ones"
-    INDEX = "the number of the correct choice"
-    JSON = "a correct object"
-    STRUCTURE = "a list or an object, such as choices or tests"
-    VALUE = "any other reference, whose rule also takes it as text"
-    NUMBER = "a number"
-    SETTING = "flags for the loss, or settings for the chat template"
-    STORED = "a list or an object of a sample that raft has written"
-
-
-@dataclass(frozen=True)
-class Readers:
-    """A description of the columns that a task reads. The three functions take a column name.
-
-    Attributes:
-        reads: whether anything reads the column. Such a column is not reported as unused.
-        names: whether a reward asks for the column by name, perhaps as the answer.
-        is_own: whether the user's own code reads the column.
-        roles: the role of each column that built-in rules and samplers read.
-        has_rewards: False if only a later command can score the responses.
-    """
-
-    reads: Reads = lambda name: False
-    names: Reads = lambda name: False
-    is_own: Reads = lambda name: False
-    roles: Mapping[str, Role] = field(default_factory=dict)
-    has_rewards: bool = True
-
-
-NO_READERS = Readers()

@@ -20,11 +20,11 @@ from xxhash import xxh3_64_intdigest
 from raft.core import hub
 from raft.core.config import require
 from raft.core.terminal import note
-from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.loading import Dataset
+from raft.data.messages import PROMPT_PLACEHOLDER, Message
 from raft.data.reading import PromptTemplate
 from raft.data.rows import Row
-from raft.data.split import SamePrompts, conversation_of, digest, folded, spelled_alike, split_rows
+from raft.data.split import SamePrompts, conversation_of, digest, folded, spelling_key, split_rows
 from raft.functional.statistics import MIN_PAIRS
 from raft.runs import upgrade
 from raft.runs.run_directory import RunDirectory
@@ -33,7 +33,7 @@ from raft.runs.stored_run import run_of
 FILE = "raft_seen_prompts.digests"
 _FILE_DTYPE = "<u8"  # the file has the number of digests, and then the digests
 Digests = NDArray[np.uint64]
-NOTHING: Digests = np.empty(0, np.uint64)
+NO_DIGESTS: Digests = np.empty(0, np.uint64)
 UNRECORDED = 0  # marks fine-tuning without a record
 FIVE_PERCENT = 1  # marks that this fine-tuning held out only 5% by default
 _FINE_TUNING_FILES = ("adapter_config.json", "training_args.bin", "trainer_state.json")
@@ -113,7 +113,7 @@ def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Dig
 
 
 def are_new(
-    rows: Sequence[Row], template: PromptTemplate | None, earlier: Digests, own: Digests = NOTHING
+    rows: Sequence[Row], template: PromptTemplate | None, earlier: Digests, own: Digests = NO_DIGESTS
 ) -> list[bool]:
     """Return for each row with responses whether it is new to both ``earlier`` training and this run (``own``).
 
@@ -122,7 +122,7 @@ def are_new(
     """
     seen = union(earlier, own)
     are_trained = were_trained(rows, template, seen, own)
-    if all(are_trained) and len({spelled_alike(row.as_prompt().messages) for row in rows}) < min(MIN_PAIRS, len(rows)):
+    if all(are_trained) and len({spelling_key(row.as_prompt().messages) for row in rows}) < min(MIN_PAIRS, len(rows)):
         are_trained = [*map(bool, _were_answers_seen(rows, template, seen))]
     return [not is_trained for is_trained in are_trained]
 
@@ -149,7 +149,7 @@ def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | N
         return any(_contains(seen, prompt_digest ^ system) for prompt_digest in digests)
 
     return [
-        messages[-1]["content"] != OWN_PROMPT and any(is_among(messages, matcher) for matcher in matchers)
+        messages[-1]["content"] != PROMPT_PLACEHOLDER and any(is_among(messages, matcher) for matcher in matchers)
         for messages in prompts
     ]
 
@@ -167,7 +167,7 @@ def _collapse_spaces(text: str) -> str:
 
 def union(*parts: Digests) -> Digests:
     """Sort digests, and remove the copies. ``np.unique`` hashes them first, which is slower."""
-    digests = np.sort(np.concatenate([NOTHING, *parts]))
+    digests = np.sort(np.concatenate([NO_DIGESTS, *parts]))
     return np.delete(digests, np.flatnonzero(digests[1:] == digests[:-1]))
 
 
@@ -179,7 +179,7 @@ def seen_by(*models: str | None) -> Digests:
 def recorded_in(folder: Path, name: str = FILE) -> Digests:
     """Read the digests in the folder of a model or a run, if it has any."""
     if not (file := folder / name).is_file():
-        return NOTHING
+        return NO_DIGESTS
     contents = file.read_bytes()
     is_complete = len(contents) == 8 * (1 + int.from_bytes(contents[:8], "little"))
     require(is_complete, f"{file} is damaged. Copy it again, or delete it: only checks of held-out rows read it.")
@@ -219,7 +219,7 @@ def _without_record(model: str) -> Digests:
         (folder / name).exists() for name in (".gitattributes", ".cache/huggingface")
     )
     is_fine_tuned = not is_downloaded and any((folder / name).is_file() for name in _FINE_TUNING_FILES)
-    return np.array([UNRECORDED], np.uint64) if is_fine_tuned else NOTHING
+    return np.array([UNRECORDED], np.uint64) if is_fine_tuned else NO_DIGESTS
 
 
 def _contains(seen: Digests, wanted: int) -> bool:
@@ -236,7 +236,7 @@ def _contains(seen: Digests, wanted: int) -> bool:
 _SPLIT_FILE = "split.digests"
 
 
-def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
+def with_stable_split(data: Dataset, run: RunDirectory) -> Dataset:
     """On resume, move each recorded prompt back to its side of the split. Save the resulting split with the run.
 
     New prompts, and prompts that were on both sides, keep their current side. All ranks must call this.
@@ -245,13 +245,13 @@ def as_in_run(data: Dataset, run: RunDirectory) -> Dataset:
 
     if not data.held_out_percentage:
         return data
-    recorded = from_rank_0(lambda: recorded_in(run.path, _SPLIT_FILE) if run.resumes else NOTHING)
+    recorded = from_rank_0(lambda: recorded_in(run.path, _SPLIT_FILE) if run.resumes else NO_DIGESTS)
     data, sides = _restore_split(split_again(data, run.kept.split), recorded)
     run.records[_SPLIT_FILE] = as_bytes(union(recorded, sides))
     return data
 
 
-def as_stored_in(run: Path, data: Dataset) -> Dataset:
+def split_as_stored_run(run: Path, data: Dataset) -> Dataset:
     """Split the rows as the stored ``run`` would if it resumed on this data."""
     recorded, data = recorded_in(run, _SPLIT_FILE), split_again(data, upgrade.kept(run).split)
     return _restore_split(data, recorded)[0] if len(recorded) and data.held_out_percentage else data

@@ -14,7 +14,7 @@ from itertools import chain
 from xxhash import xxh3_64_intdigest
 
 from raft.core.errors import UserError
-from raft.data.dialogues import Message, user
+from raft.data.messages import Message, user
 from raft.data.reading import PromptTemplate
 from raft.data.rows import Row
 
@@ -175,7 +175,7 @@ class SamePrompts:
             core_digest = (
                 digest(self._without_instructions(content), core_digest) if self._instructions else full_digest
             )
-            cells = self._template._contents_of(text) if self._template else ()
+            cells = self._template.column_texts_in(text) if self._template else ()
             yield [core_digest, full_digest, *(digest(self.fold(cell), previous) for cell in cells)]
 
     def own_system(self, messages: Sequence[Message]) -> int:
@@ -197,7 +197,7 @@ class SamePrompts:
         return text if _ONE_WORD.fullmatch(core) else core
 
 
-def spelled_alike(messages: Sequence[Message]) -> Hashable:
+def spelling_key(messages: Sequence[Message]) -> Hashable:
     """Return a key for a prompt that ignores only spacing and case. Instructions count: they can change the answer."""
     return tuple(folded(message["content"]) for message in messages)
 

@@ -33,7 +33,18 @@ from raft.data.chat.tool_calls import (
     with_calls,
     with_tools,
 )
-from raft.data.dialogues import (
+from raft.data.expected_calls import (
+    CALLS_COLUMN,
+    WRONG_VALUE,
+    Expected,
+    as_cell,
+    as_json_schema,
+    expected_in,
+    misfit_of,
+    of_calls,
+    without_added_nulls,
+)
+from raft.data.messages import (
     FLAG_COLUMNS,
     ROLES,
     UNREADABLE_CALL,
@@ -44,23 +55,12 @@ from raft.data.dialogues import (
     quote,
     raise_field_error,
 )
-from raft.data.expected_calls import (
-    COLUMN,
-    WRONG_VALUE,
-    Expected,
-    as_cell,
-    as_json_schema,
-    expected_in,
-    misfit_of,
-    of_calls,
-    without_added_nulls,
-)
-from raft.data.leftovers import is_sampled
-from raft.data.literals import structured
-from raft.data.rows import REPLIES, Row, plain_name
+from raft.data.nested_values import parse_nested
+from raft.data.response_checks import is_sampled
+from raft.data.rows import REPLY_COLUMNS, Row, plain_name
 
 Columns = dict[str, Any]
-REFERENCES = (COLUMN, "answers", "ground_truth", "tool_calls", "answer")
+REFERENCES = (CALLS_COLUMN, "answers", "ground_truth", "tool_calls", "answer")
 """The columns that can have the expected calls, the likeliest first."""
 DECLINE = "None of my tools can do that."
 DECLINED = f'row that expects no call, and has no response: trained on "{DECLINE}"'
@@ -104,12 +104,12 @@ def _from_olmo(row: Columns, name: str, source: str) -> Columns:
 
 
 def _turns_in(cell: Any) -> list[Columns]:
-    turns = structured(cell)
+    turns = parse_nested(cell)
     return turns if isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns) else []
 
 
 def _from_bfcl(row: Columns, source: str) -> Columns:
-    turns, tools = structured(row["question"]), structured(row["function"])
+    turns, tools = parse_nested(row["question"]), parse_nested(row["function"])
     if not (isinstance(turns, list) and turns and isinstance(tools, list | dict)):
         return row
     if isinstance(turns[0], list) and len(turns) > 1:
@@ -146,7 +146,7 @@ def tools_of(row: Columns) -> list[Schema]:
     for name in ("tools", "functions"):
         if name in row:
             with suppress(ValueError, RecursionError):
-                return objects_in(structured(row[name]))
+                return objects_in(parse_nested(row[name]))
     return []
 
 
@@ -168,11 +168,11 @@ class Reference:
         tools = {tool["name"]: tool for tool in tools_of(row)}
         columns = {plain_name(str(name)): name for name in row}
         for name in (columns[name] for name in names if name in columns):
-            cell, is_reply = row[name], plain_name(name) in (*REPLIES, *CANDIDATES)
+            cell, is_reply = row[name], plain_name(name) in (*REPLY_COLUMNS, *CANDIDATES)
             expected = None if is_reply and _is_text_or_message(cell) else expected_in(cell, tools)
             if is_reply and any(call.has_choices and call.name not in tools for call in expected or ()):
                 continue  # an ordinary JSON answer whose values are lists looks like a BFCL call
-            if expected is None and plain_name(name) in REFERENCES and isinstance(structured(cell), str):
+            if expected is None and plain_name(name) in REFERENCES and isinstance(parse_nested(cell), str):
                 expected = [Expected("", cell)] if _LIKE_CALLS.match(cell) else None
             if expected is not None and (tools or not (expected or is_reply)):
                 if has_added_nulls and not isinstance(cell, str):
@@ -201,8 +201,8 @@ def response_for(expected: Sequence[Expected]) -> str:
 
 def _is_text_or_message(cell: Any) -> bool:
     """Whether a cell is a text or a message, and not only calls."""
-    value = structured(cell)
-    items = map(structured, value if isinstance(value, list) else [value])
+    value = parse_nested(cell)
+    items = map(parse_nested, value if isinstance(value, list) else [value])
     return any(not isinstance(item, dict) or "role" in item or "from" in item for item in items)
 
 
@@ -238,7 +238,7 @@ def _decoded(call: Call) -> Call:
 
 def with_expected(row: Row, expected: Sequence[Expected]) -> Row:
     """Store the expected calls in ``row.extra``, where rewards read them."""
-    return replace(row, extra={**row.extra, COLUMN: as_cell(expected)})
+    return replace(row, extra={**row.extra, CALLS_COLUMN: as_cell(expected)})
 
 
 def as_prompt(row: Row, columns: Columns) -> Row:
@@ -249,7 +249,7 @@ def as_prompt(row: Row, columns: Columns) -> Row:
     """
     tools = schemas_of(row.messages)
     if row.kind in ("prompt", "text") or row.prefill:
-        ends_with_user = row.is_dialogue and row.messages[-1]["role"] == "user" and COLUMN not in row.extra
+        ends_with_user = row.is_dialogue and row.messages[-1]["role"] == "user" and CALLS_COLUMN not in row.extra
         has_calls = ends_with_user and any(calls_of(turn, tools) for turn in filter(_is_answer, row.messages))
         return replace(row, _steps=_steps_in(row.messages, row)) if has_calls else row.as_prompt()
     messages, prompt = (row.as_chosen() if row.kind == "preference" else row).messages, row.as_prompt()
@@ -261,7 +261,7 @@ def as_prompt(row: Row, columns: Columns) -> Row:
     if end > len(prompt.messages) and messages[end - 1]["role"] == "tool":
         prompt = replace(prompt, messages=messages[:end])
     is_final_answer = row.columns[-1:] == ("answer",) and not calls_of(messages[end], tools)  # such as 42, after calls
-    if COLUMN in row.extra or is_final_answer:
+    if CALLS_COLUMN in row.extra or is_final_answer:
         return prompt
     prompt = replace(
         prompt, _later=messages[len(prompt.messages) :], _steps=() if num_prompt_messages else _steps_in(messages, row)
@@ -279,7 +279,7 @@ def _num_prompt_messages(row: Row, columns: Columns) -> int:
     return 0 if is_whole else max(1, len(row.messages) - len(turns))
 
 
-def steps_of(prompt: Row) -> Iterator[Row]:
+def prompts_per_turn(prompt: Row) -> Iterator[Row]:
     """Expand a whole conversation into one prompt per turn in ``Row._steps``. Yield any other prompt unchanged."""
     messages, name = (*prompt.messages, *prompt._later), prompt.extra.get("prompt_id", prompt.source)
     if not prompt._steps:
@@ -365,7 +365,7 @@ def _as_json(tagged: re.Match[str], tools: Sequence[str]) -> str:
 
 def _value_of(text: str) -> Any:
     text = _PADDING.sub("", text).rstrip()
-    return structured(text.removesuffix("\\n"))
+    return parse_nested(text.removesuffix("\\n"))
 
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -504,7 +504,7 @@ def fault_of_reference(prompt: Row, tools: Sequence[Schema]) -> str:
 
 
 def _stored_calls(row: Row, tools: Sequence[Schema]) -> list[Call]:
-    return [call.example() for call in expected_in(row.extra.get(COLUMN), [tool["name"] for tool in tools]) or ()]
+    return [call.example() for call in expected_in(row.extra.get(CALLS_COLUMN), [tool["name"] for tool in tools]) or ()]
 
 
 def _fault_of(call: Call, tools: Sequence[Schema]) -> str:

@@ -14,8 +14,8 @@ from raft.core.hub import folder_of
 from raft.core.internals.of_deepspeed import full_shape, import_deepspeed
 from raft.core.internals.of_transformers import attention_name
 from raft.core.terminal import warn_once
-from raft.data.tokens.batching import PACKED, Batch, Batching, collate_packed, of_pairs, padded, row_length
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.batching import PACKED, Batch, Batching, batching_for_pairs, collate_packed, padded, row_length
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, is_adapter
@@ -210,5 +210,5 @@ def num_embeddings(module: Any) -> int:
 def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
     """Batch preference pairs as prefix trees if the model supports them, else padded. Call on all ranks together."""
     if not (share_prompts and supports_prefix_sharing(engine)):
-        return of_pairs(split_at_rope_switch(padded(0), engine.module))
-    return of_pairs(split_at_rope_switch(PACKED, engine.module))
+        return batching_for_pairs(split_at_rope_switch(padded(0), engine.module))
+    return batching_for_pairs(split_at_rope_switch(PACKED, engine.module))

@@ -26,7 +26,7 @@ from raft.data.chat.markup import end_tokens, stop_strings, writes_tags
 from raft.data.chat.served_tools import HERMES, TAGS, TOOL_FORM
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.engine.checkpoint import host_copy
 from raft.engine.engine import Engine
 from raft.engine.precision import at_risk_in_bf16

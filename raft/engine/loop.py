@@ -20,9 +20,8 @@ from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import has_finite_gradient
 from raft.core.memory import free_after_oom
-from raft.data.tokens.batching import Batching, plan_epoch, shard_rows
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.prefix_tree import SoftLimit
+from raft.data.tokens.batching import Batching, SoftLimit, plan_epoch, shard_rows
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.losses import micro_batches, next_token_loss
 from raft.engine.sums import BatchOutOfMemory, LossFn, NonfiniteStep, Sums, WeightedBatch

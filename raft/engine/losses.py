@@ -20,9 +20,7 @@ from raft.core.internals.patching import patched
 from raft.core.internals.peft_layers import has_rows_apart
 from raft.core.memory import halve_on_oom
 from raft.data.tokens.batching import Batch, Batching, shard_rows
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
-from raft.data.tokens.sampled import PLAIN
+from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, PreferencePair, TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import token_logprobs
@@ -40,12 +38,12 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
     """Compute the loss of supervised fine-tuning: see ``raft.functional.losses.sft_loss``.
 
     If rows carry sampling settings (temperature, top-p, top-k), these are applied to the logits before the loss: see
-    ``raft.data.tokens.sampled``.
+    ``raft.data.tokens.token_rows``.
 
     With a large batch and a large vocabulary, the logits would take more memory than everything else together. They are
     then computed for one chunk of positions at a time, if the model allows it.
     """
-    settings = {name: batch.at_targets(name) for name in PLAIN if name in batch.values}
+    settings = {name: batch.at_targets(name) for name in NEUTRAL_SETTINGS if name in batch.values}
     positions_per_chunk = _positions_per_chunk(model)
     if len(batch.input_ids) * len(batch.columns) > positions_per_chunk:
         in_chunks = partial(
@@ -201,12 +199,12 @@ def evaluate_by_row(
         if isinstance(some[0], TokenRow):
             return batching.collate([*map(_with_row_indices, some, indices, strict=True)])
         batch = batching.collate(some)
-        return replace(batch, of_pairs=batch.of_pairs | {_ROW_INDEX: torch.tensor(indices)})
+        return replace(batch, pair_values=batch.pair_values | {_ROW_INDEX: torch.tensor(indices)})
 
     def recording(model: Any, batch: Batch) -> LossSums:
         sums = loss_fn(model, batch)
         assert isinstance(sums, ItemisedSums)
-        indices = batch.of_pairs[_ROW_INDEX] if batch.of_pairs else batch.at_targets(_ROW_INDEX)
+        indices = batch.pair_values[_ROW_INDEX] if batch.pair_values else batch.at_targets(_ROW_INDEX)
         for name, terms in sums.terms().items():
             column = columns.setdefault(name, torch.zeros(total, dtype=torch.float64))
             if batch.weight:  # a batch of weight 0 only keeps the ranks in sync
@@ -239,7 +237,7 @@ def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
     logprobs = read_in_chunks(model, batch, lambda logits, part: PLAIN_SAMPLING.logprobs(logits, part)[..., None])[
         ..., 0
     ]
-    reference = batch.of_pairs.get("reference")
+    reference = batch.pair_values.get("reference")
     sums, lengths = (batch.sum_by_row(values).chunk(2) for values in (logprobs, torch.ones_like(logprobs)))
     return PairLogprobs(*sums, *lengths, *(() if reference is None else reference.unbind(1)))
 

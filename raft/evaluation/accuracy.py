@@ -12,9 +12,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.core.terminal import table
-from raft.data.cells import without_nulls
-from raft.data.expected_calls import COLUMN as CALLS
-from raft.data.nested_fields import field_at
+from raft.data.expected_calls import CALLS_COLUMN as CALLS
+from raft.data.nested_values import field_at, without_nulls
 from raft.evaluation.changes import Pair
 from raft.functional.words import composed, folded, foldings, has_phrase, same_text
 from raft.rewards.answers.rules import accepted_answers

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from raft.algorithms.loop.metrics import repeats_verdict
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.evaluation.verdict.costs import joined
 from raft.evaluation.verdict.measures import cells, laid_out
 from raft.functional.diversity import diversity_report

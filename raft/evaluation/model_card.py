@@ -15,7 +15,7 @@ from raft.core.errors import UserError
 from raft.core.model_identity import is_output
 from raft.core.precision import EXACT
 from raft.core.shared_files import flattened
-from raft.data.files.values import FORMATS, suffix_of
+from raft.data.files.raw_rows import FORMATS, suffix_of
 from raft.evaluation.console import summarize
 from raft.evaluation.verdict.measures import cells, laid_out
 from raft.evaluation.verdict.onpolicy import verdict_of_run

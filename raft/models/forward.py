@@ -13,9 +13,8 @@ from raft.core.internals.of_deepspeed import is_partitioned
 from raft.core.internals.of_torch import packed_weights
 from raft.core.internals.of_transformers import accepted, attention_name, unwrapped
 from raft.core.memory import halve_on_oom, is_out_of_memory
-from raft.data.tokens.batching import Batch, Batching, collate
-from raft.data.tokens.encoding import TokenRow, pack
-from raft.data.tokens.prefix_tree import measuring_groups
+from raft.data.tokens.batching import Batch, Batching, collate, measuring_groups
+from raft.data.tokens.token_rows import TokenRow, pack
 from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs
 from raft.functional.step_size import top_k_kl
 from raft.models.config_json import rope_switch

@@ -20,7 +20,7 @@ from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM, wit
 from raft.data.chat.template_settings import SETTINGS_KEY, set_defaults, settings_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
-from raft.data.dialogues import PREFILL, Message, user
+from raft.data.messages import PREFILL, Message, user
 from raft.data.reading import PromptTemplate, parse_template
 from raft.data.rows import Row
 from raft.runs import upgrade

@@ -12,7 +12,7 @@ from raft.core import text_files
 from raft.core.text_files import entries
 from raft.data.chat.markup import STOP_STRINGS, SYSTEM
 from raft.data.chat.served_tools import TOOL_FORM
-from raft.data.rows import CHOICES, plain_name
+from raft.data.rows import CHOICE_COLUMNS, plain_name
 from raft.models import serving
 from raft.models.adapter_settings import bits_for_other_programs
 from raft.models.model_files import GENERATION, main_dtype
@@ -147,7 +147,7 @@ def _message_lines(task: ModelTask, system: str | None) -> Iterator[str]:
 
 def _sample_value(path: str) -> str:
     """Return a text that shows the form of a column."""
-    if plain_name(path) in CHOICES:
+    if plain_name(path) in CHOICE_COLUMNS:
         return "A. Sleep\nB. Walk"
     return _EXAMPLE_SCHEMA if plain_name(path) == "schema" else _EXAMPLE_MESSAGE
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.core.errors import UserError, did_you_mean
-from raft.data.rows import Role
+from raft.data.cells import Role
 from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.candidate import Candidate
 from raft.rewards.code.rule import Code

@@ -12,8 +12,8 @@ from typing import Any, Protocol
 from raft.data.chat.sampled_calls import Called, called_in_text
 from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read, split_thoughts
 from raft.data.chat.tool_calls import schemas_of
-from raft.data.dialogues import PREFILL, Message
-from raft.data.nested_fields import field_at
+from raft.data.messages import PREFILL, Message
+from raft.data.nested_values import field_at
 from raft.data.rows import Row
 
 THINK = "<think>"

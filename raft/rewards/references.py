@@ -15,9 +15,9 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.shared_files import with_callers_paths
 from raft.core.terminal import trial, warn_once
-from raft.data.cells import AS_JSON
-from raft.data.nested_fields import field_at
-from raft.data.rows import Role, Row
+from raft.data.cells import Role
+from raft.data.nested_values import AS_JSON, field_at
+from raft.data.rows import Row
 from raft.rewards.builtin_rules import RULES, DeclaredRule, RuleRow, declared, load_rule
 from raft.rewards.candidate import Candidate
 from raft.rewards.kinds import kind_of

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 
 from raft.data.tokens.batching import Batching, padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import policy_statistics, split_at_rope_switch
 from raft.rollout.decoding.generate import generate
 from raft.rollout.parameters import SamplingParams

@@ -12,11 +12,12 @@ from raft.core.errors import UserError
 from raft.data.chat.jinja_template import run_time
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import OWN_PROMPT, Message
 from raft.data.loading import load_rows
+from raft.data.messages import PROMPT_PLACEHOLDER, Message
 from raft.data.rows import Row, Tally
-from raft.data.tokens.encoding import TOO_LONG, is_rejected
-from raft.data.tokens.large_data import array_fields, compacted, encode_each
+from raft.data.tokens.conversations import TOO_LONG, is_rejected
+from raft.data.tokens.encoding import encode_each
+from raft.data.tokens.token_rows import array_fields, compacted
 
 Parts = tuple[Sequence[int], list[str], str]  # a prompt's tokens, the template's remarks on it, and Prompt.tail
 
@@ -48,9 +49,11 @@ class Prompt:
         return replace(self, tokens=tokens, guided_tokens=guided_tokens, tail=tail)
 
     def extended(self, text: str, template: ConversationTemplate | None) -> Prompt:
-        """Append a text to the last message, and remove the ``OWN_PROMPT`` placeholder from that message."""
+        """Append a text to the last message, and remove the ``PROMPT_PLACEHOLDER`` placeholder from that message."""
         messages, guided = (
-            (*turns[:-1], turns[-1] | {"content": turns[-1]["content"].replace(OWN_PROMPT, "") + text}) if turns else ()
+            (*turns[:-1], turns[-1] | {"content": turns[-1]["content"].replace(PROMPT_PLACEHOLDER, "") + text})
+            if turns
+            else ()
             for turns in (self.messages, self.guided)
         )
         return replace(self, messages=messages, guided=guided).encoded(template)

@@ -15,11 +15,11 @@ from raft.data.cells import WholeFloat
 from raft.data.chat.sampled_calls import Called
 from raft.data.chat.thoughts import Reading, read
 from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, uses_tools, with_calls
-from raft.data.dialogues import Message
-from raft.data.expected_calls import COLUMN as EXPECTED_CALLS
-from raft.data.split import spelled_alike
-from raft.data.tokens import sampled
-from raft.data.tokens.encoding import TokenRow
+from raft.data.expected_calls import CALLS_COLUMN as EXPECTED_CALLS
+from raft.data.messages import Message
+from raft.data.split import spelling_key
+from raft.data.tokens import token_rows
+from raft.data.tokens.token_rows import TokenRow
 from raft.functional.statistics import MIN_PAIRS, by_unit, independent, mean_interval, share_interval
 from raft.rewards.candidate import Candidate
 from raft.rewards.scores import NO_SCORE, Verdicts
@@ -148,7 +148,7 @@ class Sample:
     judged: dict[str, Verdicts] = field(default_factory=dict)
     as_sent: str | None = None
     is_retry: bool = False
-    sampled_with: sampled.SampledWith | None = None
+    sampled_with: token_rows.SampledWith | None = None
     aborted: str | None = None
     judge_reasons: dict[str, str] = field(default_factory=dict)
     example_ids: tuple[str, ...] = ()
@@ -288,7 +288,7 @@ class Sample:
         if self.branched_at is not None:
             row["branched_at"] = self.branched_at
         if self.sampled_with:
-            row[sampled.KEY] = self.sampled_with.as_json()
+            row[token_rows.SAMPLED_WITH_KEY] = self.sampled_with.as_json()
         if self.source != POLICY:
             row["source"] = self.source
         if self.episode:
@@ -475,10 +475,10 @@ class StoredRow:
             prompt = [prompt]
         return tuple(map(_message, prompt))
 
-    def sampled_with(self) -> sampled.SampledWith | None:
+    def sampled_with(self) -> token_rows.SampledWith | None:
         """Read the sampling settings, unless they are malformed."""
         try:
-            return sampled.SampledWith.from_json(self.row.get(sampled.KEY), self.where)
+            return token_rows.SampledWith.from_json(self.row.get(token_rows.SAMPLED_WITH_KEY), self.where)
         except UserError:
             return None
 
@@ -515,7 +515,7 @@ Score = Callable[[Sample], float | None]
 def unit_of(sample: Sample) -> Hashable:
     """Return a key for a sample's prompt. Each episode gets a unique key, since its environment can hide state."""
     messages = sample.prompt.messages
-    return spelled_alike(messages) if messages and sample.episode is None else object()
+    return spelling_key(messages) if messages and sample.episode is None else object()
 
 
 def per_prompt(samples: Iterable[Sample], score: Score) -> list[float]:

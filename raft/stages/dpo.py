@@ -22,8 +22,8 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.tokens.batching import PACKED, Batching, padded
-from raft.data.tokens.encoding import refuse_unknown_ids
-from raft.data.tokens.preferences import PreferencePair, encode_preferences
+from raft.data.tokens.encoding import encode_preferences
+from raft.data.tokens.token_rows import PreferencePair, refuse_unknown_ids
 from raft.engine.build import (
     TokenChooser,
     build_policy,

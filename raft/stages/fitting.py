@@ -27,9 +27,8 @@ from raft.core.origins import is_given, with_derived
 from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.rows import Row
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
-from raft.data.tokens.prefix_tree import SoftLimit
+from raft.data.tokens.batching import SoftLimit
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.settings import deepspeed_config
 from raft.models.adapter_loading import load_merged_config
 from raft.models.pretrained import is_encoder

@@ -19,7 +19,7 @@ from raft.core.config import (
 from raft.core.deciding import Default, usual
 from raft.core.origins import as_defaults
 from raft.data.reading import ReadingConfig, ReadingWithSystem
-from raft.data.tokens.encoding import Overlong
+from raft.data.tokens.conversations import Overlong
 from raft.stages.offline_config import OfflineStoppingConfig, PairsConfig
 
 

@@ -17,7 +17,7 @@ from torch import nn
 from raft.core import distributed
 from raft.core.optional_work import is_known_to_all
 from raft.data.tokens.batching import Batch, Batching
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.head_fit import NUM_FOLDS, Comparisons, fit_head
@@ -63,7 +63,7 @@ class FittedHead:
         def collate(pairs: Sequence[PreferencePair]) -> Batch:
             batch: Batch = batching.collate(pairs)
             indices = torch.tensor([index_by_id.get(id(pair), -1) for pair in pairs])
-            return replace(batch, of_pairs=batch.of_pairs | {"pair": indices})
+            return replace(batch, pair_values=batch.pair_values | {"pair": indices})
 
         return replace(batching, collate=collate)
 
@@ -75,7 +75,7 @@ class FittedHead:
             with self.layer.register_forward_pre_hook(lambda _, arguments: inputs.append(arguments[0].detach())):
                 sums = loss_fn(model, batch)
             if torch.is_grad_enabled() and batch.weight:
-                self._step_states.append((batch.of_pairs["pair"], _states_by_pair(inputs[0], batch)))
+                self._step_states.append((batch.pair_values["pair"], _states_by_pair(inputs[0], batch)))
             return sums
 
         return with_states
@@ -178,10 +178,10 @@ def _checksums(values: Iterable[object]) -> torch.Tensor:
 
 def _states_by_pair(inputs: torch.Tensor, batch: Batch) -> torch.Tensor:
     """Arrange the head's inputs as ``states``. An encoder has one per row, and a decoder one at each row's end."""
-    rows, num_pairs = batch.ends[0], len(batch.of_pairs["pair"])
+    rows, num_pairs = batch.ends[0], len(batch.pair_values["pair"])
     row_states = inputs[rows] if inputs.ndim == 2 else inputs[rows, torch.arange(len(rows), device=rows.device)]
     chosen, rejected, spoiled = row_states.tensor_split([num_pairs, 2 * num_pairs])
     spoiled_or_nan = torch.full_like(chosen, torch.nan)
     if len(spoiled):
-        spoiled_or_nan[batch.of_pairs["spoiled"]] = spoiled
+        spoiled_or_nan[batch.pair_values["spoiled"]] = spoiled
     return torch.stack([chosen, rejected, spoiled_or_nan], 1)

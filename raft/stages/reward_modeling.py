@@ -27,7 +27,7 @@ from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batch
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.build import supports_prefix_sharing
 from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
@@ -251,7 +251,7 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
         )
 
     def loss_fn(model: Any, batch: Batch) -> LossSums:
-        scores, margins = row_scores(model, batch), batch.of_pairs["margin"]
+        scores, margins = row_scores(model, batch), batch.pair_values["margin"]
         scores, spoiled = (sign * scores).tensor_split([2 * len(margins)])
         chosen, rejected = scores.chunk(2)
         loss = pair_loss(chosen, rejected, margins)
@@ -263,7 +263,7 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
         }
         if len(spoiled):
             sums["loss"] = loss
-            loss = loss + bradley_terry_loss(chosen[batch.of_pairs["spoiled"]], spoiled)
+            loss = loss + bradley_terry_loss(chosen[batch.pair_values["spoiled"]], spoiled)
 
         def terms() -> dict[str, torch.Tensor]:
             losses = torch.stack([*map(pair_loss, chosen, rejected, margins, strict=True)])

@@ -16,16 +16,11 @@ from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.chat.thoughts import split_thoughts
 from raft.data.loading import Dataset
+from raft.data.response_checks import score_columns
 from raft.data.rows import Row, Tally
-from raft.data.tokens.batching import (
-    PACKED,
-    Batching,
-    of_pairs,
-    padded,
-    plan_epoch,
-)
-from raft.data.tokens.preferences import PreferencePair, without_lost_prompts
-from raft.data.votes import score_columns
+from raft.data.tokens.batching import PACKED, Batching, batching_for_pairs, padded, plan_epoch
+from raft.data.tokens.encoding import without_lost_prompts
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.loop import rows_per_step
 from raft.engine.losses import micro_batches
 from raft.functional.perturbations import KINDS, LOOP, SIMILAR_PROBES
@@ -78,7 +73,9 @@ def pair_batching(
     config: RewardModelingConfig, pairs: Sequence[PreferencePair], reader: PairReader, classifier: Any, *, sharing: bool
 ) -> Batching:
     """Batch pairs with a shared prompt, or else with padding, whose cost is then printed."""
-    batching = of_pairs(split_at_rope_switch(PACKED if sharing else padded(reader.tokenizer.pad_token_id), classifier))
+    batching = batching_for_pairs(
+        split_at_rope_switch(PACKED if sharing else padded(reader.tokenizer.pad_token_id), classifier)
+    )
     if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
         padding = padding_fraction(pairs, config.training, config.run.seed, batching)
         print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")
@@ -126,7 +123,7 @@ def with_spoiled(
     donors, untruncated = _donors([*rows.values()]), [i for i in rows if _is_below_max_length(pairs[i], config)]
     kinds = dict(zip(random.sample(untruncated, len(untruncated)), cycle(KINDS), strict=False))
     spoiled = [replace(row, number=i) for i in kinds if (row := _spoiled_row(rows[i], kinds[i], donors, random))]
-    cost = _total_tokens if reader.pools else of_pairs(PACKED).length  # a decoder shares the prefix
+    cost = _total_tokens if reader.pools else batching_for_pairs(PACKED).length  # a decoder shares the prefix
     tokens_left = BUDGET * sum(map(cost, pairs))
     for pair in _encode_valid(spoiled, reader, config.max_length):
         assert pair.row is not None

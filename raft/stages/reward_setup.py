@@ -18,7 +18,7 @@ from raft.core.errors import UserError
 from raft.core.optional_work import failing_together
 from raft.core.precision import EXACT, resolve_dtype
 from raft.data import seen_prompts
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.build import loading_for
 from raft.engine.engine import Engine
 from raft.engine.export import export

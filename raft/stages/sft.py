@@ -19,7 +19,7 @@ from raft.data.chat.markup import record_sampling
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.split import spread
-from raft.data.tokens.encoding import TokenRow, packed_chats, refuse_unknown_ids
+from raft.data.tokens.token_rows import TokenRow, packed_chats, refuse_unknown_ids
 from raft.engine.build import build_policy, num_embeddings, text_batching
 from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine

@@ -23,7 +23,7 @@ from raft.core.progress import tqdm
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
 from raft.engine.losses import evaluation_batches, micro_batches

@@ -22,9 +22,8 @@ from raft.core.config import (
 from raft.core.deciding import Default, derive
 from raft.core.origins import is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
-from raft.data.tokens.encoding import Overlong
-from raft.data.tokens.options import TrainOn
-from raft.data.tokens.sampled import loss_distribution_argument
+from raft.data.tokens.conversations import Overlong, TrainOn
+from raft.data.tokens.token_rows import loss_distribution_argument
 from raft.stages.offline_config import DataConfig, OfflineStoppingConfig
 
 _ROPE_SCALING_PATTERN = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"

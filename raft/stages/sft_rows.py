@@ -22,10 +22,16 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row, Tally
 from raft.data.split import enough_to_hold_out, spread
-from raft.data.tokens.encoding import TokenRow, encode_rows, is_as_sampled, unpack
-from raft.data.tokens.large_data import compacted
-from raft.data.tokens.options import WITH_MARKUP, last_span
-from raft.data.tokens.sampled import KEY, SampledWith, fitted_as_sampled
+from raft.data.tokens.conversations import WITH_MARKUP, is_as_sampled, last_span
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.token_rows import (
+    SAMPLED_WITH_KEY,
+    SampledWith,
+    TokenRow,
+    compacted,
+    unpack,
+    with_sampling_settings,
+)
 from raft.engine.build import isolates_documents
 from raft.engine.export import adopt_template
 from raft.models.auto import check_fits_context
@@ -83,7 +89,7 @@ def _with_sampling_settings(
         row.source: record
         for row in rows
         if "sample_id" in row.extra
-        and (record := SampledWith.from_json(row.extra.get(KEY), row.source))
+        and (record := SampledWith.from_json(row.extra.get(SAMPLED_WITH_KEY), row.source))
         and is_as_sampled(row, template)
     }
     is_own = cache(partial(_was_sampled_by, model))
@@ -97,7 +103,7 @@ def _with_sampling_settings(
         else:
             explanation = "which is not the model in training, and are fitted as plain texts"
         note(f"{count} of {len(encoded)} rows are samples of {name}, {explanation}")
-    return fitted_as_sampled(encoded, [own_records.get(row.source or "") for row in encoded])
+    return with_sampling_settings(encoded, [own_records.get(row.source or "") for row in encoded])
 
 
 def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
@@ -206,7 +212,7 @@ class KeptTokens:
                 return None
             rows = [_token_row(**json.loads(line)) for line in file]
         counts.update(header["counts"])
-        counts.first, counts.of_kept_rows = header["first"], set(header["remarks"])
+        counts.first, counts.remark_reasons = header["first"], set(header["remarks"])
         return (rows, counts) if len(rows) == header["num_rows"] else None
 
 

@@ -24,7 +24,7 @@ from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.data.chat.markup import end_tokens
 from raft.data.tokens.batching import collate, collate_packed, padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.functional.logprobs import logprobs_without, token_logprobs
 from raft.functional.selection import shuffled

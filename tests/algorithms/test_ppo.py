@@ -17,7 +17,7 @@ from raft.algorithms.ppo_config import IterationConfig, PpoConfig, PpoRunConfig
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.critic import Critic
 from raft.models.forward import SampledFrom
 from raft.rollout.prompts import Prompt

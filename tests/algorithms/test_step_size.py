@@ -17,7 +17,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.argument import to_yaml
 from raft.core.errors import UserError
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.evaluation.changes import causes_of_no_change
 from raft.models.forward import kl_since
 from raft.runs.files import read_jsonl, write_jsonl

@@ -16,7 +16,7 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.step_size import Evidence, RateSearch
 from raft.cli.arguments import parse
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 
 FIRST_RATE, LARGEST, NUM_ITERATIONS = 2e-6, 4 * log(8), 20
 ENGINE = SimpleNamespace(generating=lambda by_layer: nullcontext())

@@ -9,7 +9,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.algorithms.loop.config import AlgorithmConfig, AlignConfig, SamplingConfig
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.functional.policy_loss import Aggregation
 from raft.models.forward import SampledFrom
 

@@ -15,7 +15,7 @@ from raft.algorithms.loop.config import SamplingConfig
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import IterationConfig, PpoConfig, PpoRunConfig
 from raft.data.tokens.batching import collate, padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.critic import Critic
 from raft.models.forward import SampledFrom, logprobs_per_token
 from tests.algorithms.test_ppo import FakeRun, sample

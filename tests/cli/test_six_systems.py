@@ -17,8 +17,8 @@ from raft.cli.main import COMMANDS, main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.tokens.batching import PACKED, of_pairs, padded
-from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.data.tokens.batching import PACKED, batching_for_pairs, padded
+from raft.data.tokens.encoding import encode_preferences, encode_scored_pairs
 from raft.engine.losses import pair_logprobs
 from tests import families
 from tests.processes import ROOT
@@ -244,7 +244,9 @@ def test_a_pair_of_several_turns_is_trained_from_where_it_differs():
     model = AutoModelForCausalLM.from_pretrained("tiny")
     expected = -4 * model(ids[None], labels=ids.where(mask, -100)[None]).loss
     for batching in (padded(0), PACKED):
-        torch.testing.assert_close(pair_logprobs(model, of_pairs(batching).collate([pair])).chosen[0], expected)
+        torch.testing.assert_close(
+            pair_logprobs(model, batching_for_pairs(batching).collate([pair])).chosen[0], expected
+        )
     Path("long.json").write_text(json.dumps([row]).replace('], "chosen', '] "chosen'))
     with pytest.raises(UserError, match=r"long\.json:1: column 51"):
         load_rows("long.json", kinds={"preference"})

@@ -444,7 +444,7 @@ def test_a_stored_run_keeps_its_split_if_it_started_from_an_earlier_model(task, 
     )
     as_of_an_earlier_release("old")
     with monkeypatch.context() as as_of_1_0_0:
-        as_of_1_0_0.setattr(seen_prompts, "_without_record", lambda model: seen_prompts.NOTHING)
+        as_of_1_0_0.setattr(seen_prompts, "_without_record", lambda model: seen_prompts.NO_DIGESTS)
         raft.align(**flags, model_name_or_path="old/final", output_dir="run")
     raft.align(output_dir="run", resume=True, num_raft_iteration=2)
     assert len(read_jsonl(Path("run/held_out/0002.jsonl"))) == 20
@@ -514,7 +514,7 @@ def test_a_model_on_the_hub_is_read_only_from_the_cache(monkeypatch):
 
 def test_a_run_reads_the_record_of_its_model_once(monkeypatch):
     reads = []
-    monkeypatch.setattr(seen_prompts, "_without_record", lambda model: reads.append(model) or seen_prompts.NOTHING)
+    monkeypatch.setattr(seen_prompts, "_without_record", lambda model: reads.append(model) or seen_prompts.NO_DIGESTS)
     raft.align(model_name_or_path="model", dataset_path="all.jsonl", output_dir="run", **SHORT)
     assert reads == ["model"]
 

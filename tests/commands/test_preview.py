@@ -16,7 +16,7 @@ from raft.cli.arguments import from_dict
 from raft.cli.main import main
 from raft.commands.preview import Piece, Tokens, painted, pieces_of
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.tokens.encoding import unpack
+from raft.data.tokens.token_rows import unpack
 from raft.stages import dpo, reward_modeling, sft
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig

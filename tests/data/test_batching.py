@@ -13,9 +13,9 @@ from transformers import AutoModelForCausalLM
 from raft.data.tokens.batching import (
     IGNORED,
     PACKED,
+    batching_for_pairs,
     collate,
     min_padding_groups,
-    of_pairs,
     pad_left,
     pad_right,
     padded,
@@ -23,8 +23,7 @@ from raft.data.tokens.batching import (
     shard_neighbours,
     shard_step,
 )
-from raft.data.tokens.encoding import TokenRow, pack
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, pack
 from raft.engine.losses import next_token_loss
 from raft.models.forward import target_logits
 
@@ -98,23 +97,23 @@ def scored_pair(chosen: list[int], rejected: list[int], margin: float = 0.0) -> 
 
 def test_pairs() -> None:
     pairs = [scored_pair([1, 2, 3], [1, 4], 0.5), scored_pair([5], [5, 6])]
-    batch = of_pairs(padded(PAD)).collate(pairs)
+    batch = batching_for_pairs(padded(PAD)).collate(pairs)
     assert batch.input_ids.tolist() == [[1, 2, 3], [5, PAD, PAD], [1, 4, PAD], [5, 6, PAD]]
     assert batch.attention_mask.tolist() == [[1, 1, 1], [1, 0, 0], [1, 1, 0], [1, 1, 0]]
-    assert batch.of_pairs["margin"].tolist() == [0.5, 0.0]
+    assert batch.pair_values["margin"].tolist() == [0.5, 0.0]
     assert batch.weight == 2
 
 
 def test_pairs_with_a_shared_prefix() -> None:
     pairs = [scored_pair([1, 1, 1, 2, 3, 9], [1, 1, 1, 2, 4, 5, 9], 0.5), scored_pair([7, 9], [8, 9])]
-    batch = of_pairs(PACKED).collate(pairs)
+    batch = batching_for_pairs(PACKED).collate(pairs)
     assert batch.input_ids.tolist() == [[1, 1, 1, 2, 3, 9, 4, 5, 9, 7, 9, 8, 9]]
     assert batch.position_ids.tolist() == [[0, 1, 2, 3, 4, 5, 4, 5, 6, 0, 1, 0, 1]]
     assert batch.ends[1].tolist() == [5, 10, 8, 12]  # the chosen responses first
-    assert batch.of_pairs["margin"].tolist() == [0.5, 0.0]
+    assert batch.pair_values["margin"].tolist() == [0.5, 0.0]
     assert batch.weight == 2
-    assert [*map(of_pairs(PACKED).length, pairs)] == [9, 4]
-    assert [*map(of_pairs(padded(PAD)).length, pairs)] == [7, 2]
+    assert [*map(batching_for_pairs(PACKED).length, pairs)] == [9, 4]
+    assert [*map(batching_for_pairs(padded(PAD)).length, pairs)] == [7, 2]
 
 
 def test_padding() -> None:

@@ -4,7 +4,7 @@ import pickle
 import tracemalloc
 from dataclasses import asdict
 
-from raft.data.tokens.encoding import pack
+from raft.data.tokens.token_rows import pack
 
 
 def test_compact_rows_are_equal_and_small():

@@ -14,16 +14,15 @@ from raft.core.internals.of_transformers import token_ids
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.tokens import large_data
-from raft.data.tokens.encoding import encode_rows
-from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.data.tokens import encoding
+from raft.data.tokens.encoding import encode_preferences, encode_rows, encode_scored_pairs
 from raft.rollout.prompts import encode_prompts
 
 
 @pytest.fixture(autouse=True)
 def three_cores(monkeypatch):
     monkeypatch.setattr(concurrency, "num_cores", lambda: 3)
-    monkeypatch.setattr(large_data, "ROWS_AT_ONCE", 3)
+    monkeypatch.setattr(encoding, "ROWS_AT_ONCE", 3)
 
 
 def conversations(rows, template):
@@ -45,7 +44,7 @@ def test_results_and_counts_are_those_of_one_part(tiny_model, columns, encode, m
     rows = [parse_row({"prompt": text, **columns}, f"rows:{i}")[0] for i, text in enumerate(texts)]
     template = ConversationTemplate(AutoTokenizer.from_pretrained(tiny_model))
     found, counts = encode(rows, template)
-    monkeypatch.setattr(large_data, "ROWS_AT_ONCE", 99)
+    monkeypatch.setattr(encoding, "ROWS_AT_ONCE", 99)
     expected, all_counts = encode(rows, template)
     assert found == expected
     assert ([*counts.items()], vars(counts)) == ([*all_counts.items()], vars(all_counts))

@@ -16,8 +16,9 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import FOREIGN_TOKENS, TokenRow, encode_rows, encode_scored, pack
-from raft.data.tokens.preferences import encode_scored_pairs
+from raft.data.tokens.conversations import FOREIGN_TOKENS
+from raft.data.tokens.encoding import encode_rows, encode_scored, encode_scored_pairs
+from raft.data.tokens.token_rows import TokenRow, pack
 from raft.models.forward import target_logits
 from raft.rollout.prompts import encode_prompts
 from tests.conftest import SENTENCES

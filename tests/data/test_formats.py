@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raft.core.errors import UserError
-from raft.data.dialogues import Message
 from raft.data.formats import parse_row
+from raft.data.messages import Message
 from raft.data.rows import FORMATS, Row, Tally
 
 

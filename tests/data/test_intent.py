@@ -11,12 +11,12 @@ from transformers import AutoTokenizer
 
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import LOSS_KEYS
 from raft.data.formats import SKIPPED_NO_LOSS, SKIPPED_UNWANTED, parse_row
 from raft.data.loading import CUT_UNANSWERED, Dataset, load_rows
+from raft.data.messages import LOSS_KEYS
 from raft.data.rows import Row
-from raft.data.tokens.encoding import IDENTICAL, TRUNCATED, encode_rows
-from raft.data.tokens.preferences import encode_scored_pairs
+from raft.data.tokens.conversations import TRUNCATED
+from raft.data.tokens.encoding import IDENTICAL, encode_rows, encode_scored_pairs
 
 
 @pytest.fixture(scope="module")

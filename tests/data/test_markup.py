@@ -5,7 +5,7 @@ from raft.data.chat.sampled_text import sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.chat.tool_calls import with_tools
-from raft.data.dialogues import assistant, user
+from raft.data.messages import assistant, user
 from tests.thinkers import END, thinker
 
 CHAT = [user("A"), assistant("B")]

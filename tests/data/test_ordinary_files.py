@@ -17,10 +17,10 @@ import pytest
 from raft.cli.arguments import parse
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.data.dialogues import assistant, user
 from raft.data.files import streams
-from raft.data.files.values import iter_values
+from raft.data.files.raw_rows import iter_values
 from raft.data.loading import load_rows
+from raft.data.messages import assistant, user
 from raft.data.reading import ReadingConfig
 from raft.runs.files import write_jsonl
 from raft.stages.sft_config import SFTConfig

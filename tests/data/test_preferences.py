@@ -9,9 +9,9 @@ from transformers import AutoTokenizer
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.tokens.batching import PACKED, of_pairs, padded
-from raft.data.tokens.encoding import TokenRow, encode_rows
-from raft.data.tokens.preferences import PreferencePair, encode_preferences
+from raft.data.tokens.batching import PACKED, batching_for_pairs, padded
+from raft.data.tokens.encoding import encode_preferences, encode_rows
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from tests.conftest import SENTENCES
 from tests.data.test_templates import FORGETFUL, STRICT, WITH_BOS
 
@@ -110,7 +110,7 @@ def pair_of(prompt: list[int], chosen: list[int], rejected: list[int], **values:
 def test_both_responses_follow_one_prompt_by_hand() -> None:
     """The last token of a prompt is repeated before each response. The second prompt is too short to be shared."""
     pairs = [pair_of([1, 1, 1, 2, 3], [4, 5], [6]), pair_of([1, 2], [7], [8, 9])]
-    batch = of_pairs(PACKED).collate(pairs)
+    batch = batching_for_pairs(PACKED).collate(pairs)
     assert batch.input_ids.tolist() == [[1, 1, 1, 2, 3, 4, 5, 3, 6, 1, 2, 7, 1, 2, 8, 9]]
     assert batch.position_ids.tolist() == [[0, 1, 2, 3, 4, 5, 6, 4, 5, 0, 1, 2, 0, 1, 2, 3]]
     n = -100
@@ -125,6 +125,6 @@ def test_both_responses_follow_one_prompt_by_hand() -> None:
 def test_reference_logprobs_are_in_the_order_of_the_pairs(batching: Any) -> None:
     pairs = [pair_of([5], [2], [3], reference_logprobs=(-1.0, -2.0)), pair_of([1], [2], [3])]
     pairs[1] = replace(pairs[1], reference_logprobs=(-3.0, -4.0))
-    collate = of_pairs(batching).collate
-    assert collate(pairs).of_pairs["reference"].tolist() == [[-1.0, -2.0], [-3.0, -4.0]]
-    assert not collate([pair_of([1], [2], [3])]).of_pairs
+    collate = batching_for_pairs(batching).collate
+    assert collate(pairs).pair_values["reference"].tolist() == [[-1.0, -2.0], [-3.0, -4.0]]
+    assert not collate([pair_of([1], [2], [3])]).pair_values

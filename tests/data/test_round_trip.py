@@ -18,7 +18,7 @@ import raft
 from raft.cli.main import main
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.files.in_memory import keep
+from raft.data.files.in_memory import register_rows
 from raft.data.loading import load_rows
 from raft.data.reading import ReadingConfig
 from raft.data.tokens.encoding import encode_rows
@@ -151,7 +151,7 @@ def containers(rows):
 
 
 def meaning(data, kind, template, **flags):
-    path = data if isinstance(data, str) else keep("rows", data)
+    path = data if isinstance(data, str) else register_rows("rows", data)
     try:
         [row] = load_rows(path, kinds={kind}, reading=ReadingConfig(**flags)).rows
     except UserError as error:
@@ -272,7 +272,7 @@ def table(**columns):
 @pytest.mark.parametrize("rubric", [["Is kind", "Isn't long"], [{"criterion": "Is kind", "points": n} for n in (2, 3)]])
 def test_every_container_gives_the_same_rubric(rubric):
     for name, data in containers([{"prompt": "Hi", "rubric": rubric}]).items():
-        [row] = load_rows(data if isinstance(data, str) else keep("rows", data), kinds={"prompt"}).rows
+        [row] = load_rows(data if isinstance(data, str) else register_rows("rows", data), kinds={"prompt"}).rows
         assert criteria_in(row.extra["rubric"], name) == criteria_in(rubric, name)
 
 

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from raft.data import seen_prompts
-from raft.data.dialogues import user
+from raft.data.messages import user
 from raft.data.rows import Row
 from raft.data.split import split_rows
 from raft.rollout.samples import read_samples

@@ -9,7 +9,7 @@ from transformers import AutoTokenizer
 import raft
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import UNREADABLE, Call, with_tools
-from raft.data.dialogues import PREFILL
+from raft.data.messages import PREFILL
 from raft.rollout.episodes.episodes import Playing
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import with_calls_read

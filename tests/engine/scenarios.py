@@ -61,7 +61,7 @@ class Case:
 
 def rows_of(seed: int, num_rows: int) -> list[Any]:
     """Generate rows with very different lengths and fractions of targets."""
-    from raft.data.tokens.encoding import TokenRow
+    from raft.data.tokens.token_rows import TokenRow
 
     rng = random.Random(seed)
     rows = []

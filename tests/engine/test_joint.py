@@ -13,7 +13,7 @@ import torch
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossSums, NonfiniteStep
 from raft.engine.loop import train_step_jointly

@@ -7,7 +7,7 @@ import torch
 
 from raft.core import distributed
 from raft.data.tokens.batching import Batching, collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.losses import micro_batches
 
 

@@ -14,7 +14,7 @@ from transformers.modeling_utils import ALL_ATTENTION_FUNCTIONS
 from raft.algorithms.clipped_loss import clipped_loss
 from raft.core.config import LoraConfig, ModelConfig
 from raft.data.tokens.batching import Batch, collate, collate_packed
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine import losses
 from raft.engine.build import text_batching
 from raft.models.auto import load_causal_lm

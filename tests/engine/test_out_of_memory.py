@@ -10,7 +10,7 @@ import torch
 
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.data.tokens.batching import PACKED, padded, shard_rows
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.loop import Replay, train_steps

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM
 from raft.core import distributed
 from raft.core.config import TrainingConfig
 from raft.data.tokens.batching import Batching, collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.engine.losses import micro_batches

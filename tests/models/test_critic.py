@@ -11,7 +11,7 @@ from torch import nn
 
 from raft.core.config import LoraConfig, ModelConfig
 from raft.data.tokens.batching import collate, collate_packed, padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.critic import VALUES, Critic, critic_on_shared_base, load_critic
 from raft.models.forward import logprobs_per_token, target_logits

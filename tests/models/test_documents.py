@@ -22,8 +22,8 @@ from transformers import (
 )
 
 from raft.data.tokens.batching import IGNORED, collate_packed
-from raft.data.tokens.encoding import TokenRow, pack, unpack
 from raft.data.tokens.prefix_tree import Segment
+from raft.data.tokens.token_rows import TokenRow, pack, unpack
 from raft.engine.losses import next_token_loss
 from raft.models.packed_attention import attention_along, supports_packed_attention
 

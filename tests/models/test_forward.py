@@ -23,7 +23,7 @@ from transformers import (
 )
 
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import pack, unpack
+from raft.data.tokens.token_rows import pack, unpack
 from raft.engine.losses import next_token_loss
 from raft.models.forward import supports_packing
 from tests.conftest import NEWER_TRANSFORMERS

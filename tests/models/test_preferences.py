@@ -17,8 +17,8 @@ from transformers import (
 )
 
 from raft.core.config import LoraConfig, PreferenceLossConfig
-from raft.data.tokens.batching import PACKED, Batch, of_pairs, padded
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, Batch, batching_for_pairs, padded
+from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.losses import pair_logprobs, preference_loss
 from raft.functional.losses import LOSSES, REFERENCE_FREE
 from raft.models.loading import disable_dropout
@@ -42,7 +42,7 @@ PAIRS = [
 
 
 def batch_of(pairs: Sequence[PreferencePair], *, sharing: bool = False) -> Batch:
-    return of_pairs(PACKED if sharing else padded(0)).collate(pairs)
+    return batching_for_pairs(PACKED if sharing else padded(0)).collate(pairs)
 
 
 def build(config: Any, attention: str | None = "sdpa") -> Any:

@@ -19,9 +19,8 @@ from transformers import (
 
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
-from raft.data.tokens.batching import PACKED, of_pairs, pad_left, pad_right, padded
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, batching_for_pairs, pad_left, pad_right, padded
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.functional.losses import bradley_terry_loss
 from raft.models.forward import row_scores
 from raft.models.loading import cast
@@ -177,7 +176,7 @@ def build(config: Any) -> Any:
 
 
 def scores_and_gradients(model: Any, sharing: bool) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    batch = of_pairs(PACKED if sharing else padded(PAD)).collate(PAIRS)
+    batch = batching_for_pairs(PACKED if sharing else padded(PAD)).collate(PAIRS)
     assert batch.input_ids.shape == ((1, 29) if sharing else (8, 7))
     scores = row_scores(ScoringModel(model), batch)
     bradley_terry_loss(*scores.chunk(2), centering=0.1).backward()

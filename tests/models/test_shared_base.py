@@ -16,7 +16,7 @@ from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.core.precision import Dtype, StoredDtype
 from raft.data.tokens.batching import padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import build_policy
 from raft.engine.checkpoint import load_engine, save_engine
 from raft.engine.engine import Engine

@@ -8,10 +8,9 @@ from torch.nn.attention import varlen as kernels
 from transformers import AutoModelForCausalLM, AutoModelForSequenceClassification
 
 from benchmarks.speed.counts import count, draw_rows
-from raft.data.tokens.batching import PACKED, of_pairs, padded, shard_rows
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, batching_for_pairs, padded, shard_rows
 from raft.data.tokens.prefix_tree import Segment
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.models import packed_attention
 from raft.models.forward import PLAIN_SAMPLING, read_outputs, row_scores
 from raft.models.packed_attention import can_pack, enable_checkpointing
@@ -58,7 +57,7 @@ def test_a_tree_equals_separate_rows(tiny_model, kernel, scores, recomputes, in_
     model.train()
     if scores:
         pairs = [PreferencePair(*map(TokenRow.scored, (TEXTS[i], TEXTS[i + 3])), margin=0.0) for i in range(3)]
-        batch = of_pairs(PACKED).collate(pairs)
+        batch = batching_for_pairs(PACKED).collate(pairs)
         found = row_scores(ScoringModel(model), batch)
         expected = [model(torch.tensor([text])).logits[0, 0] for text in TEXTS]
     else:

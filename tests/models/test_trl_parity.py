@@ -9,9 +9,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.config import PreferenceLossConfig
-from raft.data.tokens.batching import PACKED, of_pairs
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, batching_for_pairs
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.losses import preference_loss, with_reference_logprobs
 
 pytest.importorskip("trl", reason="TRL is not installed")
@@ -53,7 +52,7 @@ def test_loss_and_gradient_equal_those_of_trl(
     expected = trainer.compute_loss(model.eval(), batch)
     gradients = torch.autograd.grad(expected, list(model.parameters()))
 
-    batching = of_pairs(PACKED)
+    batching = batching_for_pairs(PACKED)
     pairs = with_reference_logprobs(pairs_of(batch), reference.eval(), batching, name="reference")
     found = preference_loss(PreferenceLossConfig(loss_type, beta=0.05, **options))(model, batching.collate(pairs))
     loss = found.loss / len(pairs)

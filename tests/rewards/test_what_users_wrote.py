@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from raft.data.dialogues import user
+from raft.data.messages import user
 from raft.rewards.answers.rules import Math
 from raft.rewards.arithmetic import correct
 from raft.rewards.builtin_rules import Regex

@@ -14,7 +14,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core.config import LoraConfig
 from raft.data.tokens.batching import padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import perplexity, policy_statistics, reference_policy
 from raft.models.lora import attach
 from raft.rollout.decoding.backend import NativeBackend

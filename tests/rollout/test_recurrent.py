@@ -5,7 +5,7 @@ import torch
 
 from raft.core.config import ModelConfig
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.auto import load_causal_lm
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 
 from raft.data.tokens.batching import padded
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import response_logprobs, target_logits
 from raft.rollout.decoding import generate as sampler
 from raft.rollout.decoding.backend import NativeBackend

@@ -11,7 +11,7 @@ import torch
 from raft.cli import main as cli
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss

@@ -6,9 +6,9 @@ import pytest
 import yaml
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from raft.data.dialogues import assistant, user
+from raft.data.messages import assistant, user
 from raft.data.rows import Row
-from raft.data.tokens.options import rows_to_measure
+from raft.data.tokens.encoding import rows_to_measure
 from raft.runs.files import write_jsonl
 from raft.stages.offline import max_length
 from tests.published import raft

@@ -15,8 +15,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
-from raft.data.tokens.encoding import encode_rows
-from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.data.tokens.encoding import encode_preferences, encode_rows, encode_scored_pairs
 from raft.examples.calculator import calc
 from raft.rewards.functions.loading import register
 from raft.rollout.decoding.backend import Backend

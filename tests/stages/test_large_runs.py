@@ -11,7 +11,7 @@ import pytest
 from raft.algorithms.clipped_loss import corrected_for_sampler
 from raft.algorithms.loop import sampler_setup
 from raft.cli.main import main
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import onpolicy
 from tests.conftest import run_raft, run_ranks
@@ -113,7 +113,7 @@ from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.resources import located
 from raft.data.tokens.batching import collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine import losses
 from raft.engine.build import build_policy
 from raft.engine.checkpoint import load_engine, save_engine

@@ -7,7 +7,7 @@ import torch
 from transformers import AutoTokenizer, Phi3Config, Phi3ForCausalLM, Phi3ForSequenceClassification
 
 from raft.data.tokens.batching import PACKED, padded, shard_rows
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import response_logprobs, split_at_rope_switch
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate

@@ -20,8 +20,8 @@ from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from raft.data.rows import Tally
-from raft.data.tokens.encoding import encode_conversation, encode_scored
-from raft.data.tokens.preferences import encode_preferences, encode_scored_pairs
+from raft.data.tokens.conversations import encode_conversation
+from raft.data.tokens.encoding import encode_preferences, encode_scored, encode_scored_pairs
 from raft.examples.calculator import calc
 from raft.rewards.functions.loading import register
 from raft.rewards.models.pair_reader import PairReader

@@ -8,10 +8,9 @@ from random import Random
 import pytest
 
 from raft.cli.arguments import parse
-from raft.data.tokens.batching import PACKED, of_pairs, plan_epoch
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, batching_for_pairs, plan_epoch
 from raft.data.tokens.prefix_tree import paths_of
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.losses import micro_batches
 from raft.rollout.prompts import Prompt
 from raft.stages.align import AlignConfig
@@ -51,7 +50,7 @@ def test_the_plan_bounds_the_real_batches_closely(kind, limit):
     rows, batching = requests(64), PACKED
     if kind is DPOConfig:
         rows = [PreferencePair(row, replace(row, tokens=[*row.tokens[:-1], 7]), (0.0, 0.0)) for row in rows]
-        batching = of_pairs(PACKED)
+        batching = batching_for_pairs(PACKED)
     parts = planned(
         kind, rows, f"--micro_batch_tokens {limit} --gradient_accumulation_steps 2 --gradient_checkpointing false"
     )

@@ -16,9 +16,8 @@ from raft.cli.arguments import parse
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
 from raft.data.split import spread
-from raft.data.tokens.batching import of_pairs, padded
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import batching_for_pairs, padded
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.functional.losses import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
@@ -342,7 +341,7 @@ def test_options_reach_the_loss(monkeypatch: pytest.MonkeyPatch) -> None:
     """By hand: differences 1 with a margin of 2 * 0.5, 2 without a margin, and a tie."""
     options = PreferenceConfig("pairs.jsonl", margin_weight=2.0, label_smoothing=0.2, centering=0.1)
     scores = torch.tensor([2.0, 1.0, 0.5, 1.0, -1.0, 0.5])
-    batch = of_pairs(padded(0)).collate([scored_pair([1], [2], margin) for margin in (0.5, 0.0, 0.0)])
+    batch = batching_for_pairs(padded(0)).collate([scored_pair([1], [2], margin) for margin in (0.5, 0.0, 0.0)])
     monkeypatch.setattr("raft.stages.reward_modeling.row_scores", lambda model, batch: scores)
     found = preference_loss(options)(None, batch)
     loss, sums = found.loss, {name: value.item() for name, value in found.sums.items()}
@@ -364,9 +363,9 @@ def test_padding_fraction() -> None:
     """Steps of two pairs of lengths 4 + 4 and 2 + 2 without a shared prefix: 16 positions for 12 tokens."""
     pairs = [scored_pair([1, 2, 3, 4], [5, 6, 7, 8]), scored_pair([1, 2], [3, 4])]
     training = TrainingConfig(per_device_train_batch_size=2)
-    assert padding_fraction(pairs, training, 0, of_pairs(padded(0))) == 4 / 16
+    assert padding_fraction(pairs, training, 0, batching_for_pairs(padded(0))) == 4 / 16
     apart = TrainingConfig(per_device_train_batch_size=1, gradient_accumulation_steps=2)
-    assert padding_fraction(pairs, apart, 0, of_pairs(padded(0))) == 0
+    assert padding_fraction(pairs, apart, 0, batching_for_pairs(padded(0))) == 0
 
 
 def test_a_nan_loss_stops_the_run(

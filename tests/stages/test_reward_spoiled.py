@@ -14,9 +14,8 @@ import yaml
 from raft.cli.main import main
 from raft.core.config import ModelConfig
 from raft.data.rows import Row
-from raft.data.tokens.batching import PACKED, of_pairs, padded
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.batching import PACKED, batching_for_pairs, padded
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.functional.perturbations import KINDS
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.files import read_jsonl
@@ -115,7 +114,7 @@ def test_the_loss_by_hand(batching, monkeypatch):
     monkeypatch.setattr("raft.stages.reward_modeling.row_scores", lambda _, b: b.input_ids[tuple(b.ends)].float())
     rows = [TokenRow.scored([9, last]) for last in (3, 1, 5, 2, 6)]
     pairs = [PreferencePair(*rows[:2], margin=0.0), PreferencePair(*rows[2:4], margin=0.0, spoiled=rows[4])]
-    found = preference_loss(PreferenceConfig("pairs.jsonl"))(None, of_pairs(batching).collate(pairs))
+    found = preference_loss(PreferenceConfig("pairs.jsonl"))(None, batching_for_pairs(batching).collate(pairs))
     own = math.log1p(math.exp(-2)) + math.log1p(math.exp(-3))
     torch.testing.assert_close([found.sums["loss"].item(), found.loss.item()], [own, own + math.log1p(math.e)])
 

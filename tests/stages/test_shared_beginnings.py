@@ -13,10 +13,16 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from raft.cli.arguments import parse
-from raft.data.tokens.batching import PACKED, of_pairs, padded, shard_rows
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
-from raft.data.tokens.prefix_tree import SoftLimit, measuring_groups, num_tokens
+from raft.data.tokens.batching import (
+    PACKED,
+    SoftLimit,
+    batching_for_pairs,
+    measuring_groups,
+    num_tokens,
+    padded,
+    shard_rows,
+)
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import train_steps
 from raft.engine.losses import micro_batches, next_token_loss
@@ -74,8 +80,8 @@ def test_a_soft_limit_omits_only_a_long_beginning_of_all_rows():
 def test_pairs_count_their_prompt_once_too():
     """Each response has the question's last token, which predicts it: a pair adds 9 + 7 + 5 tokens."""
     pairs = [*map(pair, range(8))]
-    assert sizes(pairs, 310, of_pairs(PACKED)) == [200 + 4 * 21] * 2
-    assert sizes([pair(i, tools=i) for i in range(8)], SoftLimit(300), of_pairs(PACKED)) == [221] * 8
+    assert sizes(pairs, 310, batching_for_pairs(PACKED)) == [200 + 4 * 21] * 2
+    assert sizes([pair(i, tools=i) for i in range(8)], SoftLimit(300), batching_for_pairs(PACKED)) == [221] * 8
 
 
 def test_nothing_counts_once_that_is_not_shared():
@@ -96,7 +102,7 @@ def test_all_ranks_get_equally_many_micro_batches_and_none_is_idle():
 
 @pytest.mark.parametrize("are_pairs", [False, True])
 def test_no_batch_of_several_rows_exceeds_a_limit(are_pairs):
-    random, batching = Random(0), of_pairs(PACKED) if are_pairs else PACKED
+    random, batching = Random(0), batching_for_pairs(PACKED) if are_pairs else PACKED
 
     def draw():
         prompt = [5] * random.choice([1, 3, 20]) + random.choices([6, 7], k=8)

@@ -9,7 +9,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from raft.data.files.values import FORMATS, suffix_of
+from raft.data.files.raw_rows import FORMATS, suffix_of
 from raft.rewards.references import RATER, learned_in, specs_in, texts_of
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0

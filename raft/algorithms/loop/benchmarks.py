@@ -22,10 +22,11 @@ from raft.core.origins import is_given
 from raft.core.requirements import install_libraries
 from raft.core.resources import located
 from raft.core.terminal import note, warn_once
+from raft.data.cells import Readers, Role
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
-from raft.data.rows import Readers, Role, Row
-from raft.data.seen_prompts import NOTHING, Digests
+from raft.data.rows import Row
+from raft.data.seen_prompts import NO_DIGESTS, Digests
 from raft.rewards.answers.rules import FinalAnswer
 from raft.rewards.batches import RuleSource
 from raft.rewards.builtin_rules import Rule, declared, load_rule
@@ -91,7 +92,7 @@ class Benchmarks:
         self,
         config: OnPolicyConfig,
         template: ConversationTemplate | None,
-        seen: Digests = NOTHING,
+        seen: Digests = NO_DIGESTS,
         *,
         needs_new: bool = True,
     ) -> None:

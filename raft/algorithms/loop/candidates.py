@@ -24,9 +24,9 @@ from raft.data.chat.sampled_calls import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import THINK, THOUGHT, Reading, open_thoughts, read, split_thoughts, with_thoughts
 from raft.data.chat.tool_calls import with_calls
-from raft.data.dialogues import PREFILL, Message, parse_messages, user
-from raft.data.files.values import iter_values
-from raft.data.literals import structured
+from raft.data.files.raw_rows import iter_values
+from raft.data.messages import PREFILL, Message, parse_messages, user
+from raft.data.nested_values import parse_nested
 from raft.data.rows import plain_name
 from raft.functional.words import composed
 from raft.rewards.config import RewardConfig
@@ -384,9 +384,9 @@ def _prompt_and_response(row: object, source: str, *, is_json: bool) -> tuple[ob
 
 def _parse_prompt(prompt: object, source: str) -> Sequence[Message]:
     """Parse a prompt cell. A table stores messages as text, but a plain question can also look like a list."""
-    if isinstance(prompt, str) and not _is_dialogue(structured(prompt)):
+    if isinstance(prompt, str) and not _is_dialogue(parse_nested(prompt)):
         return [user(prompt)]
-    return parse_messages(structured(prompt), source, "prompt")
+    return parse_messages(parse_nested(prompt), source, "prompt")
 
 
 def _is_dialogue(value: object) -> bool:

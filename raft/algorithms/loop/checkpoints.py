@@ -246,7 +246,7 @@ class Checkpoints:
 
     def _seen_writer(self) -> Callable[[Path], None]:
         """Return a function that writes the digests of the prompts that the policy has seen by now."""
-        seen = self.seen.after(self.progress.cursor) if self.seen and distributed.is_main() else seen_prompts.NOTHING
+        seen = self.seen.after(self.progress.cursor) if self.seen and distributed.is_main() else seen_prompts.NO_DIGESTS
         return partial(seen_prompts.save, seen)
 
     def close(self) -> None:

@@ -43,7 +43,7 @@ from raft.core.config import (
 from raft.core.deciding import Default, derive, usual
 from raft.core.origins import Given, as_defaults, drop_derived
 from raft.data.reading import ReadingConfig
-from raft.data.tokens.sampled import SampledWith, loss_distribution_argument
+from raft.data.tokens.token_rows import SampledWith, loss_distribution_argument
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig

@@ -23,12 +23,13 @@ from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.loading import Dataset, listed, load_rows
-from raft.data.rows import Row
+from raft.data.loading import Dataset, load_rows
+from raft.data.rows import Row, format_counts
 from raft.data.seen_prompts import Digests, digests_of, union
 from raft.data.split import SamePrompts, spread
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow, encode_rows, refuse_unknown_ids
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.token_rows import TokenRow, refuse_unknown_ids
 from raft.engine.build import (
     initial_weights,
     num_embeddings,
@@ -117,7 +118,7 @@ def settle_prompts[C: OnPolicyConfig](
         for remark, count in counts.items():
             print(f"{count} prompts: {remark}")
         if data.skipped.left_out:
-            print(f"skipped: {listed(data.skipped.left_out)}")
+            print(f"skipped: {format_counts(data.skipped.left_out)}")
         if num_held_out < num_encoded:
             print(describe_left_out(num_encoded - num_held_out, "prompts"))
     return config, prompts, held_out_prompts, seen
@@ -181,7 +182,7 @@ def load_replayed_rows(config: OnPolicyConfig, template: ConversationTemplate) -
         rows, template, max_length=limit, flag=f"For {flag}, --prompt_max_length + --output_max_length"
     )
     if distributed.is_main():
-        counts = listed(data.skipped + encoded.counts)
+        counts = format_counts(data.skipped + encoded.counts)
         print(f"{len(encoded.rows)} supervised rows to replay" + (f"; {counts}" if counts else ""))
     return encoded.rows
 

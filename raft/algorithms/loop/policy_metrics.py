@@ -15,7 +15,8 @@ from raft.data.files.locations import HELD_OUT
 from raft.data.loading import load_rows
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow, encode_rows
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.models.forward import (
     RESPONSE_POSITION,

@@ -34,9 +34,9 @@ from raft.core.resources import located, named
 from raft.core.terminal import visible, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
-from raft.data.databases import PLACE, databases_at
+from raft.data.databases import COLUMN_PLACEHOLDER, databases_at
 from raft.data.files.locations import files_of, listed_paths, without_split
-from raft.data.files.values import in_memory, is_local, iter_values, suffix_of
+from raft.data.files.raw_rows import in_memory, is_local, iter_values, suffix_of
 from raft.models.adapter_settings import RECORD_FILE, adapter_base, is_adapter
 from raft.models.model_files import INDEX
 from raft.models.pretrained import check_model_path, model_in
@@ -202,7 +202,7 @@ def of_databases(places: str, flag: str) -> Parts:
     """Describe databases by their bytes. If a prompt's column fills in the path, use only the path's pattern."""
     parts: Parts = {}
     for number, location in enumerate(located(places, flag).split(","), 1):
-        if PLACE.search(location):
+        if COLUMN_PLACEHOLDER.search(location):
             parts[f"database {number}"] = location
         else:
             paths = [database.name for database in databases_at(location)]

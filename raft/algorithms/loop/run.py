@@ -41,7 +41,7 @@ from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, Sums
 from raft.models.endpoints import answer_cache

@@ -35,7 +35,7 @@ from raft.algorithms.loop.solutions import (
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import Message, assistant
+from raft.data.messages import Message, assistant
 from raft.data.split import spread
 from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.functional.resemblance import CommonText

@@ -11,7 +11,7 @@ from raft.data.chat.template_settings import SETTINGS_KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import read, with_thoughts
 from raft.data.chat.tool_calls import schemas_of, with_calls
-from raft.data.dialogues import PREFILL, Message, assistant, user
+from raft.data.messages import PREFILL, Message, assistant, user
 from raft.functional.resemblance import CommonText, Wording, WordingIndex, Words, distinct_words, resemblance
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample

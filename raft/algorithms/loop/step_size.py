@@ -21,7 +21,7 @@ from raft.algorithms.loop.defaults import TARGET_STEP, rate_scale
 from raft.algorithms.loop.progress import Progress
 from raft.core import distributed
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.models.forward import Predictions, kl_since, record_predictions, rounding_kl
 

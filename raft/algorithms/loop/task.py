@@ -15,14 +15,15 @@ from raft.algorithms.loop.task_file import settings_in
 from raft.core.config import require
 from raft.core.origins import is_given
 from raft.core.terminal import warn_once
+from raft.data.cells import Readers, Role
 from raft.data.chat.markup import SYSTEM
 from raft.data.files.in_memory import are_one_object
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import Dataset, load_rows, load_split
 from raft.data.reading import ReadingConfig
-from raft.data.rows import Readers, Role, Row
-from raft.data.seen_prompts import as_stored_in
-from raft.data.tool_rows import steps_of
+from raft.data.rows import Row
+from raft.data.seen_prompts import split_as_stored_run
+from raft.data.tool_rows import prompts_per_turn
 from raft.models.saved_task import ModelTask
 from raft.rewards import references
 from raft.rewards.config import RewardConfig
@@ -149,7 +150,7 @@ class Task:
         """Read the rows to train on, and the held-out ones."""
         data = load_split(self.dataset_path, self, max_rows=self.num_rows, **self._loader_options(kinds))
         run = self.splits.get(data.held_out_percentage or 0.0)
-        return self._without_contradictions(as_stored_in(run, data) if run else data)
+        return self._without_contradictions(split_as_stored_run(run, data) if run else data)
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
         """Read only the held-out rows. If their ``sources`` are known, no training row is parsed."""
@@ -169,7 +170,7 @@ class Task:
         if agent := self.agent:
             rows = [replace(row, messages=agent.equipped(row.messages, row.extra)) for row in rows]
         elif checks_calls(self.sources):
-            rows = [step for row in rows for step in steps_of(row)]
+            rows = [step for row in rows for step in prompts_per_turn(row)]
         return [row.with_system(self.system) for row in rows]
 
     def prompt_limit(self, data: Dataset, template: ConversationTemplate, room: int) -> int:
@@ -187,7 +188,7 @@ class Task:
         saved_task = ModelTask.of_tokenizer(tokenizer)
         if self.reading.template or not (saved_task and saved_task.template):
             return
-        if not any(saved_task.template._contents_of(prompt.messages[-1]["content"]) for prompt in prompts):
+        if not any(saved_task.template.column_texts_in(prompt.messages[-1]["content"]) for prompt in prompts):
             flag = f"--prompt_template {shlex.quote(saved_task.prompt_template or '')}"
             warn_once(f"{name} was trained with {flag}, and these prompts are built without it")
 

@@ -26,9 +26,8 @@ from raft.core.resources import located
 from raft.core.terminal import note
 from raft.data import seen_prompts
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.seen_prompts import as_in_run
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.large_data import compacted
+from raft.data.seen_prompts import with_stable_split
+from raft.data.tokens.token_rows import TokenRow, compacted
 from raft.engine.export import adopt_template
 from raft.models.saved_task import keep_tags_of_run
 from raft.rewards.candidate import with_all_columns
@@ -107,12 +106,12 @@ def settle_task[C: OnPolicyConfig](
     seen_by_model = seen_at_start(config)
     config = with_models_split(config, {config.model.model_name_or_path: seen_by_model})
     task = Task.of(config, agent)
-    data = as_in_run(task.split({"prompt"}), directory)
+    data = with_stable_split(task.split({"prompt"}), directory)
     has_tools = bool(config.acting.tools or config.acting.environment)
     keep_tags_of_run(template.tokenizer, directory, data.rows, has_tools=has_tools)
     takes_first = directory.kept.split == "end"
     seen_in_run = from_rank_0(
-        lambda: seen_prompts.recorded_in(directory.path) if directory.resumes else seen_prompts.NOTHING
+        lambda: seen_prompts.recorded_in(directory.path) if directory.resumes else seen_prompts.NO_DIGESTS
     )
     seen_before = seen_prompts.union(seen_by_model, seen_in_run)  # a resumed run may have had other data
     config, prompts, held_out, seen = settle_prompts(

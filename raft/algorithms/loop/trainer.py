@@ -18,7 +18,7 @@ from raft.core.config import TrainingConfig
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import NonfiniteHandler, Replay, rows_per_step, train_steps
 from raft.engine.sums import LossFn, Sums

@@ -100,7 +100,7 @@ def seen_beside_prompts(config: OnPolicyConfig, at_start: Digests) -> Digests:
 def seen_in_examples(path: str | None) -> Digests:
     """Digest the prompts of ``--sampling_examples``."""
     if not path:
-        return seen_prompts.NOTHING
+        return seen_prompts.NO_DIGESTS
     data = load_rows(path, kinds={"conversation"}, flag="--sampling_examples", say=lambda _: None)
     return seen_prompts.digests_of_rows(data.rows)
 

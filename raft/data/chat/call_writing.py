@@ -15,7 +15,7 @@ from raft.data.chat.probes import END_OF_THOUGHTS, PROBE, QUESTION_WITH_TOOLS, A
 from raft.data.chat.thoughts import split_thoughts, with_thoughts
 from raft.data.chat.tool_calls import OPENER, Call, split_calls, with_calls
 from raft.data.chat.tool_syntax import KEYS, NAME, PROBED, CallSyntax, common_end, common_start, learn_syntax
-from raft.data.dialogues import Message, assistant, user
+from raft.data.messages import Message, assistant, user
 
 SPOT = "ZQ9spot"  # marks the end of an answer in rendered text
 _PLACEHOLDER_BASE = 70707_80808_00000_00000  # base of the placeholder numbers that a template prints instead of values

@@ -14,7 +14,7 @@ from raft.data.chat.thought_layout import SPOT, opened_by
 from raft.data.chat.thoughts import THINK, THOUGHT, closing_of, leading_thoughts, opens_thoughts, with_thoughts
 from raft.data.chat.tool_calls import split_calls, uses_tools, with_tools
 from raft.data.chat.tool_turns import ToolTurns
-from raft.data.dialogues import PREFILL, Message, assistant
+from raft.data.messages import PREFILL, Message, assistant
 
 RenderAnswer = Callable[[Message], str]
 """An answer -> the text of one fixed conversation that ends with that answer."""

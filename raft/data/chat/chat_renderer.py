@@ -12,7 +12,7 @@ from raft.data.chat.served_tools import as_served, without_preamble
 from raft.data.chat.thought_layout import ThoughtLayout
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.chat.tool_calls import Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 
 
 @dataclass(frozen=True)

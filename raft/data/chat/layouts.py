@@ -18,7 +18,7 @@ from raft.data.chat.thoughts import THINK, with_thoughts
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.chat.tool_calls import schemas_of, uses_tools
 from raft.data.chat.tool_syntax import CallSyntax, in_markup
-from raft.data.dialogues import PREFILL, Message, assistant
+from raft.data.messages import PREFILL, Message, assistant
 
 MARKUP = {"system": "{}\n", "user": "###Human: {}\n", "assistant": "###Assistant:{}\n"}
 """The turns of ``--template human_assistant``."""

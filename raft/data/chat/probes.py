@@ -13,7 +13,7 @@ from raft.data.chat.jinja_template import apply_template
 from raft.data.chat.thoughts import REASONING_KEYS
 from raft.data.chat.tool_calls import Call, with_calls, with_tools
 from raft.data.chat.tool_syntax import KEYS, NAME, PROBED
-from raft.data.dialogues import Message, assistant, user
+from raft.data.messages import Message, assistant, user
 
 PROBE = "Xylophone"
 """Text that no template contains."""

@@ -13,7 +13,7 @@ from raft.data.chat.thought_layout import with_opening
 from raft.data.chat.thoughts import THINK, THOUGHT, leading_thoughts
 from raft.data.chat.tokenizing import MARK, WRITTEN
 from raft.data.chat.tool_calls import Call, schemas_of, split_calls, uses_tools, with_tools
-from raft.data.dialogues import PREFILL, Message
+from raft.data.messages import PREFILL, Message
 
 SPELLS_MARKUP = "message that spells control tokens: they stay text (--template raw parses them as control tokens)"
 OWN_ENDS = "text with its own BOS or EOS: not added again"

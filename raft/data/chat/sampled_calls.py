@@ -24,7 +24,7 @@ from raft.data.chat.tool_calls import (
     uses_tools,
     with_calls,
 )
-from raft.data.dialogues import PREFILL, Message
+from raft.data.messages import PREFILL, Message
 
 if TYPE_CHECKING:
     from raft.data.chat.templates import ConversationTemplate

@@ -34,7 +34,7 @@ from raft.data.chat.thinking_switch import ThinkingSwitch
 from raft.data.chat.tokenizing import USUAL, Rendering, TextEncoder
 from raft.data.chat.tool_syntax import common_end, common_start
 from raft.data.chat.tool_turns import ToolTurns
-from raft.data.dialogues import Message, user
+from raft.data.messages import Message, user
 
 
 class ConversationTemplate:

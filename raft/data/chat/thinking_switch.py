@@ -10,7 +10,7 @@ from typing import Any
 from raft.data.chat.jinja_template import apply_template
 from raft.data.chat.probes import QUESTION
 from raft.data.chat.template_settings import SETTINGS_KEY, settings_of
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 
 _PUBLISHED: tuple[tuple[str, Any, Any], ...] = (  # the setting, and its values for on and for off
     ("enable_thinking", True, False),  # Qwen3, SmolLM3, GLM, Gemma 4, Nemotron

@@ -20,7 +20,7 @@ from raft.data.chat.thoughts import (
     split_thoughts,
     with_thoughts,
 )
-from raft.data.dialogues import PREFILL, Message, assistant
+from raft.data.messages import PREFILL, Message, assistant
 
 SPOT = "ZQ7thought"  # marks the place of the thoughts in rendered text
 

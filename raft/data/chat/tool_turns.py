@@ -23,7 +23,7 @@ from raft.data.chat.tool_calls import (
     with_calls,
 )
 from raft.data.chat.tool_syntax import KEYS, CallSyntax, common_start, read_markup
-from raft.data.dialogues import Message, assistant
+from raft.data.messages import Message, assistant
 
 
 class ToolTurns:

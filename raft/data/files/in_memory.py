@@ -17,9 +17,8 @@ from typing import Any
 from raft.core import memory
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.data.files.arrow import Types, typed, types_of
 from raft.data.files.locations import split_of
-from raft.data.files.values import in_memory, splits_in_memory
+from raft.data.files.raw_rows import Types, in_memory, splits_in_memory, typed, types_of
 from raft.data.split import ROWS_THAT_SUFFICE
 
 PREFIX = "python:"
@@ -35,14 +34,14 @@ def is_collection(value: object) -> bool:
     )
 
 
-def keep(name: str, rows: Any) -> str:
+def register_rows(name: str, rows: Any) -> str:
     """Register the rows of the API argument ``name``. Return the pseudo-path ``python:NAME`` that commands load."""
     path = PREFIX + name
     for split_path in splits_in_memory.pop(path, []):
         del in_memory[split_path]
     if _has_splits(rows):
         in_memory[path] = ()
-        splits_in_memory[path] = [keep(f"{name}/{split}", part) for split, part in rows.items()]
+        splits_in_memory[path] = [register_rows(f"{name}/{split}", part) for split, part in rows.items()]
     else:
         original = rows
         if hasattr(rows, "collect_schema") and hasattr(rows, "collect"):  # a LazyFrame of polars
@@ -57,7 +56,7 @@ def start_streams(path: str, num_rows: int | None, *, takes_num_rows: bool) -> N
 
     A generator may use global random numbers, so it must run before the command seeds them.
     """
-    for rows in by_path(path).values():
+    for rows in rows_by_path(path).values():
         if isinstance(rows, _Stream):
             rows.num_rows, rows.takes_num_rows = num_rows, takes_num_rows
             if isinstance(rows.source, Iterator) and path not in splits_in_memory:
@@ -65,7 +64,7 @@ def start_streams(path: str, num_rows: int | None, *, takes_num_rows: bool) -> N
                     pass
 
 
-def by_path(path: str) -> dict[str, _Rows]:
+def rows_by_path(path: str) -> dict[str, _Rows]:
     """Return the rows at a path, or each of its splits; nothing for a file."""
     paths = splits_in_memory.get(path, [path])
     return {name: rows for name in paths if isinstance(rows := in_memory.get(name), _Rows)}
@@ -73,7 +72,7 @@ def by_path(path: str) -> dict[str, _Rows]:
 
 def are_one_object(first: str, second: str) -> bool:
     """Whether the caller passed the same Python object for both paths."""
-    object_ids = [[id(rows.given) for rows in by_path(path).values()] for path in (first, second)]
+    object_ids = [[id(rows.given) for rows in rows_by_path(path).values()] for path in (first, second)]
     return bool(object_ids[0]) and object_ids[0] == object_ids[1]
 
 
@@ -278,7 +277,7 @@ class _Stream(_Rows):
 #
 # Rows are converted to plain values, because a rule would otherwise compare an answer with the text "tensor(2)".
 
-libraries: dict[str, str] = {}
+array_libraries: dict[str, str] = {}
 """Column -> "torch" or "numpy", if its original values were arrays of that library."""
 ARRAYS_REMEDY = "Tensors and NumPy values in rows become numbers and lists: use x for x.item(), or torch.as_tensor(x)"
 _CLASSES = {"torch": "Tensor", "numpy": "ndarray"}
@@ -287,7 +286,7 @@ _CLASSES = {"torch": "Tensor", "numpy": "ndarray"}
 def remember_arrays(column: str, library: str) -> None:
     """Record the format of a column, or the module of its values, if it is that of torch or NumPy."""
     if library in _CLASSES and library in sys.modules:
-        libraries[column] = library
+        array_libraries[column] = library
 
 
 def library_of(value: Any) -> str:
@@ -300,7 +299,7 @@ def library_of(value: Any) -> str:
 
 def misses_arrays(error: BaseException) -> bool:
     """Whether an error suggests that user code expected a tensor or an array, but got the converted plain value."""
-    used_libraries = {*libraries.values()}
+    used_libraries = {*array_libraries.values()}
     if missing := re.match(r"'(?:bool|int|float|list)' object has no attribute '(\w+)'", str(error)):
         return any(hasattr(getattr(sys.modules[name], _CLASSES[name]), missing[1]) for name in used_libraries)
     mentions_list = (
@@ -312,7 +311,7 @@ def misses_arrays(error: BaseException) -> bool:
 def with_arrays(columns: Mapping[str, Any]) -> dict[str, Any]:
     """Turn the numbers in the remembered columns into the values of their library again."""
     return {
-        name: [_as_array(value, libraries[name]) for value in values] if name in libraries else values
+        name: [_as_array(value, array_libraries[name]) for value in values] if name in array_libraries else values
         for name, values in columns.items()
     }
 

@@ -13,10 +13,19 @@ from raft.core.requirements import install_libraries
 from raft.core.resources import GYM
 from raft.core.terminal import note, warn_once
 from raft.core.text_files import is_leftover
-from raft.data.files.arrow import typed, types_of
 from raft.data.files.gym_tasks import task_of
+from raft.data.files.raw_rows import (
+    FORMATS,
+    SUFFIXES,
+    in_memory,
+    is_local,
+    iter_values,
+    splits_in_memory,
+    suffix_of,
+    typed,
+    types_of,
+)
 from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_foreign
-from raft.data.files.values import FORMATS, SUFFIXES, in_memory, is_local, iter_values, splits_in_memory, suffix_of
 from raft.data.reading import ReadingConfig
 from raft.data.rows import plain_name
 

@@ -15,8 +15,8 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.data.dialogues import quote
 from raft.data.files.streams import MAX_LINE, TextFile, check_expansion, open_bytes, refuse_foreign
+from raft.data.messages import quote
 from raft.data.rows import plain_name
 
 SEPARATORS = ",\t;|"

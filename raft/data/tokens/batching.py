@@ -14,9 +14,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from raft.data.tokens.encoding import TokenRow, unpack
-from raft.data.tokens.preferences import PreferencePair
-from raft.data.tokens.prefix_tree import Segment, common_prefix_length, fill_to_limits, num_tokens, prefix_tree
+from raft.data.tokens.prefix_tree import MIN_SHARED, Segment, common_prefix_length, prefix_tree
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 
 IGNORED = -100
 
@@ -80,7 +79,7 @@ class Batch:
         values: name -> (B, L, ...), the rows' values per token; 0 at padding.
         owners: (B, L), the index in [0, R) of each token's row. A shared token has the index of one of its rows.
         ends: (2, R), the (row, column) in ``input_ids`` of each row's last token.
-        of_pairs: name -> (N, ...), values that belong to a whole preference pair.
+        pair_values: name -> (N, ...), values that belong to a whole preference pair.
     """
 
     input_ids: torch.Tensor
@@ -93,7 +92,7 @@ class Batch:
     values: dict[str, torch.Tensor] = field(default_factory=dict)
     owners: torch.Tensor = field(default_factory=lambda: torch.empty(0))
     ends: torch.Tensor = field(default_factory=lambda: torch.empty(0))
-    of_pairs: dict[str, torch.Tensor] = field(default_factory=dict)
+    pair_values: dict[str, torch.Tensor] = field(default_factory=dict)
 
     @property
     def targets(self) -> torch.Tensor:
@@ -245,10 +244,10 @@ def padded(pad_token_id: int) -> Batching:
     return Batching(row_length, partial(collate, pad_token_id=pad_token_id), count_tokens=_padded_size)
 
 
-def of_pairs(batching: Batching) -> Batching:
+def batching_for_pairs(batching: Batching) -> Batching:
     """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1.
 
-    Perturbed responses (``pair.spoiled``) come last. ``Batch.of_pairs["spoiled"]`` has the index of each one's pair.
+    Perturbed responses (``pair.spoiled``) come last. ``Batch.pair_values["spoiled"]`` has the index of each one's pair.
     """
 
     def collate_both(pairs: Sequence[PreferencePair]) -> Batch:
@@ -257,7 +256,7 @@ def of_pairs(batching: Batching) -> Batching:
         values = {name: torch.tensor([pair.values[name] for pair in pairs]) for name in pairs[0].values}
         if spoiled:
             values["spoiled"] = torch.tensor([*spoiled])
-        return replace(batch, weight=len(pairs), of_pairs=values)
+        return replace(batch, weight=len(pairs), pair_values=values)
 
     def length(pair: PreferencePair) -> int:
         rows = [row.tokens for row in pair.all_rows]
@@ -438,3 +437,97 @@ def min_padding_groups(lengths: Sequence[int], most: int, pass_cost: int) -> lis
         sizes.insert(0, end - starts[end])
         end = starts[end]
     return sizes
+
+
+LONG_PREFIX = 128
+"""Minimum tokens of a long shared prefix. A list of tools usually exceeds it, and a chat template's header does not."""
+
+
+class SoftLimit(int):
+    """A token limit for efficiency, not for memory. A long prefix that all rows of a batch share does not count.
+
+    Such a prefix would otherwise fill the limit, and force batches of one row. A batch has at most the limit plus the
+    length of one of its rows. A limit that protects a device's memory is a plain ``int``.
+    """
+
+
+MEASURING_LIMIT = SoftLimit(1024)
+
+
+class Neighbours:
+    """Rows in the order of their batches, and the sizes of the batches ``rows[start:stop]``.
+
+    Attributes:
+        num_shared_with_previous: for each row, the tokens that it shares with the row before it.
+    """
+
+    def __init__(self, rows: Sequence[Any], batching: Batching) -> None:
+        self._rows, self._batching = rows, batching
+        self.num_shared_with_previous: list[int] = []
+        self._within: list[list[int]] = []  # what each row's own sequences share, such as the prompt of a pair
+        beginnings = batching.beginnings
+        previous_prefix: list[int] = []
+        for row in rows:
+            prefixes = sorted(beginnings(row)) if beginnings else [[]]
+            self.num_shared_with_previous.append(common_prefix_length([previous_prefix, prefixes[0]]))
+            self._within.append([*map(common_prefix_length, pairwise(prefixes))])
+            previous_prefix = prefixes[-1]
+
+    def num_tokens(self, start: int, stop: int) -> int:
+        """Return an upper bound on a batch's tokens, given that segments below ``MIN_SHARED`` are not shared."""
+        saved = sum(max(0, length - (MIN_SHARED - 1)) for length in self._shared(start, stop))
+        return self._batching.size(self._rows[start:stop]) - saved
+
+    def excess(self, start: int, stop: int, limit: int) -> int:
+        """Count the tokens by which a batch exceeds a limit; negative if it has room."""
+        common = min(self._shared(start, stop), default=0)
+        omitted = common if isinstance(limit, SoftLimit) and common >= LONG_PREFIX else 0
+        return self.num_tokens(start, stop) - omitted - limit
+
+    def _shared(self, start: int, stop: int) -> list[int]:
+        return [
+            *self.num_shared_with_previous[start + 1 : stop],
+            *(length for row in self._within[start:stop] for length in row),
+        ]
+
+
+def num_tokens(rows: Sequence[Any], batching: Batching) -> int:
+    """Return an upper bound on a batch's tokens, including padding."""
+    return _as_batch(rows, batching).num_tokens(0, len(rows))
+
+
+def fills(rows: Sequence[Any], batching: Batching, limit: int) -> bool:
+    """Whether a batch has no room left under a limit."""
+    return _as_batch(rows, batching).excess(0, len(rows), limit) >= 0
+
+
+def _as_batch(rows: Sequence[Any], batching: Batching) -> Neighbours:
+    return Neighbours([rows[i] for i in batching.arranged(rows, range(len(rows)))], batching)
+
+
+def fill_to_limits(
+    rows: Sequence[Any], indices: Sequence[int], batching: Batching, max_rows: int, max_tokens: int
+) -> list[list[int]]:
+    """Group neighbouring rows into batches within both limits. A longer row gets one of its own."""
+    order = batching.arranged(rows, indices)
+    neighbours = Neighbours([rows[i] for i in order], batching)
+    shared = neighbours.num_shared_with_previous
+
+    def fits(start: int, stop: int) -> bool:
+        return stop - start <= max_rows and neighbours.excess(start, stop, max_tokens) <= 0
+
+    starts = [0]
+    for row in range(1, len(order)):
+        if fits(starts[-1], row + 1):
+            continue
+        # Cut earlier if that keeps this row together with the previous rows that share a long prefix with it.
+        cut = min(range(row, starts[-1], -1), key=shared.__getitem__)
+        saves_much = shared[row] - shared[cut] >= LONG_PREFIX
+        starts.append(cut if saves_much and fits(cut, row + 1) else row)
+    return [order[start:stop] for start, stop in pairwise([*starts, len(order)])]
+
+
+def measuring_groups(rows: Sequence[Any], batching: Batching, max_rows: int) -> list[list[int]]:
+    """Group row indices into batches for a measurement, under ``MEASURING_LIMIT`` instead of training's token limit."""
+    sides = batching.sides(rows, range(len(rows)))
+    return [group for side in sides for group in fill_to_limits(rows, side, batching, max_rows, MEASURING_LIMIT)]

@@ -1,101 +1,55 @@
-"""Encode rows as token rows: loss masks, length limits, packing. Dropped rows are counted."""
+"""Tokenise a data set for SFT, DPO or a reward model, within a length limit. Dropped rows are counted by reason."""
 
+import math
+import os
 from array import array
-from bisect import bisect_left, insort
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field, replace
-from itertools import compress, pairwise
-from typing import Literal
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, replace
+from heapq import nlargest
+from string import ascii_lowercase
 
-from raft.core.errors import UserError, brief
-from raft.data.chat.probes import PROBE
-from raft.data.chat.remarks import MERGED
-from raft.data.chat.sampled_calls import (
-    MALFORMED,
-    Called,
-    called_in_text,
-    is_malformed,
-    records_malformed_call,
-    with_sorted_turns,
-)
-from raft.data.chat.sampled_text import answer_text
+from raft.core.concurrency import map_in_forks
+from raft.core.environment import growing_heap
+from raft.core.errors import UserError
+from raft.core.internals.fast_tokenizing import remembering_words, rendering_many
+from raft.core.progress import tqdm
+from raft.core.terminal import warn_once
+from raft.data.chat.remarks import SPELLS_MARKUP
+from raft.data.chat.sampled_calls import MALFORMED, records_malformed_call
 from raft.data.chat.templates import ConversationTemplate, Segment, joined
-from raft.data.chat.thought_layout import opened_by, with_opening
-from raft.data.chat.thoughts import MARKUPS, THINK, closing_of
-from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, split_calls, uses_tools, with_calls
-from raft.data.dialogues import PREFILL, assistant
-from raft.data.leftovers import as_typed
-from raft.data.rows import Row, Tally, listed
-from raft.data.tokens.large_data import array_fields, compacted, encode_each
-from raft.data.tokens.options import ONLY_PROMPT, WITH_MARKUP, TrainOn, chosen_mask, last_span
-from raft.data.tokens.turns import has_unfinished_thoughts, in_their_mode, split_by_prompt, without_stripped_answers
+from raft.data.messages import assistant
+from raft.data.response_checks import with_end_tokens_restored
+from raft.data.rows import Row, Tally, format_counts
+from raft.data.tokens.conversations import (
+    OPEN_THOUGHTS,
+    TOO_LONG,
+    TRUNCATED,
+    Overlong,
+    TrainOn,
+    encode_conversation,
+    encode_for_sft,
+    has_unfinished_thoughts,
+    is_rejected,
+    sides_of,
+    with_thinking_mode,
+)
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, compacted, pack
 
-Overlong = Literal["drop", "truncate"]
-TOO_LONG = "dropped: too long"
-TRUNCATED = "truncated"
 IDENTICAL = "dropped: chosen and rejected are identical within the length limit"
-NO_RESPONSE = "dropped: no response within the length limit"
-CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
-_MALFORMED = f"dropped: {MALFORMED}"
-_REJECTED = "dropped: the chat template rejects it"
-_SEVERAL_CALLS = "dropped: a turn with several calls, of which the chat template writes only the first"
-OPEN_THOUGHTS = "dropped: an answer that does not close its thoughts"
-FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
-
-
-@array_fields(tokens="int32", loss_mask="bool", positions="int32")
-@dataclass(frozen=True)
-class TokenRow:
-    """A training row.
-
-    Attributes:
-        tokens: token IDs, length L.
-        loss_mask: length L; True where the token is a target of the loss.
-        positions: length L for packed rows (restarting at each document), else None.
-        source: file and line that the row is from, if any.
-        values: named values per token, each of length L, that a loss needs besides the tokens, such as advantages.
-            The value at position t belongs to token t, which is predicted from position t - 1.
-        weight: the row's share of the weight that normalises the step's loss; None: its number of targets.
-        last_response: the positions of the last response, set only if ``--train_on`` has changed the loss mask.
-    """
-
-    tokens: list[int]
-    loss_mask: list[bool]
-    positions: list[int] | None = None
-    source: str | None = field(default=None, compare=False)
-    values: Mapping[str, Sequence[float]] = field(default_factory=dict)
-    weight: int | None = None
-    last_response: range | None = field(default=None, compare=False, repr=False)
-
-    def __post_init__(self) -> None:
-        for name, values in self.values.items():
-            assert len(values) == len(self.tokens), f"{name}: {len(values)} values for {len(self.tokens)} tokens"
-
-    @classmethod
-    def scored(cls, tokens: Sequence[int]) -> TokenRow:
-        """Make a row without targets, which a reward model reads at its end."""
-        return cls([*tokens], [False] * len(tokens))
-
-    @property
-    def is_packed(self) -> bool:
-        """Whether the row holds several documents."""
-        return self.positions is not None and self.positions.count(0) > 1
-
-    @property
-    def num_targets(self) -> int:
-        """Number of tokens with a loss. The first token of a document is never predicted."""
-        if (positions := self.positions) is None:
-            return sum(self.loss_mask[1:])
-        return sum(has_loss and position > 0 for has_loss, position in zip(self.loss_mask, positions, strict=True))
+ROWS_AT_ONCE = 500  # rows that one process encodes before it reports back
+NUM_MEASURED = 64  # rows that rows_to_measure picks by each of its two estimates
+LENGTH_UNIT = 256  # tokens; a derived --max_length is a multiple of this
+NO_LIMIT = 10**9  # a max_length that no row reaches
+_LETTERS_AND_SPACE = f"{ascii_lowercase} ".encode()
 
 
 @dataclass
 class Encoded:
-    """Encoded rows, and counts of dropped ones."""
+    """Token rows, and the counts of dropped and truncated rows."""
 
-    rows: list[TokenRow] = field(default_factory=list)
-    counts: Tally = field(default_factory=Tally)
+    rows: list[TokenRow]
+    counts: Tally
 
 
 def encode_rows(
@@ -115,18 +69,18 @@ def encode_rows(
         overlong: drop rows over ``max_length``, or truncate them (plain text is split into several rows instead).
         packing: pack plain-text documents into rows of ``max_length``, separated by their positions.
         flag: the flag that sets ``max_length``, for errors.
-        compact: see ``raft.data.tokens.large_data``.
+        compact: store the token IDs in arrays, to save memory.
         train_on: the tokens of a conversation that have a loss, as in ``raft sft --train_on``.
     """
 
     def encode(row: Row, counts: Tally) -> list[TokenRow]:
         if row.kind == "text":
-            return [compacted(part, compact) for part in _encode_text(row, template, max_length, overlong, counts)]
-        return [
-            compacted(part, compact) for part in _encode_turns(row, template, max_length, overlong, counts, train_on)
-        ]
+            token_rows = _encode_text(row, template, max_length, overlong, counts)
+        else:
+            token_rows = encode_for_sft(row, template, max_length, overlong, counts, train_on)
+        return [compacted(token_row, compact) for token_row in token_rows]
 
-    rows = [*as_typed(rows, template.template)]
+    rows = [*with_end_tokens_restored(rows, template.template)]
     results, counts = encode_each(rows, encode)
     conversations: list[TokenRow] = []
     documents: list[TokenRow] = []
@@ -139,302 +93,8 @@ def encode_rows(
         document_tokens = [array("i", document.tokens) for document in documents]
         documents = pack(document_tokens, max_length, compact=compact)
     if not conversations and not documents:
-        raise UserError(
-            f"no row is left to train on within {max_length} tokens ({listed(counts)}). {flag} sets that limit, up to "
-            "the model's context."
-        )
+        raise _nothing_left("row", counts, max_length, flag)
     return Encoded(conversations + documents, counts)
-
-
-def _encode_turns(
-    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally, train_on: TrainOn
-) -> list[TokenRow]:
-    """Encode a conversation as one token row, or as several if its answers need prompts of their own."""
-    if not _is_episode(row) and is_rejected(row, template, counts):
-        return []
-    if has_unfinished_thoughts(row):
-        counts.add(OPEN_THOUGHTS, row.source)
-        return []
-    parts = [row]
-    if train_on == "responses":
-        parts = split_by_prompt(without_stripped_answers(row, template, counts), template)
-    elif train_on == "last_response" and template.thinking_switch:  # only the last answer decides the mode
-        parts = [replace(row, no_loss=row.no_loss | {*row.trained_answers[:-1]})]
-    of_parts = Tally()  # separate, so that the row counts only once for each reason
-    token_rows = [
-        encode_conversation(in_mode, template, max_length, overlong, of_parts, train_on=train_on)
-        for part in parts
-        for in_mode in in_their_mode([part], template, of_parts)
-    ]
-    for reason in of_parts.left_out:
-        counts.add(reason, row.source)
-    counts.remark(*of_parts.remarks, source=row.source)
-    return [token_row for token_row in token_rows if token_row]
-
-
-def encode_conversation(
-    row: Row,
-    template: ConversationTemplate,
-    max_length: int,
-    overlong: Overlong,
-    counts: Tally,
-    *,
-    train_on: TrainOn = "responses",
-    keeps_answers: bool = False,
-) -> TokenRow | None:
-    """Encode a conversation. If it is dropped, such as for its length, count the reason and return None.
-
-    A row that a run has sampled keeps its token IDs, if they are those of this tokenizer. Any other row is encoded
-    from its text. The side of a pair needs ``keeps_answers``, because it cannot be split into several rows.
-    """
-    options = max_length, overlong, counts, train_on, keeps_answers
-    if not _is_episode(row) or _has_reusable_episode_tokens(row, template):
-        return _encode_row(_with_calls_of_sample(row, template), template, *options)
-    as_messages = _with_episode_as_messages(row)
-    if as_messages is None:
-        counts.add(_MALFORMED, row.source)
-        return None
-    if row.response_tokens:
-        counts.remark(FOREIGN_TOKENS, source=row.source)
-    try:
-        return _encode_row(as_messages, template, *options)
-    except UserError:
-        with row.named():  # a rejected prompt is the user's error, unlike the turns that a model wrote
-            template.render_prompt(row.messages[:-1])
-        counts.add(_REJECTED, row.source)
-        return None
-
-
-def _sorted_response(row: Row, template: ConversationTemplate) -> tuple[list[int], list[bool]]:
-    """Return the sampled tokens with their arguments in the order that llama-server allows, and their loss mask."""
-    tokens = row.response_tokens or ()
-    loss_mask = _episode_mask(row) or [True] * len(tokens)
-    return with_sorted_turns(template, row.messages[:-1], row.extra.get("prompt_tail"), tokens, loss_mask)
-
-
-def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
-    """Write the calls of another model's sample so that this template can put them into its own form."""
-    if "sample_id" not in row.extra or _is_episode(row):
-        return row
-    if not (schemas := schemas_of(row.messages)) or _has_reusable_tokens(row, template):
-        return row
-    *prompt, answer = row.messages
-    called = Called.of_stored(row.extra) if row.response_tokens else None  # an edited sample has no tokens
-    called = called or called_in_text(answer["content"], schemas)
-    return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
-
-
-def _encode_row(
-    row: Row,
-    template: ConversationTemplate,
-    max_length: int,
-    overlong: Overlong,
-    counts: Tally,
-    train_on: TrainOn,
-    keeps_answers: bool,
-) -> TokenRow | None:
-    if records_malformed_call(row.messages) and not _episode_mask(row):
-        counts.add(_MALFORMED, row.source)
-        return None
-    if is_rejected(row, template, counts):
-        return None
-
-    reuses_tokens = _has_reusable_tokens(row, template)
-    if row.response_tokens is not None and not reuses_tokens:
-        counts.remark(FOREIGN_TOKENS, source=row.source)
-    if not reuses_tokens and _is_cut_off_sample(row):
-        counts.add(CUT_OFF, row.source)
-        return None
-    if not reuses_tokens and _loses_calls(row, template):
-        counts.add(_SEVERAL_CALLS, row.source)
-        return None
-
-    with row.named():
-        if reuses_tokens:
-            tokens, loss_mask = _encode_as_sampled(row, template, counts)
-        else:
-            segments = _segments_of(row, template, keeps_answers=keeps_answers)
-            if _leaves_thoughts_open(segments):
-                counts.add(OPEN_THOUGHTS, row.source)
-                return None
-            tokens, loss_mask = _encode_messages(row, segments, template, counts, train_on)
-    last_response = None
-    if train_on != "responses":
-        response_mask, loss_mask = loss_mask, chosen_mask(loss_mask, train_on, row)
-        last_response = last_span(response_mask[:max_length])
-        if not last_response and overlong == "truncate" and any(loss_mask[1:max_length]):
-            counts.remark(ONLY_PROMPT, source=row.source)
-    token_row = TokenRow(tokens, loss_mask, source=row.source, last_response=last_response)
-    return _within_limit(token_row, max_length, overlong, counts)
-
-
-def _segments_of(row: Row, template: ConversationTemplate, *, keeps_answers: bool) -> list[Segment]:
-    """Split a conversation into context and responses; see ``ConversationTemplate.segments``."""
-    # Rendering each earlier turn would take cubic time over all the rows that a long dialogue is split into.
-    is_one_turn = len(row.messages) > 3 and row.trained_answers == [len(row.messages) - 1]
-    last_only = is_one_turn and not uses_tools(row.messages) and template.rewrites_answers
-    return template.segments(row.messages, last_only=last_only, no_loss=row.no_loss, keeps_answers=keeps_answers)
-
-
-def _loses_calls(row: Row, template: ConversationTemplate) -> bool:
-    """Whether an answer with a loss has several calls, of which the chat template would write only the first."""
-    if not (uses_tools(row.messages) and template.layout.call_syntax) or template.layout.markup.writes_several_calls:
-        return False
-    answers = (turn for i, turn in enumerate(row.messages) if turn["role"] == "assistant" and i not in row.no_loss)
-    return any(len(split_calls(answer["content"])[1]) > 1 for answer in answers)
-
-
-def _leaves_thoughts_open(segments: Sequence[Segment]) -> bool:
-    """Whether a response would be trained as unfinished thoughts, because its prompt opens them."""
-    opened = ((opened_by(before.text), after.text) for before, after in pairwise(segments) if after.is_response)
-    return any(opening in (THINK, *MARKUPS) and closing_of(opening) not in text for opening, text in opened)
-
-
-def _encode_messages(
-    row: Row, segments: list[Segment], template: ConversationTemplate, counts: Tally, train_on: TrainOn
-) -> tuple[list[int], list[bool]]:
-    """Encode the text of a conversation; return its token IDs and loss mask."""
-    counts.remark(*template.remarks(row.messages, segments), source=row.source)
-    if train_on == "responses" and not {*row.trained_answers} <= {segment.message_index for segment in segments}:
-        counts.remark("earlier answers not trained on: the chat template rewrites them", source=row.source)
-    if train_on in WITH_MARKUP and template.template == "chat":
-        text, full_text = "".join(segment.text for segment in segments), template.render_whole(row.messages)
-        if full_text != text and full_text.startswith(text):
-            segments = [*segments, Segment(full_text.removeprefix(text))]
-    encoded = template.encode_segments(segments)
-    if any(segment.is_separate and segment.is_response for segment in encoded):
-        counts.remark(MERGED, source=row.source)
-    return joined(encoded)
-
-
-def _encode_as_sampled(row: Row, template: ConversationTemplate, counts: Tally) -> tuple[list[int], list[bool]]:
-    """Encode the prompt of a sample, and append its sampled tokens; return the token IDs and the loss mask."""
-    counts.remark(*template.remarks(row.messages), source=row.source)
-    response, response_mask = _sorted_response(row, template)
-    tokens, loss_mask = template.encode(row.messages, response_tokens=response)
-    if _episode_mask(row):
-        loss_mask[-len(response_mask) :] = response_mask
-    return tokens, loss_mask
-
-
-def _within_limit(row: TokenRow, max_length: int, overlong: Overlong, counts: Tally) -> TokenRow | None:
-    """Truncate or drop a conversation that is too long, and drop one without a target; count both."""
-    source = row.source or ""
-    if len(row.tokens) > max_length:
-        if overlong == "drop":
-            counts.add(TOO_LONG, source)
-            return None
-        counts.remark(TRUNCATED, source=source)
-        row = replace(row, tokens=row.tokens[:max_length], loss_mask=row.loss_mask[:max_length])
-    if not row.num_targets:
-        counts.add(NO_RESPONSE, source)
-        return None
-    return row
-
-
-def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool:
-    """Whether to skip, and count, a row that the chat template rejects. False without ``--invalid_rows skip``."""
-    if not row.may_skip:
-        return False
-    prompt = row.messages[:-1] if row.kind == "conversation" else row.messages
-    try:
-        template.render_prompt(prompt)
-    except UserError:
-        counts.add(_REJECTED, row.source)
-        return True
-    return False
-
-
-def _is_cut_off_sample(row: Row) -> bool:
-    """Whether the row is a stored sample whose response stopped at the length limit."""
-    return "sample_id" in row.extra and row.extra.get("finish_reason") == "length"
-
-
-def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
-    """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
-    if _is_episode(row):
-        return _has_reusable_episode_tokens(row, template)
-    return _has_reusable_tokens(row, template) and _sorted_response(row, template)[0] == [*(row.response_tokens or ())]
-
-
-def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
-    """Whether a row has sampled token IDs that decode to its response with this tokenizer."""
-    if row.response_tokens is None:
-        return False
-    if _episode_mask(row):  # see _has_reusable_episode_tokens
-        return True
-    if not _starts_as_sampled(row, template):
-        return False
-    response = row.messages[-1]["content"].strip()
-    full_text = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
-    answer = answer_text(template.tokenizer, row.response_tokens, is_cut=True)
-    # The tokens may also have a stop string, which the response lacks.
-    return full_text.strip().startswith(response) or answer.strip().startswith(response)
-
-
-def _starts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
-    """Whether this template and the sampling model's agree on whether the prompt opens thoughts (``<think>``).
-
-    Two models may share a tokenizer and still differ in this.
-    """
-    before, tail = row.messages[:-1], row.extra.get("prompt_tail")
-    if not before or before[-1].get(PREFILL):
-        return True
-    opened = opened_by(template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}]).rpartition(PROBE)[2])
-    if isinstance(tail, str) and tail:
-        return opened_by(tail) == opened
-    if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
-        return True
-    sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
-    return with_opening(before, sampled, template.render_prompt) == sampled
-
-
-def _is_episode(row: Row) -> bool:
-    """Whether the row is a stored sample with all its turns in the column ``episode``."""
-    return bool(row.extra.get("episode")) and "response_mask" in row.extra
-
-
-def _episode_mask(row: Row) -> Sequence[int] | None:
-    """Return the loss mask of an episode's sampled tokens, which excludes the results of tools; None for other rows."""
-    if row.response_tokens and "episode" in row.extra:
-        return row.extra.get("response_mask")
-    return None
-
-
-def _has_reusable_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
-    """Whether the tokens of an episode are those of this tokenizer and template."""
-    tokens = row.response_tokens
-    mask = row.extra["response_mask"] or ()
-    if not tokens or len(mask) != len(tokens) or max(tokens) >= len(template.tokenizer):
-        return False
-    prompt_tail = row.extra.get("prompt_tail") or ""
-    with suppress(UserError):  # a template that rejects the prompt is reported later
-        if not template.render_prompt(row.messages[:-1]).endswith(prompt_tail):
-            return False
-    if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
-        return False  # these tokens spell the record of a malformed call, which no model wrote
-    start_of_answer = row.messages[-1]["content"][:8]
-    return start_of_answer in template.tokenizer.decode([*tokens])
-
-
-def _with_episode_as_messages(row: Row) -> Row | None:
-    """Replace a row's last answer by its episode's turns, which alone have a loss. None if a call is malformed."""
-    episode = row.extra["episode"]
-    turns = []
-    try:
-        for turn in episode:
-            calls = calls_in(turn.get("tool_calls") or [])
-            if is_malformed(turn["content"] or "", calls):
-                return None
-            turns.append({"role": turn["role"], "content": with_calls(turn["content"] or "", calls)})
-        last_answer = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
-    except ValueError, LookupError, TypeError, AttributeError:
-        raise UserError(
-            f'{row.source}: "episode": found {brief(episode)}, expected a list of messages with an answer.'
-        ) from None
-    prompt = row.messages[:-1]
-    messages = (*prompt, *turns[: last_answer + 1])
-    return replace(row, messages=messages, response_tokens=None, no_loss=frozenset(range(len(prompt))))
 
 
 def _encode_text(
@@ -453,47 +113,46 @@ def _encode_text(
     return [TokenRow(piece, [True] * len(piece), source=row.source) for piece in pieces if len(piece) > 1]
 
 
-def pack(documents: Sequence[Sequence[int]], max_length: int, *, compact: bool = False) -> list[TokenRow]:
-    """Pack documents (each at most ``max_length`` tokens) into rows: best fit, longest first.
+def encode_preferences(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    compact: bool = False,
+) -> tuple[list[PreferencePair], Tally]:
+    """Encode pairs for a policy, each response as ``raft sft`` would train on it; UserError if none is left.
 
-    Positions restart at every document, which keeps attention within it.
+    Overlong conversations are truncated at their end or dropped. A pair is also dropped if truncation removes all of a
+    response, or leaves two identical ones.
     """
-    bins = filled_bins([*map(len, documents)], max_length)
-    return [compacted(_packed_row([documents[i] for i in contents]), compact) for contents in bins]
+
+    def encode(row: Row, counts: Tally) -> PreferencePair | None:
+        side_counts = Tally()  # separate, so that the pair counts only once for each reason
+        sides = sides_of(row)
+        if has_unfinished_thoughts(sides[0]):  # the rejected side may have them, to teach the model to end its thoughts
+            counts.add(OPEN_THOUGHTS, row.source)
+            return None
+        chosen, rejected = (
+            encode_conversation(side, template, max_length, overlong, side_counts, keeps_answers=True)
+            for side in with_thinking_mode(sides, template, side_counts)
+        )
+        if chosen is None or rejected is None:
+            counts.add(next(iter(side_counts.left_out)), row.source)
+        elif chosen == rejected:
+            counts.add(IDENTICAL, row.source)
+        elif _prompt_tokens(chosen) != _prompt_tokens(rejected):
+            counts.add("dropped: the chat template rewrites the answers in which the pair differs", row.source)
+        else:
+            counts.remark(*side_counts.remarks, source=row.source)
+            return PreferencePair(compacted(chosen, compact), compacted(rejected, compact))
+        return None
+
+    return encode_each_pair(with_end_tokens_restored(rows, template.template), encode, max_length)
 
 
-def _packed_row(documents: Sequence[Sequence[int]]) -> TokenRow:
-    tokens: list[int] = []
-    positions: list[int] = []
-    for document in documents:
-        tokens += document
-        positions += range(len(document))
-    return TokenRow(tokens, [True] * len(tokens), positions)
-
-
-def unpack(rows: Iterable[TokenRow]) -> list[TokenRow]:
-    """Split packed rows into one row per document."""
-    documents: list[TokenRow] = []
-    for row in rows:
-        starts = [i for i, position in enumerate(row.positions or []) if position == 0]
-        if len(starts) < 2:
-            documents.append(row)
-            continue
-        for start, end in pairwise([*starts, len(row.tokens)]):
-            values = {name: per_token[start:end] for name, per_token in row.values.items()}
-            documents.append(TokenRow(row.tokens[start:end], row.loss_mask[start:end], values=values))
-    return documents
-
-
-def refuse_unknown_ids(rows: Iterable[TokenRow], num_ids: int, *, name: str, flag: str = "--dataset_path") -> None:
-    """Raise UserError for the first row with a token ID that the model ``name`` has no embedding for."""
-    for row in rows:
-        largest = max(row.tokens)
-        if largest >= num_ids:
-            raise UserError(
-                f"{row.source or flag}: token ID {largest} is out of range: {name} has {num_ids} embeddings. Wrong "
-                "tokenizer or response_tokens, or embeddings not resized?"
-            )
+def _prompt_tokens(row: TokenRow) -> list[int]:
+    return row.tokens[: row.loss_mask.index(True)]
 
 
 def encode_scored(
@@ -507,38 +166,144 @@ def encode_scored(
     return tokens, len(tokens) - sum(is_response)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Bin packing: assign documents to rows, and pack conversations as TRL's ``packing`` does.
+def encode_scored_pairs(
+    rows: Iterable[Row],
+    template: ConversationTemplate,
+    *,
+    max_length: int,
+    overlong: Overlong = "truncate",
+    compact: bool = False,
+) -> tuple[list[PreferencePair], Tally]:
+    """Encode pairs for a reward model, each side by :func:`encode_scored`; UserError if none is left.
+
+    Args:
+        overlong: drop pairs over ``max_length``, or truncate the start of their prompt, equally for both responses.
+    """
+
+    def encode(row: Row, counts: Tally) -> PreferencePair | None:
+        if is_rejected(row, template, counts):
+            return None
+        with row.named():
+            sides = [encode_scored(template, *side) for side in row.sides()]
+        max_excess = max(0, *(len(tokens) - max_length for tokens, _ in sides))
+        if max_excess and overlong == "drop":
+            counts.add(TOO_LONG, row.source)
+            return None
+
+        def truncated(tokens: list[int], response_start: int) -> tuple[TokenRow, int]:
+            # Both sides lose the same part of the prompt, so the comparison is fair and they still share a prefix.
+            num_removed = max(len(tokens) - max_length, min(max_excess, response_start))
+            return TokenRow.scored(tokens[num_removed:]), max(0, response_start - num_removed)
+
+        (chosen, chosen_start), (rejected, rejected_start) = (truncated(*side) for side in sides)
+        if chosen == rejected:
+            counts.add(IDENTICAL, row.source)
+            return None
+        counts.remark(*template.remarks(row.messages), source=row.source)
+        if max_excess:
+            counts.remark(TRUNCATED, source=row.source)
+        chosen, rejected = compacted(chosen, compact), compacted(rejected, compact)
+        return PreferencePair(chosen, rejected, margin=row.margin or 0.0, starts=(chosen_start, rejected_start))
+
+    return encode_each_pair(rows, encode, max_length)
 
 
-def filled_bins(lengths: Sequence[int], max_length: int) -> list[list[int]]:
-    """Return the document indices of each packed row, by best-fit decreasing."""
-    bins: list[list[int]] = []
-    free: list[tuple[int, int]] = []  # sorted (free tokens, row index) of the rows that are not full
-    for document, length in sorted(enumerate(lengths), key=lambda item: -item[1]):
-        slot = bisect_left(free, (length, -1))  # the document fits into this row and all later ones
-        if slot == len(free):
-            num_free, index = max_length, len(bins)
-            bins.append([])
+def without_lost_prompts(pairs: Iterable[PreferencePair], counts: Tally, max_length: int) -> list[PreferencePair]:
+    """Drop and count the pairs whose prompt was truncated away, so a reward model would see only a response."""
+    usable_pairs = []
+    for pair in pairs:
+        sides = zip(pair.rows, pair.starts, strict=True)
+        if any(response_start == 0 and len(row.tokens) >= max_length for row, response_start in sides):
+            counts.add("dropped: a response alone fills the length limit", pair.row.source if pair.row else "")
         else:
-            num_free, index = free.pop(slot)
-        bins[index].append(document)
-        if num_free > length:
-            insort(free, (num_free - length, index))
-    return bins
+            usable_pairs.append(pair)
+    if not usable_pairs:
+        raise _nothing_left("pair", counts, max_length)
+    return usable_pairs
 
 
-def packed_chats(rows: Sequence[TokenRow], max_length: int) -> list[TokenRow]:
-    """Pack encoded conversations into rows of up to ``max_length`` tokens, keeping their loss masks and values."""
-    bins = filled_bins([len(row.tokens) for row in rows], max_length)
-    return [_joined([rows[i] for i in contents]) for contents in bins]
+def encode_each_pair(
+    rows: Iterable[Row], encode: Callable[[Row, Tally], PreferencePair | None], max_length: int
+) -> tuple[list[PreferencePair], Tally]:
+    """Apply ``encode``, which returns None for a dropped pair. Return pairs and counts; UserError if none is left."""
+
+    def encode_well_formed(row: Row, counts: Tally) -> PreferencePair | None:
+        if any(records_malformed_call([*before, assistant(text)]) for before, text in row.sides()):
+            counts.add(f"dropped: {MALFORMED}", row.source)
+            return None
+        return encode(row, counts)
+
+    rows = [*rows]
+    results, counts = encode_each(rows, encode_well_formed)
+    pairs = [replace(pair, row=row) for pair, row in zip(results, rows, strict=True) if pair]
+    if not pairs:
+        raise _nothing_left("pair", counts, max_length)
+    return pairs, counts
 
 
-def _joined(rows: Sequence[TokenRow]) -> TokenRow:
-    tokens, loss_mask, positions = list[int](), list[bool](), list[int]()
-    for row in rows:
-        tokens += row.tokens
-        loss_mask += row.loss_mask
-        positions += row.positions or range(len(row.tokens))
-    values = {name: [value for row in rows for value in row.values[name]] for name in rows[0].values}
-    return compacted(TokenRow(tokens, loss_mask, positions, values=values))
+def encode_each[T](rows: Sequence[Row], encode: Callable[[Row, Tally], T]) -> tuple[list[T], Tally]:
+    """Apply ``encode`` to each row, on several cores for a large data set. Return the results and the merged counts.
+
+    See :func:`map_in_forks` for the limits on ``encode``.
+    """
+
+    def encode_part(start: int) -> tuple[list[T], Tally]:
+        counts = Tally()
+        return [encode(row, counts) for row in rows[start : start + ROWS_AT_ONCE]], counts
+
+    results, total = list[T](), Tally()
+    is_large = len(rows) >= 10 * ROWS_AT_ONCE
+    hides_bar = not is_large or os.environ.get("RANK", "0") != "0"
+    with (
+        growing_heap(),
+        remembering_words() if is_large else nullcontext(),
+        rendering_many() if is_large else nullcontext(),
+        tqdm(total=len(rows), desc="encoding", unit="row", leave=False, disable=hides_bar) as bar,
+    ):
+        for part, counts in map_in_forks(encode_part, range(0, len(rows), ROWS_AT_ONCE)):
+            results += part
+            total = total.merged(counts)
+            bar.update(len(part))
+    if total[SPELLS_MARKUP] > max(2, len(rows) / 2):  # a few rows may quote a token
+        warn_once(
+            "the data spells the model's control tokens, which are read as ordinary text. If the prompts are already "
+            "in the chat format, pass --template raw. Otherwise delete the tokens. raft preview shows them."
+        )
+    return results, total
+
+
+def _nothing_left(unit: str, counts: Tally, max_length: int, flag: str = "--max_length") -> UserError:
+    return UserError(
+        f"no {unit} is left to train on within {max_length} tokens ({format_counts(counts)}). {flag} sets that limit, "
+        "up to the model's context."
+    )
+
+
+def rows_to_measure(rows: Sequence[Row], usual: int) -> list[Row]:
+    """Pick the rows to tokenise to find the longest one. Return [] if all clearly fit the ``usual`` ``--max_length``.
+
+    Plain texts are ignored, because long ones are split into several rows.
+    """
+    # A row has at most one token per byte. Half of the limit is reserved for the chat template's tokens.
+    long_rows = [row for row in rows if row.text is None and len(_utf8_text(row)) > usual // 2]
+    by_bytes = nlargest(NUM_MEASURED, long_rows, key=lambda row: len(_utf8_text(row)))
+    by_tokens = nlargest(NUM_MEASURED, long_rows, key=_estimated_tokens)
+    return [*{id(row): row for row in (*by_bytes, *by_tokens)}.values()]
+
+
+def _utf8_text(row: Row) -> bytes:
+    """Return the text of a conversation, or of the longer side of a pair."""
+    sides = [(row.messages, "")] if row.chosen is None else row.sides()
+    return max((f"{turns}{reply}".encode(errors="replace") for turns, reply in sides), key=len)
+
+
+def _estimated_tokens(row: Row) -> float:
+    """Count a quarter of a token for each lower-case letter or space, and a whole token for any other byte."""
+    text = _utf8_text(row)
+    num_other_bytes = len(text.translate(None, _LETTERS_AND_SPACE))
+    return len(text) / 4 + 0.75 * num_other_bytes
+
+
+def needed_length(lengths: Iterable[int], context: int) -> int:
+    """Round the longest length up to a multiple of ``LENGTH_UNIT``, capped at the model's ``context``."""
+    return min(LENGTH_UNIT * math.ceil(max(lengths) / LENGTH_UNIT), context)

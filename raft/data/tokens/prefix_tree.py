@@ -4,10 +4,10 @@ Rows of a batch often start alike: with the system message, and with the prompt 
 ``1 2 3 4``, ``1 2 3 7 8`` and ``1 2 3 7 9`` become the segments ``1 2 3``, ``4``, ``7``, ``8`` and ``9``.
 """
 
-from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import groupby, pairwise
-from typing import Any, Protocol
+from itertools import groupby
+from typing import Any
 
 MIN_SHARED = 4
 """Minimum tokens of a shared prefix. Shorter ones are repeated, since each segment adds an attention call per layer."""
@@ -133,116 +133,3 @@ def common_prefix_length(sequences: Sequence[Any]) -> int:
 def _by_length(rows: Sequence[Sequence[int]], batch_size: int) -> list[list[int]]:
     order = sorted(range(len(rows)), key=lambda i: (-len(rows[i]), i))
     return [order[at : at + batch_size] for at in range(0, len(order), batch_size)]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Group rows into batches under a token limit, counting a shared prefix once.
-#
-# Training, measurements and memory plans all count tokens with this code. A row can be a pair, or packed documents.
-
-LONG_BEGINNING = 128
-"""Minimum tokens of a long shared prefix. A list of tools usually exceeds it, and a chat template's header does not."""
-
-
-class SoftLimit(int):
-    """A token limit for efficiency, not for memory. A long prefix that all rows of a batch share does not count.
-
-    Such a prefix would otherwise fill the limit, and force batches of one row. A batch has at most the limit plus the
-    length of one of its rows. A limit that protects a device's memory is a plain ``int``.
-    """
-
-
-MEASURING_LIMIT = SoftLimit(1024)
-
-
-class Batcher(Protocol):
-    """The part of ``raft.data.tokens.batching.Batching`` that counts tokens."""
-
-    @property
-    def beginnings(self) -> Callable[[Any], list[list[int]]] | None:
-        """A function that returns the shareable prefix of each sequence in a row; None without prefix sharing."""
-
-    def size(self, rows: Sequence[Any]) -> int:
-        """Count the tokens of a batch without sharing."""
-
-    def arranged(self, rows: Sequence[Any], indices: Iterable[int]) -> list[int]:
-        """Sort the indices of rows so that neighbours are best batched together."""
-
-    def sides(self, rows: Sequence[Any], indices: Sequence[int]) -> list[Sequence[int]]:
-        """Separate the indices of rows that must not share a batch."""
-
-
-class Neighbours:
-    """Rows in the order of their batches, and the sizes of the batches ``rows[start:stop]``.
-
-    Attributes:
-        with_previous: for each row, the tokens that it shares with the row before it.
-    """
-
-    def __init__(self, rows: Sequence[Any], batching: Batcher) -> None:
-        self._rows, self._batching = rows, batching
-        self.with_previous: list[int] = []
-        self._within: list[list[int]] = []  # what each row's own sequences share, such as the prompt of a pair
-        beginnings = batching.beginnings
-        previous_prefix: list[int] = []
-        for row in rows:
-            prefixes = sorted(beginnings(row)) if beginnings else [[]]
-            self.with_previous.append(common_prefix_length([previous_prefix, prefixes[0]]))
-            self._within.append([*map(common_prefix_length, pairwise(prefixes))])
-            previous_prefix = prefixes[-1]
-
-    def num_tokens(self, start: int, stop: int) -> int:
-        """Return an upper bound on a batch's tokens, given that segments below ``MIN_SHARED`` are not shared."""
-        saved = sum(max(0, length - (MIN_SHARED - 1)) for length in self._shared(start, stop))
-        return self._batching.size(self._rows[start:stop]) - saved
-
-    def excess(self, start: int, stop: int, limit: int) -> int:
-        """Count the tokens by which a batch exceeds a limit; negative if it has room."""
-        common = min(self._shared(start, stop), default=0)
-        omitted = common if isinstance(limit, SoftLimit) and common >= LONG_BEGINNING else 0
-        return self.num_tokens(start, stop) - omitted - limit
-
-    def _shared(self, start: int, stop: int) -> list[int]:
-        return [*self.with_previous[start + 1 : stop], *(length for row in self._within[start:stop] for length in row)]
-
-
-def num_tokens(rows: Sequence[Any], batching: Batcher) -> int:
-    """Return an upper bound on a batch's tokens, including padding."""
-    return _as_batch(rows, batching).num_tokens(0, len(rows))
-
-
-def fills(rows: Sequence[Any], batching: Batcher, limit: int) -> bool:
-    """Whether a batch has no room left under a limit."""
-    return _as_batch(rows, batching).excess(0, len(rows), limit) >= 0
-
-
-def _as_batch(rows: Sequence[Any], batching: Batcher) -> Neighbours:
-    return Neighbours([rows[i] for i in batching.arranged(rows, range(len(rows)))], batching)
-
-
-def fill_to_limits(
-    rows: Sequence[Any], indices: Sequence[int], batching: Batcher, max_rows: int, max_tokens: int
-) -> list[list[int]]:
-    """Group neighbouring rows into batches within both limits. A longer row gets one of its own."""
-    order = batching.arranged(rows, indices)
-    neighbours = Neighbours([rows[i] for i in order], batching)
-    shared = neighbours.with_previous
-
-    def fits(start: int, stop: int) -> bool:
-        return stop - start <= max_rows and neighbours.excess(start, stop, max_tokens) <= 0
-
-    starts = [0]
-    for row in range(1, len(order)):
-        if fits(starts[-1], row + 1):
-            continue
-        # Cut earlier if that keeps this row together with the previous rows that share a long prefix with it.
-        cut = min(range(row, starts[-1], -1), key=shared.__getitem__)
-        saves_much = shared[row] - shared[cut] >= LONG_BEGINNING
-        starts.append(cut if saves_much and fits(cut, row + 1) else row)
-    return [order[start:stop] for start, stop in pairwise([*starts, len(order)])]
-
-
-def measuring_groups(rows: Sequence[Any], batching: Batcher, max_rows: int) -> list[list[int]]:
-    """Group row indices into batches for a measurement, under ``MEASURING_LIMIT`` instead of training's token limit."""
-    sides = batching.sides(rows, range(len(rows)))
-    return [group for side in sides for group in fill_to_limits(rows, side, batching, max_rows, MEASURING_LIMIT)]

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.data.cells import json_value
+from raft.data.nested_values import json_value
 from raft.evaluation.probe.findings import FEW_CUT_OFF, Findings, paired_differences
 from raft.evaluation.probe.trials import ExampleSearch, Trial, Trials
 from raft.functional.selection import Estimate, difference_estimate, mean_estimate

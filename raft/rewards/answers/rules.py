@@ -13,9 +13,9 @@ from raft.core.requirements import install_libraries
 from raft.core.terminal import warn_once
 from raft.data.cells import WholeFloat
 from raft.data.chat.thoughts import names_markup
-from raft.data.literals import structured
+from raft.data.nested_values import parse_nested
 from raft.data.other_columns import choices_of
-from raft.data.rows import CHOICES
+from raft.data.rows import CHOICE_COLUMNS
 from raft.rewards.answers import symbolic
 from raft.rewards.answers.check import (
     Verdict,
@@ -216,7 +216,7 @@ class Exact:
         """Raise UserError if the answers are indices of choices without ``index_from``."""
         refuse_indices(prompts, self.column, self.index_from)
         texts = (text for prompt in prompts if isinstance(text := prompt.column(self.column), str))
-        if list_as_text := next((text for text in texts if isinstance(structured(text), list)), None):
+        if list_as_text := next((text for text in texts if isinstance(parse_nested(text), list)), None):
             warn_once(
                 f"rule:exact: the {self.column} {brief(list_as_text, 80)} is a text, so a response must be all of it. "
                 "To accept each of its items, write it as a list in JSONL."
@@ -274,7 +274,7 @@ def refuse_indices(prompts: Sequence[Candidate], column: str, index_from: str) -
 
 def object_refusal(answer: object, column: str) -> NoScore:
     """Return the ``NoScore`` for an answer that is an object. It lists the fields and two ways to check them."""
-    fields = ", ".join(dict.fromkeys(str(name) for mapping in _objects(structured(answer)) for name in mapping))
+    fields = ", ".join(dict.fromkeys(str(name) for mapping in _objects(parse_nested(answer)) for name in mapping))
     remedy = f"Set column={column}.FIELD to the field with the answer ({fields:.200}), or compare the whole object"
     remedy = f"{remedy if fields else 'Compare the whole object'} with rule:json,column={column}"
     return NoScore(f"was given an {column} {_OBJECT_REASON}", f"found {brief(answer, 80)}, expected a text. {remedy}")
@@ -282,7 +282,7 @@ def object_refusal(answer: object, column: str) -> NoScore:
 
 def has_fields(text: str) -> bool:
     """Whether a text holds an object with named fields. An object with a single scalar field does not count."""
-    value = structured(without_fence(text))
+    value = parse_nested(without_fence(text))
     is_one_field = (
         isinstance(value, dict) and len(value) == 1 and not isinstance(next(iter(value.values())), dict | list)
     )
@@ -301,7 +301,7 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
     if answer is None:
         return NoScore(f"was given no {column}", "set column=NAME to the prompts' column with the answer")
     # Tables store objects as text. Parse only QA layouts: other JSON may be the exact text that a response must match.
-    if isinstance(cell := structured(answer), dict) and _has_qa_layout(cell):
+    if isinstance(cell := parse_nested(answer), dict) and _has_qa_layout(cell):
         answer = cell
     if _has_unsupported_object(answer):
         return object_refusal(answer, column)
@@ -321,7 +321,9 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
         expected = f"expected {index_from} to {len(choices) - 1 + int(index_from)} with index_from={index_from}"
         return NoScore(f"was given an {column} that is not the {_INDEX_REASON}", f"got {text}, {expected}")
     # The integer 1 with the choices ["1", "3"] is an index, not a choice's text. In a CSV cell, types are lost.
-    raw_choices = next((candidate.extra[name] for name in CHOICES if candidate.extra.get(name) is not None), None)
+    raw_choices = next(
+        (candidate.extra[name] for name in CHOICE_COLUMNS if candidate.extra.get(name) is not None), None
+    )
     is_choice_text = (
         answer in raw_choices if isinstance(raw_choices, list) else not isinstance(raw_choices, str) and answer == text
     )

@@ -13,7 +13,7 @@ from typing import ClassVar
 from raft.core.concurrency import num_cores
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
-from raft.data.dialogues import PREFILL
+from raft.data.messages import PREFILL
 from raft.rewards.code.cheating import (
     ALL_SKIPPED,
     GUARD_BUILTINS,

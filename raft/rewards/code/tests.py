@@ -15,7 +15,7 @@ from functools import lru_cache
 from typing import Any
 
 from raft.core.errors import brief
-from raft.data.literals import structured
+from raft.data.nested_values import parse_nested
 from raft.rewards.code.cheating import (
     FUNCTIONS,
     Function,
@@ -63,7 +63,7 @@ def read_tests(value: Any, columns: Mapping[str, Any], helpers: str = "") -> Ass
     Args:
         helpers: see :func:`raft.rewards.code.tests.assertions_of`.
     """
-    value = structured(value)
+    value = parse_nested(value)
     if isinstance(value, Mapping) and "test_cases" in value:
         return read_tests(value["test_cases"], columns, helpers)
     if isinstance(value, Mapping):
@@ -84,7 +84,7 @@ def read_tests(value: Any, columns: Mapping[str, Any], helpers: str = "") -> Ass
         return cases
     if not (value and all(isinstance(item, str) for item in items)):
         raise ValueError(f"found {brief(value, 80)}, {EXPECTED}")
-    setup = [_text(structured(columns.get(name)) or "") for name in SETUP_COLUMNS]
+    setup = [_text(parse_nested(columns.get(name)) or "") for name in SETUP_COLUMNS]
     try:
         return assertions_of("\n".join([*setup, *items]), str(columns.get("entry_point") or ""), helpers)
     except SyntaxError as error:
@@ -93,7 +93,7 @@ def read_tests(value: Any, columns: Mapping[str, Any], helpers: str = "") -> Ass
 
 def _function_name(columns: Mapping[str, Any]) -> Any:
     """Find the function to call in the other columns; LiveCodeBench has it in ``metadata``."""
-    metadata = structured(columns.get("metadata"))
+    metadata = parse_nested(columns.get("metadata"))
     in_metadata = metadata.get("func_name") if isinstance(metadata, Mapping) else None
     return columns.get("fn_name") or columns.get("entry_point") or in_metadata
 

@@ -22,8 +22,8 @@ from typing import Any
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import note, warn_once
-from raft.data.dialogues import assistant
 from raft.data.files import in_memory
+from raft.data.messages import assistant
 from raft.rewards.batches import Scores, score_in_batches
 from raft.rewards.functions import trl_arguments as trl
 from raft.rewards.functions.loading import describe, one_line, source_code

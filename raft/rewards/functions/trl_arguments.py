@@ -14,7 +14,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any
 
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.rewards.source import signature_of
 
 CONVERSATIONS = ("prompts", "completions")

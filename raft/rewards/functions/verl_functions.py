@@ -12,7 +12,7 @@ from typing import Any
 from raft.core.concurrency import completed
 from raft.core.errors import UserError
 from raft.core.terminal import is_trial, warn_once
-from raft.data.dialects import structured
+from raft.data.nested_values import parse_nested
 from raft.rewards.functions.trl_arguments import source_text
 from raft.rewards.source import signature_of
 
@@ -97,7 +97,7 @@ def lacks_prompt(function: Callable[..., Any]) -> str:
 
 def _verl_arguments(text: str, row: Mapping[str, Any], flag: str, parameters: Mapping[str, Any]) -> dict[str, Any]:
     """Build verl's keyword arguments for one response, from its text and its prompt's columns."""
-    reward_model = structured(row.get("reward_model"))
+    reward_model = parse_nested(row.get("reward_model"))
     truths = [reward_model.get(TRUTHS[0]) if isinstance(reward_model, Mapping) else None, *map(row.get, TRUTHS)]
     truth = next((value for value in truths if value is not None), None)
     if not {"reward_model", *TRUTHS} & row.keys() and any(name.startswith(TRUTHS[0]) for name in parameters):
@@ -105,7 +105,7 @@ def _verl_arguments(text: str, row: Mapping[str, Any], flag: str, parameters: Ma
             f"{flag}: no prompt has a ground truth, expected the column reward_model, {' or '.join(TRUTHS)}."
         )
     name = next(name for name in RESPONSES if name in parameters).removesuffix("s")
-    context = {"data_source": row.get("data_source"), "extra_info": structured(row.get("extra_info")) or {}}
+    context = {"data_source": row.get("data_source"), "extra_info": parse_nested(row.get("extra_info")) or {}}
     return {name: text, "ground_truth": truth, **context}
 
 

@@ -16,7 +16,7 @@ from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings
 from raft.core.terminal import warn_once
-from raft.data.literals import structured
+from raft.data.nested_values import parse_nested
 from raft.functional.words import composed, spaced
 from raft.rewards.batches import Scores
 from raft.rewards.judges.judge import (
@@ -209,7 +209,7 @@ def read_rubric(file: str, flag: str) -> list[Criterion]:
 
 def criteria_in(value: Any, where: str) -> list[Criterion]:
     """Read a list of texts or of objects, a mapping of texts to weights, or lines; UserError for anything else."""
-    value = structured(value)
+    value = parse_nested(value)
     if isinstance(value, str) and re.match(r"""\s*\[?\s*[\[{]\s*["'{]""", value):
         raise UserError(f"{where}: found {brief(value)}, expected valid JSON, or one criterion on each line.")
     if isinstance(value, dict):

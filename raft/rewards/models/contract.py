@@ -13,7 +13,7 @@ from raft.core import hub, text_files
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.data.chat.tokenizing import Rendering
-from raft.data.dialogues import Message, parse_messages, quote
+from raft.data.messages import Message, parse_messages, quote
 from raft.functional.statistics import wilson_interval
 from raft.runs import upgrade
 from raft.runs.files import write_json

@@ -11,7 +11,7 @@ from raft.core.errors import UserError
 from raft.data.chat.chat_renderer import BOS
 from raft.data.chat.jinja_template import run_time
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.rewards.models.contract import RewardContract
 
 WHOLE = ("template", "before_pad")

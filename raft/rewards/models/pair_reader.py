@@ -14,9 +14,9 @@ from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.rows import Row, Tally
-from raft.data.tokens.encoding import IDENTICAL, TOO_LONG, TRUNCATED, Overlong, TokenRow, is_rejected
-from raft.data.tokens.large_data import compacted
-from raft.data.tokens.preferences import PreferencePair, encode_scored_pairs, kept_pairs
+from raft.data.tokens.conversations import TOO_LONG, TRUNCATED, Overlong, is_rejected
+from raft.data.tokens.encoding import IDENTICAL, encode_each_pair, encode_scored_pairs
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, compacted
 from raft.models.adapter_settings import is_adapter, num_labels
 from raft.models.pretrained import is_encoder
 from raft.models.tokenizer import load_tokenizer
@@ -106,7 +106,7 @@ class PairReader:
         if not (self.pools or self.saved):
             return encode_scored_pairs(rows, self.template, max_length=max_length, overlong=overlong, compact=compact)
         reader = ContractTokenizer(self.tokenizer, self.contract(max_length))
-        return kept_pairs(rows, partial(_encode_pair, reader, overlong, compact), max_length)
+        return encode_each_pair(rows, partial(_encode_pair, reader, overlong, compact), max_length)
 
 
 def _encode_pair(

@@ -22,8 +22,8 @@ from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.core.precision import Dtype, resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
-from raft.data.tokens.encoding import TokenRow
 from raft.data.tokens.prefix_tree import plan_batches
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.adapter_loading import load_adapter, merge
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,

@@ -16,8 +16,8 @@ import torch
 
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.data.dialogues import Message
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.messages import Message
+from raft.data.tokens.token_rows import PreferencePair
 from raft.models.scoring import Float32Head
 from raft.rewards.models.contract import RewardContract, ScoredPair
 from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer

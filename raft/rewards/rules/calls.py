@@ -13,7 +13,7 @@ from raft.core.text_files import MAX_DEPTH
 from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, as_declared, resolved
 from raft.data.chat.sampled_calls import called_in_text
 from raft.data.chat.tool_calls import UNREADABLE, Call, Schema, calls_in, schemas_of
-from raft.data.expected_calls import COLUMN, NOT_OFFERED, OMITTED, Expected, choices_in, expected_in, misfit_of
+from raft.data.expected_calls import CALLS_COLUMN, NOT_OFFERED, OMITTED, Expected, choices_in, expected_in, misfit_of
 from raft.functional.words import composed, folded, words_of
 from raft.rewards.source import Candidate, NoScore, Wrong
 
@@ -38,7 +38,7 @@ class CallsRule:
     form_only: bool = False
     correct_score: ClassVar[float] = 0.0
     is_checked_as_discard_rule: ClassVar[bool] = True
-    optional_columns: ClassVar[tuple[str, ...]] = (COLUMN,)
+    optional_columns: ClassVar[tuple[str, ...]] = (CALLS_COLUMN,)
 
     def __post_init__(self) -> None:
         if self.form_only and (self.column or self.match_case):
@@ -78,7 +78,7 @@ class CallsRule:
         """Return the expected calls, None with ``form_only``, or why they cannot be used."""
         if self.form_only:
             return None
-        column, names = self.column or COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
+        column, names = self.column or CALLS_COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
         cell = candidate.column(column)
         if (cell is None or cell == "") and not names:  # without tools, the correct response makes no call
             return []

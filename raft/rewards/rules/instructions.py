@@ -18,7 +18,7 @@ import regex
 
 from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.requirements import install_libraries
-from raft.data.literals import structured
+from raft.data.nested_values import parse_nested
 from raft.functional.words import alphanumeric_runs, foldings, fraction_of_word, has_phrase, is_unspaced, spaced
 from raft.rewards.rules.languages import Language, detected, detectors, language_of
 from raft.rewards.source import Candidate, NoScore, Wrong
@@ -99,13 +99,14 @@ def _loose_variants(answer: str) -> list[str]:
 
 def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool | None]]]:
     """List the name and the check of each instruction of a prompt, or raise ValueError."""
-    names, arguments = (structured(candidate.column(column)) for column in (IDS, ARGUMENTS))
+    names, arguments = (parse_nested(candidate.column(column)) for column in (IDS, ARGUMENTS))
     if not isinstance(names, list) or not names:
         raise ValueError(f"{IDS}: found {brief(names)}, expected a list of {Instructions.needs[IDS]}")
     if not isinstance(arguments, list) or len(arguments) != len(names):
         raise ValueError(f"{ARGUMENTS}: found {brief(arguments)}, expected a list of {len(names)}, one per instruction")
     return [
-        (name, _bind_check(str(name), structured(kwargs) or {})) for name, kwargs in zip(names, arguments, strict=True)
+        (name, _bind_check(str(name), parse_nested(kwargs) or {}))
+        for name, kwargs in zip(names, arguments, strict=True)
     ]
 
 

@@ -12,8 +12,8 @@ from typing import Any, ClassVar
 from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.core.text_files import MAX_DEPTH
-from raft.data.cells import json_value, parse_json, without_nulls
 from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, fault_under, resolved
+from raft.data.nested_values import json_value, parse_json, without_nulls
 from raft.functional.words import composed
 from raft.rewards.code.programs import fenced_blocks
 from raft.rewards.source import Candidate, NoScore, Wrong

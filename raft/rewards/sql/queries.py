@@ -4,7 +4,7 @@ import re
 from dataclasses import dataclass
 from difflib import get_close_matches
 
-from raft.data.literals import structured
+from raft.data.nested_values import parse_nested
 from raft.rewards.answers.extraction import after_retraction
 from raft.rewards.code.programs import fenced_blocks, inside_tags
 
@@ -17,7 +17,7 @@ _LIKE_SQL = re.compile(
 
 def is_query(reference: object) -> bool:
     """Whether a reference is meant as a query. A mistyped query counts, so it fails rather than becoming a value."""
-    if not isinstance(reference, str) or structured(reference) is not reference:
+    if not isinstance(reference, str) or parse_nested(reference) is not reference:
         return False
     words = reference.lower().split()
     is_mistyped = "from" in words[2:] and get_close_matches(words[0], ["select"], cutoff=0.65)

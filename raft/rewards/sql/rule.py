@@ -20,8 +20,8 @@ from raft.core.concurrency import num_cores
 from raft.core.errors import UserError, brief
 from raft.core.terminal import warn_once
 from raft.data.cells import truth_of
-from raft.data.databases import PLACE, Database, databases_at, databases_of
-from raft.data.literals import structured
+from raft.data.databases import COLUMN_PLACEHOLDER, Database, databases_at, databases_of
+from raft.data.nested_values import parse_nested
 from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.source import Candidate, NoScore, Wrong
 from raft.rewards.sql import process as sql_process
@@ -91,7 +91,9 @@ class Sql:
     @property
     def needs(self) -> dict[str, str]:
         """The required columns, each with a hint for when it is missing."""
-        path_columns = dict.fromkeys(PLACE.findall(self.database), "or name the database: rule:sql,database=FILE")
+        path_columns = dict.fromkeys(
+            COLUMN_PLACEHOLDER.findall(self.database), "or name the database: rule:sql,database=FILE"
+        )
         order_column = (
             {} if self.ordered in ("", "true", "false") else {self.ordered: "ordered= is true, false or a column"}
         )
@@ -110,7 +112,7 @@ class Sql:
         return [
             database
             for pattern in self.database.split(",")
-            if not PLACE.search(pattern)
+            if not COLUMN_PLACEHOLDER.search(pattern)
             for database in databases_at(pattern)
         ]
 
@@ -155,7 +157,7 @@ class Sql:
 
     def _check_listed_rows(self, prompts: Sequence[Candidate], num_queries: int) -> None:
         """Refuse expected rows that do not fit the databases, and warn about bare texts among queries."""
-        texts = [text for row in prompts if isinstance(text := structured(row.column(self.column)), str)]
+        texts = [text for row in prompts if isinstance(text := parse_nested(row.column(self.column)), str)]
         if texts and num_queries:
             warn_once(
                 f"rule:sql: {num_queries} references are queries, but {len(texts)} are read as the expected value, "
@@ -316,7 +318,7 @@ _NUMBER = re.compile(r"-?(0|[1-9]\d{0,18})(\.\d+)?([eE][-+]?\d{1,2})?")  # 007 i
 
 def is_table(reference: object) -> bool:
     """Whether a reference is a table of rows, rather than a final answer for another checker."""
-    value = structured(reference)
+    value = parse_nested(reference)
     if isinstance(value, Mapping):
         return all(isinstance(item, list) for item in value.values()) and "answer_start" not in value
     return isinstance(value, list) and all(isinstance(item, list | tuple | Mapping) for item in value)
@@ -324,7 +326,7 @@ def is_table(reference: object) -> bool:
 
 def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
     """Return the part of a reference for each database, or raise ValueError. Keys are file names, or their stems."""
-    value, paths = structured(reference), [Path(database.name) for database in databases]
+    value, paths = parse_nested(reference), [Path(database.name) for database in databases]
     parts: list[Any] = [None] * len(paths)
     if isinstance(value, Mapping):
         for i, path in enumerate(paths):

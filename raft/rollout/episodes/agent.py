@@ -24,7 +24,7 @@ from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
 from raft.data.chat.sampled_calls import NOT_AN_OBJECT
 from raft.data.chat.tool_calls import UNREADABLE, Call, structured, with_tools
-from raft.data.dialogues import OWN_PROMPT, Message
+from raft.data.messages import PROMPT_PLACEHOLDER, Message
 from raft.rewards.builtin_kinds import function_reads
 from raft.rewards.functions.function import FunctionSource
 from raft.rewards.functions.loading import call_own_code, describe, load_function
@@ -93,7 +93,7 @@ class Agent:
             return session, ""
         factory, row = self.factories[self._kind(prompt.extra)], deepcopy(prompt.extra)
         row["prompt"] = structured(
-            [message | {"content": message["content"].replace(OWN_PROMPT, "")} for message in prompt.messages]
+            [message | {"content": message["content"].replace(PROMPT_PLACEHOLDER, "")} for message in prompt.messages]
         )
 
         def begin() -> Any:
@@ -103,7 +103,7 @@ class Agent:
         text = self.sessions.run(session, begin)
         if self.scorers and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values())):
             self.sessions.use_main_thread(session, "reward functions read its SQLite connection")
-        if not text and prompt.messages[-1]["content"] == OWN_PROMPT:
+        if not text and prompt.messages[-1]["content"] == PROMPT_PLACEHOLDER:
             raise UserError(
                 "--environment: reset returned no text, expected the prompt. Return it, or pass --dataset_path."
             )

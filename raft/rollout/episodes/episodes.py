@@ -21,7 +21,7 @@ from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.data.chat.sampled_calls import called_in_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import Call, schemas_of
-from raft.data.dialogues import PREFILL, Message
+from raft.data.messages import PREFILL, Message
 from raft.models.config_json import crosses_rope_switch
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.rollout import Chunk, in_order, own_share, plan_chunks, shared_chunks

@@ -6,8 +6,8 @@ from typing import Any
 from raft.core.config import require
 from raft.core.errors import UserError, brief, did_you_mean
 from raft.data.cells import messages_in
-from raft.data.dialogues import parse_content, parse_messages
-from raft.data.logged_messages import tidied
+from raft.data.dialects import with_openai_messages
+from raft.data.messages import parse_content, parse_messages
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, text_samples
@@ -76,7 +76,9 @@ class Column(Sampler):
         return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
 
     def _conversation(self, value: object, prompt: Prompt) -> list[str]:
-        value = tidied(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[self.identity]
+        value = with_openai_messages(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[
+            self.identity
+        ]
         messages = parse_messages(value, prompt.source, self.identity)
         if messages[-1]["role"] != "assistant":
             actual = f"a conversation that ends with a {messages[-1]['role']} message"

@@ -18,7 +18,7 @@ from raft.data.chat.sampled_calls import Called, called_in_text
 from raft.data.chat.template_settings import SETTINGS_KEY, parse_settings, settings_of
 from raft.data.chat.thoughts import with_thoughts
 from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, schemas_of, structured, uses_tools, with_calls
-from raft.data.dialogues import PREFILL, Message, assistant
+from raft.data.messages import PREFILL, Message, assistant
 from raft.models.endpoints.chat import NEUTRAL, SENT_BACK, Reply
 from raft.rewards.batches import map_batches
 from raft.rewards.endpoint_access import open_endpoint

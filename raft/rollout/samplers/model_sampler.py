@@ -13,7 +13,7 @@ from raft.data.chat.sampled_calls import called_in_tokens, with_sorted_turns
 from raft.data.chat.sampled_text import INCOMPLETE, answer_start, sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of
-from raft.data.dialogues import PREFILL
+from raft.data.messages import PREFILL
 from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.generate import NO_TOKEN, StopStrings, response_texts
 from raft.rollout.decoding.rollout import rollout

@@ -8,7 +8,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import Reading
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.models.config_json import max_context_length
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.decoding.backend import NativeBackend

@@ -19,7 +19,7 @@ from raft.data.chat.template_settings import SETTINGS_KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import UNREADABLE, Call, schemas_of
 from raft.data.chat.tool_syntax import common_start
-from raft.data.dialogues import Message
+from raft.data.messages import Message
 from raft.models.endpoints.chat import NEUTRAL
 from raft.models.serving import WITHOUT_BOS
 from raft.rollout.parameters import SamplingParams

@@ -26,8 +26,8 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.split import spread
 from raft.data.tokens.batching import Batch, Batching
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.options import last_span
+from raft.data.tokens.conversations import last_span
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import num_embeddings
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step

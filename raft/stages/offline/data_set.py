@@ -20,14 +20,13 @@ from raft.core.terminal import note, warn_once
 from raft.data import seen_prompts
 from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.loading import Dataset, listed
-from raft.data.rows import Row
-from raft.data.seen_prompts import as_in_run
+from raft.data.loading import Dataset
+from raft.data.rows import Row, Tally, format_counts
+from raft.data.seen_prompts import with_stable_split
 from raft.data.split import SamePrompts, conversation_of
-from raft.data.tokens.encoding import IDENTICAL, NO_RESPONSE, TRUNCATED, Tally, TokenRow, unpack
-from raft.data.tokens.options import ONLY_PROMPT
-from raft.data.tokens.preferences import PreferencePair
-from raft.data.tokens.turns import settings_for
+from raft.data.tokens.conversations import NO_RESPONSE, ONLY_PROMPT, TRUNCATED, thinking_settings_for
+from raft.data.tokens.encoding import IDENTICAL
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 from raft.evaluation.verdict.held_out_rows import HeldOutRows
 from raft.runs.run_directory import RunDirectory
 
@@ -37,7 +36,7 @@ def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None 
     task = Task.of(config)
     data = task.split(kinds)
     require(not data.ambiguity or bool(run and run.resumes), data.ambiguity)
-    return without_trained(as_in_run(data, run) if run else data, task, config.model.model_name_or_path, run)
+    return without_trained(with_stable_split(data, run) if run else data, task, config.model.model_name_or_path, run)
 
 
 def context_of(config: Any) -> int:
@@ -52,7 +51,7 @@ def within_context(config: Any, *, resumes: bool = False) -> Any:
 
 def with_thinking_of_data(config: Any, data: Dataset, template: ConversationTemplate, *, resumes: bool = False) -> Any:
     """Turn thinking on or off in the ``template``, as the data needs it. A new run also records that in its config."""
-    if config.model.chat_template_kwargs or not (settings := settings_for(data.rows, template)):
+    if config.model.chat_template_kwargs or not (settings := thinking_settings_for(data.rows, template)):
         return config
     set_defaults(template.tokenizer, settings)
     if not resumes:
@@ -69,9 +68,9 @@ def encode_split[R](data: Dataset, encode: Callable[[Sequence[Row]], tuple[list[
         if data.num_trained:
             print(describe_left_out(data.num_trained, "rows"))
         if data.skipped.remarks:
-            print(f"notes: {listed(data.skipped.remarks)}")
+            print(f"notes: {format_counts(data.skipped.remarks)}")
         if data.skipped.left_out:
-            print(f"skipped: {listed(data.skipped.left_out)}")
+            print(f"skipped: {format_counts(data.skipped.left_out)}")
     return training_rows, held_out_rows
 
 
@@ -87,7 +86,7 @@ def _encode_part[R](
         if len(encoded) != len(rows):
             line += f" -> {len(encoded)} token rows"
         if counts:
-            line += f"; {listed(counts)}"
+            line += f"; {format_counts(counts)}"
         print(line)
         _warn_of_truncation(name, counts, encoded, len(rows))
     return encoded
@@ -119,7 +118,7 @@ def without_trained(data: Dataset, task: Task, model: str, run: RunDirectory | N
     run_digests = (
         seen_prompts.digests_of_training(data.rows, task.reading.template)
         if distributed.is_main()
-        else seen_prompts.NOTHING
+        else seen_prompts.NO_DIGESTS
     )
     if run and run.kept.evaluates_trained:  # an old run keeps its rows; only the verdict excludes trained ones
         return replace(data, digests=run_digests)
@@ -140,7 +139,7 @@ def without_trained(data: Dataset, task: Task, model: str, run: RunDirectory | N
 
 def _previously_seen(model: str, run: RunDirectory | None) -> seen_prompts.Digests:
     # A resumed run may have trained on other data before it was interrupted.
-    recorded = seen_prompts.recorded_in(run.path) if run and run.resumes else seen_prompts.NOTHING
+    recorded = seen_prompts.recorded_in(run.path) if run and run.resumes else seen_prompts.NO_DIGESTS
     return seen_prompts.union(seen_by_model(model), recorded)
 
 
@@ -151,7 +150,7 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
         The digests, and the summary.json entries about held-out rows that overlap with training.
     """
     if not distributed.is_main():
-        return seen_prompts.NOTHING, {}
+        return seen_prompts.NO_DIGESTS, {}
     name, template = config.model.model_name_or_path, config.reading.template
     run_digests = seen_prompts.digests_of_training(data.rows, template) if data.digests is None else data.digests
     earlier_digests, prompts = seen_by_model(name), [*map(conversation_of, data.held_out)]
@@ -177,7 +176,7 @@ def held_out_pairs(
     """Describe the held-out pairs for the verdict. The caller adds their results later."""
     rows, template = [pair.row for pair in pairs if pair.row], config.reading.template
     are_seen = seen_prompts.were_trained(
-        rows, template, seen, seen_prompts.NOTHING if data.digests is None else data.digests
+        rows, template, seen, seen_prompts.NO_DIGESTS if data.digests is None else data.digests
     )
     extra_lengths = [len(row.chosen or "") - len(row.rejected or "") for row in rows]
     return HeldOutRows(_unseen_prompt_keys(rows, are_seen), {}, extra_lengths, starts_at_chance)

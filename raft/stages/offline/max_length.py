@@ -12,9 +12,15 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row
-from raft.data.tokens.encoding import TokenRow, encode_rows
-from raft.data.tokens.options import NO_LIMIT, UNIT, needed_length, rows_to_measure
-from raft.data.tokens.preferences import encode_preferences
+from raft.data.tokens.encoding import (
+    LENGTH_UNIT,
+    NO_LIMIT,
+    encode_preferences,
+    encode_rows,
+    needed_length,
+    rows_to_measure,
+)
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.compatibility import context_length
 from raft.stages.fitting import choose, fitting_on_cpus
@@ -71,7 +77,7 @@ def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine)
             return needed, length
         if length == default_length:  # the row length is not the cause; fit() suggests other remedies
             break
-        length = max(default_length, UNIT * (2 * length // (3 * UNIT)))
+        length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))
     return needed, needed
 
 

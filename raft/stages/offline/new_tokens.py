@@ -15,7 +15,7 @@ from raft.core.terminal import note, warn_once
 from raft.data.chat.markup import own_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.models.classes import stored_weights_lack
 from raft.models.lora import UNTRAINED_END_TOKEN, VLLM_ADVICE, end_to_train, is_frozen, look_learned, untrained_tokens
 from raft.models.tokenizer import special_in_messages

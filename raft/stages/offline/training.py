@@ -17,8 +17,7 @@ from raft.core.optional_work import extra
 from raft.core.progress import tqdm
 from raft.data import seen_prompts
 from raft.data.tokens.batching import Batching
-from raft.data.tokens.encoding import TokenRow
-from raft.data.tokens.preferences import PreferencePair
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.build import initial_weights
 from raft.engine.engine import Engine
 from raft.engine.export import export, export_again

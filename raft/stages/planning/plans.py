@@ -32,18 +32,22 @@ from raft.core.precision import resolve_dtype
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.batching import (
+    LONG_PREFIX,
     PACKED,
     Batch,
     Batching,
+    Neighbours,
+    SoftLimit,
+    batching_for_pairs,
     collate_packed,
-    of_pairs,
+    fills,
     padded,
     plan_epoch,
     shard_rows,
 )
-from raft.data.tokens.encoding import TokenRow, encode_rows, packed_chats
-from raft.data.tokens.preferences import PreferencePair, encode_preferences
-from raft.data.tokens.prefix_tree import LONG_BEGINNING, MIN_SHARED, Neighbours, SoftLimit, common_prefix_length, fills
+from raft.data.tokens.encoding import encode_preferences, encode_rows
+from raft.data.tokens.prefix_tree import MIN_SHARED, common_prefix_length
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, packed_chats
 from raft.engine.losses import next_token_loss, preference_loss
 from raft.functional.logprobs import kl_divergence
 from raft.functional.losses import NUM_COMPARED
@@ -129,11 +133,13 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
     def encode() -> tuple[list[PreferencePair], int]:
         raw_rows = rows or load_data_set(config, {"preference"}).rows
         pairs, _ = reader.encode(raw_rows, max_length=data.max_length, overlong=data.overlong, compact=True)
-        return rows_for_plan(with_spoiled(pairs, reader, data, config.run.seed)[0], of_pairs(PACKED), config.training)
+        return rows_for_plan(
+            with_spoiled(pairs, reader, data, config.run.seed)[0], batching_for_pairs(PACKED), config.training
+        )
 
     pairs, num_common = remembered(("pairs", data.max_length), encode)
     may_share = data.share_prompts and has_score_head(model.module.classifier)
-    batching = of_pairs(_batching(model.module.classifier, machine, may_share))
+    batching = batching_for_pairs(_batching(model.module.classifier, machine, may_share))
     batches = largest_batches(pairs, batching, config.training, machine.num_processes, num_common)
     passes = [Pass("training", "reward model", batch, score, trains=True) for batch in batches]
     return RunParts([model], passes, training_disk(config, model.module, with_extras=True))
@@ -148,7 +154,8 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
         return encode_preferences(rows, _template(config), max_length=data.max_length, overlong=data.overlong)[0]
 
     pairs, num_common = remembered(
-        ("pairs", data.max_length), lambda: rows_for_plan(encoded or encode(), of_pairs(PACKED), config.training)
+        ("pairs", data.max_length),
+        lambda: rows_for_plan(encoded or encode(), batching_for_pairs(PACKED), config.training),
     )
     models = [policy]
     passes = _preference_passes(
@@ -177,7 +184,7 @@ def _preference_passes(
     """Training on the longest preference pairs."""
     pairs = [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
     assert policy.training is not None
-    batching = of_pairs(_batching(policy.module, machine, share_prompts))
+    batching = batching_for_pairs(_batching(policy.module, machine, share_prompts))
     batches = largest_batches(pairs, batching, policy.training, machine.num_processes, num_common)
     return [Pass("training", "policy", batch, preference_loss(loss), trains=True) for batch in batches]
 
@@ -379,7 +386,7 @@ def _update_passes(
         num_targets = min(longest - 1, max_new_tokens * num_rows // num_longest)
         batches = [_rows(num_rows, longest - num_targets, num_targets)]
         has_spare_tokens = num_longest < num_rows and training.micro_batch_tokens > longest
-        if has_spare_tokens and prompt_length > LONG_BEGINNING:  # more rows also fit if they share a prefix
+        if has_spare_tokens and prompt_length > LONG_PREFIX:  # more rows also fit if they share a prefix
             batches.append(_with_short_responses(config, prompts, num_trained, num_rows))
 
     for rows, needs in product(batches, config.needs_of_phases):
@@ -511,14 +518,14 @@ def _num_rows_to_simulate(rows: Sequence[Any], batching: Batching) -> int:
 
 
 def _shared_prefix_length(rows: Iterable[Any], batching: Batching) -> int:
-    """Count the tokens of the prefix that all rows share; 0 if it is shorter than ``LONG_BEGINNING``."""
+    """Count the tokens of the prefix that all rows share; 0 if it is shorter than ``LONG_PREFIX``."""
     if batching.beginnings is None:
         return 0
     common: list[int] | None = None
     for tokens in (tokens for row in rows for tokens in batching.beginnings(row)):
         if common is None or tokens[: len(common)] != common:
             common = tokens[: common_prefix_length([common or tokens, tokens])]
-        if len(common) < LONG_BEGINNING:
+        if len(common) < LONG_PREFIX:
             return 0
     return len(common or ())
 
@@ -565,11 +572,11 @@ def largest_batches(
 
 
 def _share_long_prefix(rows: Sequence[Any], batching: Batching) -> bool:
-    """Whether any two rows share a prefix of at least ``LONG_BEGINNING`` tokens."""
+    """Whether any two rows share a prefix of at least ``LONG_PREFIX`` tokens."""
     if batching.beginnings is None or any(isinstance(row, TokenRow) and row.is_packed for row in rows):
         return False
     arranged = [rows[i] for i in batching.arranged(rows, range(len(rows)))]
-    return max(Neighbours(arranged, batching).with_previous) >= LONG_BEGINNING
+    return max(Neighbours(arranged, batching).num_shared_with_previous) >= LONG_PREFIX
 
 
 def _costliest_groups(rows: Sequence[Any], batching: Batching, training: TrainingConfig, step: int) -> list[list[int]]:

@@ -15,7 +15,7 @@ from raft.algorithms.loop.sampler_setup import filling_advice
 from raft.core.internals.of_torch import to_pack
 from raft.core.internals.peft_layers import experts_fit_on_cpu, merged_expert_bytes
 from raft.data.tokens.batching import Batch, collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.functional.engine_memory import gathers_whole
 from raft.models.kv_cache import measured_cache_bytes
 from raft.rollout.decoding.capacity import (

@@ -8,7 +8,7 @@ from torch import nn
 
 from raft.core.config import TrainingConfig
 from raft.data.tokens.batching import Batch, collate
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.sums import LossSums
 from raft.stages.planning.machine import Machine
 from raft.stages.planning.memory import ResourcePlan, estimate

@@ -10,7 +10,7 @@ from transformers import AutoConfig, AutoModelForCausalLM
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.errors import UserError
 from raft.data.tokens.batching import Batch, collate, collate_packed
-from raft.data.tokens.encoding import TokenRow
+from raft.data.tokens.token_rows import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.models.kv_cache import cache_bytes
 from raft.models.lora import attach

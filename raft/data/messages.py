@@ -17,7 +17,7 @@ from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, objects_in, wi
 
 Message = dict[str, str]  # {"role": "system" | "user" | "assistant", "content": str}
 PREFILL = "prefill"  # key of a prompt's last message: the start of the answer, which the model continues
-OWN_PROMPT = "(the text of reset)"  # placeholder content, replaced by the prompt from an environment's reset()
+PROMPT_PLACEHOLDER = "(the text of reset)"  # placeholder content, replaced by the prompt from an environment's reset()
 
 # Keys that enable or disable the loss of a turn: axolotl (train, training), ms-swift (loss), OpenAI (weight), others.
 LOSS_KEYS = ("loss", "train", "training", "train_on_turn", "trainable", "weight")

@@ -1,0 +1,390 @@
+"""Read raw rows with their locations from a data file of any format, from memory, or from a reasoning-gym task."""
+
+import json
+import os
+import re
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NoReturn
+
+from raft.core.errors import UserError
+from raft.core.resources import GYM
+from raft.data.files.gym_tasks import gym_rows
+from raft.data.files.streams import (
+    COMPRESSIONS,
+    TextFile,
+    check_expansion,
+    compression_of,
+    is_small,
+    open_bytes,
+    refuse_foreign,
+)
+from raft.data.files.tables import csv_rows, excel_rows, find_header
+from raft.data.messages import quote
+from raft.data.rows import KNOWN_COLUMNS
+
+FORMATS = (".json", ".jsonl", ".ndjson", ".parquet", ".arrow", ".csv", ".tsv", ".xlsx", ".txt")
+SUFFIXES = tuple(suffix + compression for suffix in FORMATS for compression in ("", *COMPRESSIONS))
+MAX_DOCUMENT = 1_000_000  # characters of a text file without a blank line, after which a new document starts
+_JSON_START = re.compile(r'[\s\[]*\{\s*"[^"\n]+"\s*:')  # an object with its first key, possibly in an array
+# JSON that is not one row per line: an array, an indented object, or the single long object of an LMFlow file.
+_JSON_DOCUMENT_START = re.compile(r'\[|\{\s*\n|\{\s*("type"\s*:\s*"\w+"\s*,\s*)?"instances"[^\n]{900}')
+
+in_memory: dict[str, Iterable[object]] = {}
+"""Rows passed to the Python API, by the pseudo-path (``python:NAME``) that names them in flags and records."""
+splits_in_memory: dict[str, list[str]] = {}
+"""For a dict of splits, the names of its splits in ``in_memory``. They are chosen like the files of a directory."""
+
+
+def is_local(path: str) -> bool:
+    """Whether a file, a directory, rows in memory or generated rows have this name."""
+    return path in in_memory or path.startswith(GYM) or os.path.exists(path)
+
+
+def suffix_of(path: str) -> str:
+    """Return the suffix that names a file's format, without that of its compression."""
+    return os.path.splitext(os.path.splitext(path)[0] if compression_of(path) else path)[1].lower()
+
+
+def has_one_schema(path: str) -> bool:
+    """Whether the rows come from Arrow, which gives every object the keys of all others, as null."""
+    if path in in_memory:
+        return getattr(in_memory[path], "has_one_schema", False)
+    return suffix_of(path) in (".parquet", ".arrow") or not is_local(path)
+
+
+def iter_values(
+    path: str,
+    *,
+    encoding: str | None = None,
+    names: Collection[str] = KNOWN_COLUMNS,
+    documents: bool = False,
+) -> Iterator[tuple[str, object]]:
+    """Yield (source, raw value) of every row ``in_memory``, or in a file that ends with one of ``SUFFIXES``.
+
+    An unreadable row of a table is yielded as a UserError, not raised, so that the later rows can still be read.
+
+    Args:
+        encoding: the encoding of a text file that is not UTF-8.
+        names: column names by which the header of a table is found.
+        documents: split a ``.txt`` file at blank lines, instead of one row per line.
+    """
+    with _errors_naming(path):
+        if path in in_memory:
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(in_memory[path]))
+        elif path.startswith(GYM):
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(gym_rows(path)))
+        elif suffix_of(path) in (".parquet", ".arrow"):
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(arrow_rows(path, suffix_of(path)[1:])))
+        elif suffix_of(path) == ".xlsx":
+            yield from excel_rows(path, names)
+        else:
+            yield from _text_rows(TextFile.at(path, encoding), names, documents)
+
+
+def effective_suffix(path: str, *, encoding: str | None, names: Collection[str]) -> str:
+    """Return the suffix of the format in which :func:`iter_values` reads a local path."""
+    if suffix_of(path) != ".txt" or path in in_memory:
+        return suffix_of(path)
+    with _errors_naming(path):
+        return _format_of_txt(TextFile.at(path, encoding), names)
+
+
+def _format_of_txt(file: TextFile, names: Collection[str]) -> str:
+    """Editors append .txt to a name such as rows.jsonl, and Excel saves a table with tabs under that suffix."""
+    start = file.peek(1000).lstrip()
+    if _JSON_START.match(start):
+        return ".jsonl"
+    (num_known_names, _), _ = find_header([re.split("[\t,;]", start.partition("\n")[0])], names)
+    return ".csv" if num_known_names > 1 else ".txt"
+
+
+@contextmanager
+def _errors_naming(path: str) -> Iterator[None]:
+    """Turn the errors of reading a file into UserErrors."""
+    try:
+        yield
+    except UnicodeError as error:
+        raise UserError(f"{path}: cannot be decoded ({error}). Check --encoding, and that it is complete.") from error
+    except MemoryError:
+        raise UserError(f"{path}: does not fit into memory. Save it as JSONL, which is read row by row.") from None
+    except OSError as error:
+        reason = error.strerror or " ".join(str(error).split())[:200]
+        raise UserError(f"{path}: cannot be read ({reason})") from error
+
+
+def _text_rows(file: TextFile, names: Collection[str], documents: bool) -> Iterator[tuple[str, object]]:
+    """Choose the reader of a text file."""
+    suffix = _format_of_txt(file, names) if suffix_of(file.path) == ".txt" else suffix_of(file.path)
+    if suffix == ".txt":
+        return _plain_texts(file, documents)
+    if suffix in (".csv", ".tsv"):
+        return csv_rows(file, names)
+    if suffix == ".json" or _JSON_DOCUMENT_START.match(file.peek(1000).lstrip()):
+        return json_document(file)
+    return json_lines(file)
+
+
+def _plain_texts(file: TextFile, documents: bool) -> Iterator[tuple[str, object]]:
+    text, first_line = "", 1
+    for number, line in enumerate(file.lines(), 1):
+        if text and not (documents and line.strip() and len(text) < MAX_DOCUMENT):
+            yield f"{file.path}:{first_line}", {"text": text.rstrip()}
+            text = ""
+        if line.strip():
+            first_line = first_line if text else number
+            text += line
+    if text:
+        yield f"{file.path}:{first_line}", {"text": text.rstrip()}
+
+
+def json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
+    """Yield the value of each line that is not blank."""
+    for number, line in enumerate(file.lines(), 1):
+        text = line.rstrip("\n")  # or errors would name the next line
+        start = _skip_space(text, 0)
+        if start < len(text):
+            value, end = _parse(text, start, file.path, number)
+            _expect_end(text, end, file.path, number)
+            yield f"{file.path}:{number}", value
+
+
+def json_document(file: TextFile) -> Iterator[tuple[str, object]]:
+    """Yield the items of an array, the rows of a data frame, one object, or several objects in a row."""
+    text, path = file.read(), file.path
+    start = _skip_space(text, 0)
+    if text[start : start + 1] == "[":
+        yield from _array_items(text, start, path)
+    elif start < len(text):
+        yield from _consecutive_objects(text, start, path)
+
+
+def _array_items(text: str, start: int, path: str) -> Iterator[tuple[str, object]]:
+    """Yield the items of the array that opens at ``start``.
+
+    Each item is parsed separately, because ``json.loads`` gives no line for a repeated key or too deep a nesting.
+    """
+    position, index = _skip_space(text, start + 1), 0
+    while not text.startswith("]", position):
+        value, end = _parse(text, position, path)
+        yield f"{path}[{index}]", value
+        index += 1
+        position = delimiter = _skip_space(text, end)
+        if text.startswith(",", delimiter):
+            position = _skip_space(text, delimiter + 1)
+            if text.startswith("]", position):
+                _fail_json(json.JSONDecodeError("Illegal trailing comma before end of array", text, delimiter), path)
+        elif not text.startswith("]", delimiter):
+            _fail_json(json.JSONDecodeError("Expecting ',' or ']'", text, delimiter), path)
+    _expect_end(text, position + 1, path)
+
+
+def _consecutive_objects(text: str, start: int, path: str) -> Iterator[tuple[str, object]]:
+    """Yield one object, or several in a row, each located by its first line."""
+    position, line, counted_up_to = start, 1, 0
+    while position < len(text):
+        value, end = _parse(text, position, path)
+        line, counted_up_to = line + text.count("\n", counted_up_to, position), position
+        next_start = _skip_space(text, end)
+        is_only_one = position == start and next_start == len(text)
+        if is_only_one and (rows := _frame_rows(value)) is not None:
+            yield from ((f"{path}[{i}]", row) for i, row in enumerate(rows))
+        else:
+            yield path if is_only_one else f"{path}:{line}", value
+        position = next_start
+
+
+def _parse(text: str, start: int, path: str, first_line: int = 1) -> tuple[object, int]:
+    """Parse the JSON value at ``start``; return it and the index after it. ``first_line`` is the text's line number."""
+    try:
+        return _DECODER.raw_decode(text, start)
+    except json.JSONDecodeError as error:
+        _fail_json(error, path, first_line)
+    except UserError as error:  # from the decoder's hooks, which do not know the location
+        problem = str(error)
+    except ValueError:
+        problem = "found an integer with thousands of digits, expected a plain row"
+    except RecursionError:
+        problem = "found JSON nested too deeply, expected a plain row"
+    line = first_line + text.count("\n", 0, start)
+    raise UserError(f"{path}:{line}: {problem}")
+
+
+def _expect_end(text: str, end: int, path: str, first_line: int = 1) -> None:
+    end = _skip_space(text, end)
+    if end != len(text):
+        _fail_json(json.JSONDecodeError("Extra data", text, end), path, first_line)
+
+
+def _fail_json(error: json.JSONDecodeError, path: str, first_line: int = 1) -> NoReturn:
+    """Raise UserError with the parser's message, and the text at which it stopped, such as a comment or ``True``."""
+    line = first_line + error.lineno - 1
+    rest_of_line = error.doc[error.pos : error.pos + 40].partition("\n")[0]
+    excerpt = f" at {quote(rest_of_line)}" if rest_of_line else ""
+    problem = f"found invalid JSON ({error.msg.removesuffix(' at')}{excerpt})"
+    raise UserError(f"{path}:{line}: column {error.colno}: {problem}") from error
+
+
+def _frame_rows(value: Any) -> list[Any] | None:
+    """Read the rows of an object that pandas wrote with ``to_json``, in any orientation; None for other values."""
+    if not isinstance(value, dict) or not value:
+        return None
+    if isinstance(data := value.get("data"), list) and value.keys() <= {"data", "columns", "index", "schema"}:
+        names = value.get("columns")
+        is_split = isinstance(names, list) and all(isinstance(row, list) and len(row) == len(names) for row in data)
+        return [dict(zip(map(str, value["columns"]), row, strict=True)) for row in data] if is_split else data
+    if not all(isinstance(inner, dict) and inner for inner in value.values()):
+        return None
+    if all(map(str.isdecimal, value)):
+        return list(value.values())
+    index = dict.fromkeys(key for column in value.values() for key in column)
+    return [{name: value[name].get(i) for name in value} for i in index] if all(map(str.isdecimal, index)) else None
+
+
+def _skip_space(text: str, start: int) -> int:
+    """Return the index of the first character from ``start`` on that is not JSON's whitespace."""
+    while start < len(text) and text[start] in " \t\r\n":
+        start += 1
+    return start
+
+
+def _unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Build an object. Refuse a repeated key, of which the parser would silently keep only the last value."""
+    row = dict(pairs)
+    if len(row) != len(pairs):
+        [(duplicate, _)] = Counter(key for key, _ in pairs).most_common(1)
+        raise UserError(f"found the key {quote(duplicate)} twice in one object, expected each key once")
+    return row
+
+
+def _parse_constant(name: str) -> None:
+    """Read ``NaN``, which pandas writes for a missing value, as null. Refuse ``Infinity``."""
+    if name != "NaN":
+        raise UserError(f"found {name}, expected a JSON number or null")
+
+
+_DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_parse_constant)
+
+
+def arrow_rows(path: str, kind: str) -> Iterator[Any]:
+    """Yield the rows of a file of the ``kind`` parquet or arrow."""
+    if is_small(path):
+        # Check the size first, since converting rows is far slower.
+        for _ in _size_checked_batches(path, kind, batch_size=16):
+            pass
+    for batch in _size_checked_batches(path, kind, batch_size=1024):
+        json_fields = [field for field in batch.schema if "arrow.json" in str(field.type)]
+        types = types_of(batch)
+        for row in batch.to_pylist():
+            yield typed(row | {field.name: _decoded(row[field.name], field.type) for field in json_fields}, types)
+
+
+def _size_checked_batches(path: str, kind: str, *, batch_size: int) -> Iterator[Any]:
+    """Yield batches under the limit on unpacked bytes. Parquet's own sizes count a repeated value only once."""
+    size = 0
+    for batch in record_batches(path, kind, batch_size):
+        check_expansion(path, size := size + sum(map(_num_bytes, batch.columns)), kind)
+        yield batch
+
+
+def _num_bytes(array: Any) -> int:
+    """Count the bytes of the values; a categorical column refers to its whole dictionary in every batch."""
+    import pyarrow
+
+    if isinstance(array, pyarrow.DictionaryArray):
+        return _num_bytes(array.dictionary_decode())
+    if isinstance(array, pyarrow.StructArray):
+        return sum(map(_num_bytes, array.flatten()))
+    is_list = pyarrow.types.is_list(array.type) or pyarrow.types.is_large_list(array.type)
+    return _num_bytes(array.flatten()) if is_list else int(array.nbytes)
+
+
+def record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
+    """Yield the batches of a file as pyarrow reads them."""
+    import pyarrow
+    import pyarrow.parquet
+
+    with open_bytes(path) as stream:
+        start = stream.peek(64)
+        if not (kind == "parquet" and start.startswith(b"PAR1")):
+            refuse_foreign(path, start)
+        source = pyarrow.BufferReader(stream.read()) if compression_of(path) else pyarrow.OSFile(path)
+    try:
+        if kind == "parquet":
+            yield from pyarrow.parquet.ParquetFile(source).iter_batches(batch_size=batch_size)
+        elif start.startswith(b"ARROW1"):
+            file = pyarrow.ipc.open_file(source)
+            yield from map(file.get_batch, range(file.num_record_batches))
+        else:
+            yield from pyarrow.ipc.open_stream(source)
+    except pyarrow.ArrowException as error:
+        raise UserError(f"{path}: found an invalid {kind} file ({str(error).splitlines()[0]})") from error
+    finally:
+        source.close()
+
+
+def _decoded(value: Any, arrow_type: Any) -> Any:
+    """Parse the parts of a value that have Arrow's JSON type, as ``datasets`` stores columns of mixed types."""
+    if isinstance(value, str) and getattr(arrow_type, "extension_name", None) == "arrow.json":
+        with suppress(ValueError, RecursionError):  # it stays text
+            return json.loads(value)
+    if isinstance(value, list) and hasattr(arrow_type, "value_type"):
+        return [_decoded(item, arrow_type.value_type) for item in value]
+    if isinstance(value, dict) and hasattr(arrow_type, "field"):
+        return {name: _decoded(item, arrow_type.field(name).type) for name, item in value.items()}
+    return value
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Find the column types that Python values do not show: float16, float32 and ``ClassLabel``.
+
+Types = dict[str, Any]
+"""A column or a field -> "float16" or "float32", the list of its class names, or the Types of its fields.
+
+A list has the type of its items.
+"""
+
+
+class TypedRow(dict[str, Any]):
+    """A raw row that knows the types of its table."""
+
+    types: Types
+
+
+def typed(row: Any, types: Types) -> Any:
+    """Attach types to a row, if there are any."""
+    if types and isinstance(row, dict):
+        row = TypedRow(row)
+        row.types = types
+    return row
+
+
+def types_of(table: Any) -> Types:
+    """Read the types of a Dataset, a frame, or a table or batch of pyarrow; nothing for other collections."""
+    schema: Any = getattr(getattr(table, "features", None), "arrow_schema", None) or getattr(table, "schema", None)
+    if hasattr(schema, "field") and hasattr(schema, "metadata"):
+        features = {}
+        with suppress(LookupError, TypeError, ValueError):  # only Hugging Face datasets writes this metadata
+            features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
+        return _types_of_fields(schema, features)
+    if hasattr(table, "dtypes") and hasattr(table, "columns"):
+        floats = (re.fullmatch(r"(?:list\()*(float(?:16|32))\)*", str(dtype).lower()) for dtype in table.dtypes)
+        return {name: match[1] for name, match in zip(table.columns, floats, strict=True) if match}
+    return {}
+
+
+def _types_of_fields(fields: Any, features: Any) -> Types:
+    features = features if isinstance(features, dict) else {}
+    return {field.name: entry for field in fields if (entry := _type_entry(field.type, features.get(field.name)))}
+
+
+def _type_entry(arrow_type: Any, feature: Any) -> Any:
+    feature = feature if isinstance(feature, dict) else {}
+    if hasattr(arrow_type, "value_type"):
+        return _type_entry(arrow_type.value_type, feature.get("feature"))
+    if feature.get("_type") == "ClassLabel" and isinstance(feature.get("names"), list):
+        return feature["names"]
+    if str(arrow_type).startswith("struct"):
+        return _types_of_fields(arrow_type, feature)
+    return {"float": "float32", "halffloat": "float16"}.get(str(arrow_type))

@@ -1,0 +1,252 @@
+"""Parse a list or an object from the text that JSON, Python or NumPy has printed for it.
+
+Stored runs of every version depend on :func:`parse_nested`, so it must not start to accept more inputs. Only
+``raft.data.cells`` uses the more lenient :func:`printed`.
+"""
+
+import ast
+import json
+import re
+import warnings
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import date, datetime, time
+from decimal import Decimal
+from typing import Any, NoReturn
+
+from raft.core import text_files
+from raft.core.errors import UserError, brief
+from raft.data.messages import quote
+from raft.data.rows import plain_name
+
+_STRING = r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?"""  # also matches unclosed strings, to avoid quadratic time
+_STRING_END = re.compile(rf"""({_STRING}|\}})(\s+(?=['"{{]))?""")
+_ITEM_END = re.compile(rf"""({_STRING}|[\w.\])}}])(\s+(?=[\w.'"\[{{]|-\d))?""")
+_WRAPPERS = re.compile(r"array|list|np\.(str_|u?int\d+|float\d+)")
+
+
+def parse_nested(value: Any) -> Any:
+    """Parse a list or object from a string in JSON, Python or NumPy syntax. Return any other value unchanged."""
+    return _parsed(value, _STRING_END, _WithoutArrays())
+
+
+def printed(text: str) -> Any:
+    """Parse as :func:`parse_nested` does, and also ``[12 30]``, ``nan``, dates and NumPy's scalars."""
+    return _parsed(text, _ITEM_END, _AsLiterals())
+
+
+def respelled(text: str) -> str:
+    """Rewrite a string that only :func:`printed` can parse as a Python literal: ``[12 30]`` -> ``[12, 30]``."""
+    return repr(value) if parse_nested(text) is text and (value := printed(text)) is not text else text
+
+
+def is_printed(text: str) -> bool:
+    """Whether pandas or NumPy print this text for a list or an object of JSON values."""
+    value = printed(text)
+    try:
+        if value is text or json.loads(json.dumps(value)) != value:
+            return False
+    except TypeError, ValueError, RecursionError:
+        return False
+    if repr(value) == text:
+        return True
+    has_python_quotes = all(string[0] == "'" or "'" in string for string in re.findall(_STRING, text))
+    looks_like_numpy = re.search(r"[\w'.\])}]\s+[-\w'\[{]|\w\(|nan|\d\.[e\]]", re.sub(_STRING, "''", text))
+    return has_python_quotes and bool(looks_like_numpy) and text.endswith(("]", "}"))
+
+
+def _parsed(value: Any, item_end: re.Pattern[str], transformer: ast.NodeTransformer) -> Any:
+    if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
+        return value
+    with suppress(ValueError, RecursionError):
+        return json.loads(value)
+    with (
+        suppress(ValueError, SyntaxError, TypeError, OverflowError, RecursionError, MemoryError),
+        warnings.catch_warnings(),
+    ):
+        warnings.simplefilter("ignore")
+        # NumPy prints no commas, and Python would join its strings.
+        code = item_end.sub(lambda match: match[1] + ("," if match[2] else ""), value.strip())
+        return ast.literal_eval(transformer.visit(ast.parse(code, mode="eval")))
+    return value
+
+
+def is_abridged(text: str) -> bool:
+    """Whether NumPy has replaced the middle of an array by dots, as it does beyond 1,000 items."""
+    if "..." not in text or not text.startswith(("[", "{")):
+        return False
+    has_dots = re.search(r"[^,\s]\s+\.\.\.\s+([^,\s\]]+\s|[\[{]|\w+\()|shape=\(\d", re.sub(_STRING, "''", text))
+    return bool(has_dots) and printed(text) is not text
+
+
+def date_text(value: date | time, separator: str = "T") -> str:
+    """Write a date or a time as in ISO 8601. Arrow reads the text 2026-01-31 as midnight of that day."""
+    return value.isoformat().removesuffix("T00:00:00").replace("T", separator)
+
+
+class _WithoutArrays(ast.NodeTransformer):
+    """Replaces ``array([...], dtype=object)``, as NumPy prints an inner list, by that list."""
+
+    def visit_Call(self, node: ast.Call) -> Any:
+        return self.visit(node.args[0]) if ast.unparse(node.func) == "array" and len(node.args) == 1 else node
+
+
+class _AsLiterals(ast.NodeTransformer):
+    """Replaces what libraries print for a value, such as ``array([...], dtype=object)``, by that value."""
+
+    def visit_Call(self, node: ast.Call) -> Any:
+        name = ast.unparse(node.func)
+        if name in ("datetime.datetime", "datetime.date") and not node.keywords:
+            return ast.Constant(date_text(datetime(*map(ast.literal_eval, node.args))))
+        if len(node.args) != 1:
+            return node
+        if name == "Timestamp":
+            return ast.Constant(date_text(datetime.fromisoformat(ast.literal_eval(node.args[0]))))
+        return self.visit(node.args[0]) if _WRAPPERS.fullmatch(name) else node
+
+    def visit_Name(self, node: ast.Name) -> ast.AST:
+        return ast.Constant(None) if node.id == "nan" else node
+
+
+MAX_NAMED = 20
+
+
+def field_at(value: Any, path: str) -> Any:
+    """Return a field of a row or an object; None if it is missing.
+
+    A key that contains a dot takes precedence over a path. Objects that a table stores as strings are parsed. In a
+    list, ``tests.0`` picks the first item, and ``tests.input`` picks that field of every item.
+    """
+    if isinstance(value := parse_nested(value), list):
+        index, _, rest = path.partition(".")
+        if not index.isdecimal():
+            return [field for item in value if (field := field_at(item, path)) is not None] or None
+        item = value[int(index)] if int(index) < len(value) else None
+        return field_at(item, rest) if rest else item
+    if not isinstance(value, Mapping):
+        return None
+    fields = (field_at(value[name], path[len(name) + 1 :]) for name in _prefixes(path) if name in value)
+    return value[path] if value.get(path) is not None else next((hit for hit in fields if hit is not None), None)
+
+
+def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]] | None:
+    """Describe the deepest existing parent of a missing field, and list its paths; None without the column."""
+    for name in _prefixes(path):
+        if (value := parse_nested(field_at(row, name))) is None:
+            continue
+        inner = value[0] if isinstance(value, list) and value and isinstance(value[0], Mapping) else value
+        if isinstance(inner, Mapping) and inner:
+            keys = [*inner][:MAX_NAMED]
+            fields = ", ".join(f"{key}{' (null)' * (inner[key] is None)}" for key in keys)
+            return f"{name} has the fields {fields}", [f"{name}.{key}" for key in keys if inner[key] is not None]
+        return f"{name} is {brief(value)}, not an object with that field", []
+    return None
+
+
+def as_spelled_in(columns: Collection[str], path: str) -> str:
+    """Write a path as the data has it: with the capitals and separators of its column, and ``a.0`` for ``a[0]``."""
+    if path in columns:
+        return path
+    path = re.sub(r"\[(\d+)\]", r".\1", path)
+    for start in (path, *_prefixes(path)):
+        if start in columns:
+            return path
+        for column in map(str, columns):
+            if plain_name(column) == plain_name(start):
+                return column + path.removeprefix(start)
+    return path
+
+
+def is_null(row: Mapping[str, Any], path: str) -> bool:
+    """Whether :func:`field_at` returned None because the path has a null, rather than an unknown name."""
+    if path in row:
+        return True
+    parent, _, name = path.rpartition(".")
+    if not parent:
+        return False
+    value = parse_nested(field_at(row, parent))
+    return is_null(row, parent) if value is None else isinstance(value, Mapping) and name in value
+
+
+def _prefixes(path: str) -> list[str]:
+    """List ``a.b`` and ``a`` for ``a.b.c``."""
+    return [path[:end] for end in reversed(range(len(path))) if path[end] == "."]
+
+
+AS_JSON = ":json"
+"""Suffix in ``reference_columns``, as in ``answer:json``: the column holds JSON values, never messages."""
+
+
+def parse_json(text: str) -> Any:
+    """Parse JSON by the standard; raise ValueError also for NaN, Infinity and a key that occurs twice in an object."""
+    return _STRICT_DECODER.decode(text)
+
+
+def json_value(cell: object) -> dict[str, Any] | list[Any]:
+    """Convert a cell to an object or a list of plain JSON values; raise ValueError with what was found instead.
+
+    A string may be in a code fence, or use Python's syntax. NaN becomes null, and a date becomes an ISO 8601 string.
+    """
+    try:
+        value = _parse_leniently(cell) if isinstance(cell, str) else cell
+        value = json.loads(json.dumps(value, default=_from_library_type), parse_constant=_null_for_nan)
+        text_files.parse_json(json.dumps(value, ensure_ascii=False).encode(), "")
+    except (RecursionError, UnicodeError, TypeError, UserError) as error:
+        raise ValueError("JSON with invalid Unicode or keys, or too deep a nesting") from error
+    if not isinstance(value, dict | list):
+        raise ValueError(text_files.type_name(value))
+    return value
+
+
+def json_text(cell: object) -> str:
+    """Write a cell as the response that a model should give, on one line; raise as :func:`json_value` does."""
+    return json.dumps(json_value(cell), ensure_ascii=False)
+
+
+def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
+    """Remove the keys whose value is null, at any depth, except those in ``keep``."""
+    if isinstance(value, dict):
+        return {key: without_nulls(item, keep) for key, item in value.items() if item is not None or key in keep}
+    return [without_nulls(item, keep) for item in value] if isinstance(value, list) else value
+
+
+def _parse_leniently(text: str) -> Any:
+    text = text.strip().removeprefix("```json").strip("`")
+    try:
+        return json.loads(text, object_pairs_hook=_with_unique_keys)
+    except json.JSONDecodeError as error:
+        if (value := parse_nested(text)) is text:
+            raise ValueError(f"invalid JSON ({error.msg} at character {error.pos + 1})") from None
+        return value
+
+
+def _from_library_type(value: Any) -> Any:
+    """Convert a value of Arrow or NumPy."""
+    if isinstance(value, date | time):
+        return date_text(value)
+    if isinstance(value, Decimal):
+        return int(value) if value == value.to_integral_value() else float(value)
+    if hasattr(value, "tolist"):
+        return value.tolist()
+    raise ValueError(f"a value of the type {type(value).__name__}")
+
+
+def _with_unique_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    fields: dict[str, Any] = {}
+    for key, value in pairs:
+        if key in fields:
+            raise ValueError(f"the key {quote(key)} twice")
+        fields[key] = value
+    return fields
+
+
+def _refuse_constant(name: str) -> NoReturn:
+    raise ValueError(f"the number {name}")
+
+
+def _null_for_nan(name: str) -> None:
+    if name != "NaN":  # a missing value of pandas
+        _refuse_constant(name)
+
+
+_STRICT_DECODER = json.JSONDecoder(object_pairs_hook=_with_unique_keys, parse_constant=_refuse_constant)

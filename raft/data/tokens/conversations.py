@@ -1,0 +1,511 @@
+"""Tokenise one conversation, and decide which of its tokens have a loss."""
+
+import json
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import compress, groupby, pairwise
+from typing import Literal
+
+from raft.core.errors import UserError, brief
+from raft.data.chat.probes import PROBE, QUESTION
+from raft.data.chat.remarks import MERGED
+from raft.data.chat.sampled_calls import (
+    MALFORMED,
+    Called,
+    called_in_text,
+    is_malformed,
+    records_malformed_call,
+    with_sorted_turns,
+)
+from raft.data.chat.sampled_text import answer_text
+from raft.data.chat.templates import ConversationTemplate, Segment, joined
+from raft.data.chat.thought_layout import opened_by, unopened_thoughts, with_opening
+from raft.data.chat.thoughts import MARKUPS, THINK, THOUGHT, closing_of, has_signs, split_thoughts
+from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, split_calls, uses_tools, with_calls
+from raft.data.messages import PREFILL, Message, assistant
+from raft.data.rows import Row, Tally
+from raft.data.tokens.token_rows import TokenRow
+
+TrainOn = Literal["responses", "last_response", "all", "by_format"]
+
+Overlong = Literal["drop", "truncate"]
+
+
+TOO_LONG = "dropped: too long"
+
+
+TRUNCATED = "truncated"
+
+
+NO_RESPONSE = "dropped: no response within the length limit"
+
+
+CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
+
+
+_MALFORMED = f"dropped: {MALFORMED}"
+
+
+_REJECTED = "dropped: the chat template rejects it"
+
+
+_SEVERAL_CALLS = "dropped: a turn with several calls, of which the chat template writes only the first"
+
+
+OPEN_THOUGHTS = "dropped: an answer that does not close its thoughts"
+
+
+FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
+
+
+def encode_for_sft(
+    row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally, train_on: TrainOn
+) -> list[TokenRow]:
+    """Encode a conversation as one token row, or as several if its answers need prompts of their own."""
+    if not _is_episode(row) and is_rejected(row, template, counts):
+        return []
+    if has_unfinished_thoughts(row):
+        counts.add(OPEN_THOUGHTS, row.source)
+        return []
+    parts = [row]
+    if train_on == "responses":
+        parts = split_by_prompt(without_stripped_answers(row, template, counts), template)
+    elif train_on == "last_response" and template.thinking_switch:  # only the last answer decides the mode
+        parts = [replace(row, no_loss=row.no_loss | {*row.trained_answers[:-1]})]
+    of_parts = Tally()  # separate, so that the row counts only once for each reason
+    token_rows = [
+        encode_conversation(in_mode, template, max_length, overlong, of_parts, train_on=train_on)
+        for part in parts
+        for in_mode in with_thinking_mode([part], template, of_parts)
+    ]
+    for reason in of_parts.left_out:
+        counts.add(reason, row.source)
+    counts.remark(*of_parts.remarks, source=row.source)
+    return [token_row for token_row in token_rows if token_row]
+
+
+def encode_conversation(
+    row: Row,
+    template: ConversationTemplate,
+    max_length: int,
+    overlong: Overlong,
+    counts: Tally,
+    *,
+    train_on: TrainOn = "responses",
+    keeps_answers: bool = False,
+) -> TokenRow | None:
+    """Encode a conversation. If it is dropped, such as for its length, count the reason and return None.
+
+    A row that a run has sampled keeps its token IDs, if they are those of this tokenizer. Any other row is encoded
+    from its text. The side of a pair needs ``keeps_answers``, because it cannot be split into several rows.
+    """
+    options = max_length, overlong, counts, train_on, keeps_answers
+    if not _is_episode(row) or _has_reusable_episode_tokens(row, template):
+        return _encode_row(_with_calls_of_sample(row, template), template, *options)
+    as_messages = _with_episode_as_messages(row)
+    if as_messages is None:
+        counts.add(_MALFORMED, row.source)
+        return None
+    if row.response_tokens:
+        counts.remark(FOREIGN_TOKENS, source=row.source)
+    try:
+        return _encode_row(as_messages, template, *options)
+    except UserError:
+        with row.named():  # a rejected prompt is the user's error, unlike the turns that a model wrote
+            template.render_prompt(row.messages[:-1])
+        counts.add(_REJECTED, row.source)
+        return None
+
+
+def _sorted_response(row: Row, template: ConversationTemplate) -> tuple[list[int], list[bool]]:
+    """Return the sampled tokens with their arguments in the order that llama-server allows, and their loss mask."""
+    tokens = row.response_tokens or ()
+    loss_mask = _episode_mask(row) or [True] * len(tokens)
+    return with_sorted_turns(template, row.messages[:-1], row.extra.get("prompt_tail"), tokens, loss_mask)
+
+
+def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
+    """Write the calls of another model's sample so that this template can put them into its own form."""
+    if "sample_id" not in row.extra or _is_episode(row):
+        return row
+    if not (schemas := schemas_of(row.messages)) or _has_reusable_tokens(row, template):
+        return row
+    *prompt, answer = row.messages
+    called = Called.of_stored(row.extra) if row.response_tokens else None  # an edited sample has no tokens
+    called = called or called_in_text(answer["content"], schemas)
+    return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
+
+
+def _encode_row(
+    row: Row,
+    template: ConversationTemplate,
+    max_length: int,
+    overlong: Overlong,
+    counts: Tally,
+    train_on: TrainOn,
+    keeps_answers: bool,
+) -> TokenRow | None:
+    if records_malformed_call(row.messages) and not _episode_mask(row):
+        counts.add(_MALFORMED, row.source)
+        return None
+    if is_rejected(row, template, counts):
+        return None
+
+    reuses_tokens = _has_reusable_tokens(row, template)
+    if row.response_tokens is not None and not reuses_tokens:
+        counts.remark(FOREIGN_TOKENS, source=row.source)
+    if not reuses_tokens and _is_cut_off_sample(row):
+        counts.add(CUT_OFF, row.source)
+        return None
+    if not reuses_tokens and _loses_calls(row, template):
+        counts.add(_SEVERAL_CALLS, row.source)
+        return None
+
+    with row.named():
+        if reuses_tokens:
+            tokens, loss_mask = _encode_as_sampled(row, template, counts)
+        else:
+            segments = _segments_of(row, template, keeps_answers=keeps_answers)
+            if _leaves_thoughts_open(segments):
+                counts.add(OPEN_THOUGHTS, row.source)
+                return None
+            tokens, loss_mask = _encode_messages(row, segments, template, counts, train_on)
+    last_response = None
+    if train_on != "responses":
+        response_mask, loss_mask = loss_mask, chosen_mask(loss_mask, train_on, row)
+        last_response = last_span(response_mask[:max_length])
+        if not last_response and overlong == "truncate" and any(loss_mask[1:max_length]):
+            counts.remark(ONLY_PROMPT, source=row.source)
+    token_row = TokenRow(tokens, loss_mask, source=row.source, last_response=last_response)
+    return _within_limit(token_row, max_length, overlong, counts)
+
+
+def _segments_of(row: Row, template: ConversationTemplate, *, keeps_answers: bool) -> list[Segment]:
+    """Split a conversation into context and responses; see ``ConversationTemplate.segments``."""
+    # Rendering each earlier turn would take cubic time over all the rows that a long dialogue is split into.
+    is_one_turn = len(row.messages) > 3 and row.trained_answers == [len(row.messages) - 1]
+    last_only = is_one_turn and not uses_tools(row.messages) and template.rewrites_answers
+    return template.segments(row.messages, last_only=last_only, no_loss=row.no_loss, keeps_answers=keeps_answers)
+
+
+def _loses_calls(row: Row, template: ConversationTemplate) -> bool:
+    """Whether an answer with a loss has several calls, of which the chat template would write only the first."""
+    if not (uses_tools(row.messages) and template.layout.call_syntax) or template.layout.markup.writes_several_calls:
+        return False
+    answers = (turn for i, turn in enumerate(row.messages) if turn["role"] == "assistant" and i not in row.no_loss)
+    return any(len(split_calls(answer["content"])[1]) > 1 for answer in answers)
+
+
+def _leaves_thoughts_open(segments: Sequence[Segment]) -> bool:
+    """Whether a response would be trained as unfinished thoughts, because its prompt opens them."""
+    opened = ((opened_by(before.text), after.text) for before, after in pairwise(segments) if after.is_response)
+    return any(opening in (THINK, *MARKUPS) and closing_of(opening) not in text for opening, text in opened)
+
+
+def _encode_messages(
+    row: Row, segments: list[Segment], template: ConversationTemplate, counts: Tally, train_on: TrainOn
+) -> tuple[list[int], list[bool]]:
+    """Encode the text of a conversation; return its token IDs and loss mask."""
+    counts.remark(*template.remarks(row.messages, segments), source=row.source)
+    if train_on == "responses" and not {*row.trained_answers} <= {segment.message_index for segment in segments}:
+        counts.remark("earlier answers not trained on: the chat template rewrites them", source=row.source)
+    if train_on in WITH_MARKUP and template.template == "chat":
+        text, full_text = "".join(segment.text for segment in segments), template.render_whole(row.messages)
+        if full_text != text and full_text.startswith(text):
+            segments = [*segments, Segment(full_text.removeprefix(text))]
+    encoded = template.encode_segments(segments)
+    if any(segment.is_separate and segment.is_response for segment in encoded):
+        counts.remark(MERGED, source=row.source)
+    return joined(encoded)
+
+
+def _encode_as_sampled(row: Row, template: ConversationTemplate, counts: Tally) -> tuple[list[int], list[bool]]:
+    """Encode the prompt of a sample, and append its sampled tokens; return the token IDs and the loss mask."""
+    counts.remark(*template.remarks(row.messages), source=row.source)
+    response, response_mask = _sorted_response(row, template)
+    tokens, loss_mask = template.encode(row.messages, response_tokens=response)
+    if _episode_mask(row):
+        loss_mask[-len(response_mask) :] = response_mask
+    return tokens, loss_mask
+
+
+def _within_limit(row: TokenRow, max_length: int, overlong: Overlong, counts: Tally) -> TokenRow | None:
+    """Truncate or drop a conversation that is too long, and drop one without a target; count both."""
+    source = row.source or ""
+    if len(row.tokens) > max_length:
+        if overlong == "drop":
+            counts.add(TOO_LONG, source)
+            return None
+        counts.remark(TRUNCATED, source=source)
+        row = replace(row, tokens=row.tokens[:max_length], loss_mask=row.loss_mask[:max_length])
+    if not row.num_targets:
+        counts.add(NO_RESPONSE, source)
+        return None
+    return row
+
+
+def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool:
+    """Whether to skip, and count, a row that the chat template rejects. False without ``--invalid_rows skip``."""
+    if not row.may_skip:
+        return False
+    prompt = row.messages[:-1] if row.kind == "conversation" else row.messages
+    try:
+        template.render_prompt(prompt)
+    except UserError:
+        counts.add(_REJECTED, row.source)
+        return True
+    return False
+
+
+def _is_cut_off_sample(row: Row) -> bool:
+    """Whether the row is a stored sample whose response stopped at the length limit."""
+    return "sample_id" in row.extra and row.extra.get("finish_reason") == "length"
+
+
+def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+    """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
+    if _is_episode(row):
+        return _has_reusable_episode_tokens(row, template)
+    return _has_reusable_tokens(row, template) and _sorted_response(row, template)[0] == [*(row.response_tokens or ())]
+
+
+def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
+    """Whether a row has sampled token IDs that decode to its response with this tokenizer."""
+    if row.response_tokens is None:
+        return False
+    if _episode_mask(row):  # see _has_reusable_episode_tokens
+        return True
+    if not _starts_as_sampled(row, template):
+        return False
+    response = row.messages[-1]["content"].strip()
+    full_text = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
+    answer = answer_text(template.tokenizer, row.response_tokens, is_cut=True)
+    # The tokens may also have a stop string, which the response lacks.
+    return full_text.strip().startswith(response) or answer.strip().startswith(response)
+
+
+def _starts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+    """Whether this template and the sampling model's agree on whether the prompt opens thoughts (``<think>``).
+
+    Two models may share a tokenizer and still differ in this.
+    """
+    before, tail = row.messages[:-1], row.extra.get("prompt_tail")
+    if not before or before[-1].get(PREFILL):
+        return True
+    opened = opened_by(template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}]).rpartition(PROBE)[2])
+    if isinstance(tail, str) and tail:
+        return opened_by(tail) == opened
+    if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
+        return True
+    sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
+    return with_opening(before, sampled, template.render_prompt) == sampled
+
+
+def _is_episode(row: Row) -> bool:
+    """Whether the row is a stored sample with all its turns in the column ``episode``."""
+    return bool(row.extra.get("episode")) and "response_mask" in row.extra
+
+
+def _episode_mask(row: Row) -> Sequence[int] | None:
+    """Return the loss mask of an episode's sampled tokens, which excludes the results of tools; None for other rows."""
+    if row.response_tokens and "episode" in row.extra:
+        return row.extra.get("response_mask")
+    return None
+
+
+def _has_reusable_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
+    """Whether the tokens of an episode are those of this tokenizer and template."""
+    tokens = row.response_tokens
+    mask = row.extra["response_mask"] or ()
+    if not tokens or len(mask) != len(tokens) or max(tokens) >= len(template.tokenizer):
+        return False
+    prompt_tail = row.extra.get("prompt_tail") or ""
+    with suppress(UserError):  # a template that rejects the prompt is reported later
+        if not template.render_prompt(row.messages[:-1]).endswith(prompt_tail):
+            return False
+    if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
+        return False  # these tokens spell the record of a malformed call, which no model wrote
+    start_of_answer = row.messages[-1]["content"][:8]
+    return start_of_answer in template.tokenizer.decode([*tokens])
+
+
+def _with_episode_as_messages(row: Row) -> Row | None:
+    """Replace a row's last answer by its episode's turns, which alone have a loss. None if a call is malformed."""
+    episode = row.extra["episode"]
+    turns = []
+    try:
+        for turn in episode:
+            calls = calls_in(turn.get("tool_calls") or [])
+            if is_malformed(turn["content"] or "", calls):
+                return None
+            turns.append({"role": turn["role"], "content": with_calls(turn["content"] or "", calls)})
+        last_answer = max(i for i, turn in enumerate(turns) if turn["role"] == "assistant")
+    except ValueError, LookupError, TypeError, AttributeError:
+        raise UserError(
+            f'{row.source}: "episode": found {brief(episode)}, expected a list of messages with an answer.'
+        ) from None
+    prompt = row.messages[:-1]
+    messages = (*prompt, *turns[: last_answer + 1])
+    return replace(row, messages=messages, response_tokens=None, no_loss=frozenset(range(len(prompt))))
+
+
+THINKING_OFF = "no thoughts: trained with thinking turned off"
+_EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{THOUGHT}\s*")
+STRIPPED = "earlier answer not trained on: it has no thoughts, but a later answer has"
+
+
+def sides_of(pair: Row) -> list[Row]:
+    """Turn a pair into two conversations, with a loss only on the answers after the shared prompt."""
+    in_prompt = frozenset(i for i, message in enumerate(pair.messages) if message["role"] == "assistant")
+    shared = replace(pair, chosen=None, rejected=None, margin=None, no_loss=in_prompt)
+    return [
+        replace(shared, messages=(*before, assistant(response)), response_tokens=tokens)
+        for (before, response), tokens in zip(pair.sides(), (pair.chosen_tokens, pair.rejected_tokens), strict=True)
+    ]
+
+
+def thinking_settings_for(rows: Iterable[Row], template: ConversationTemplate) -> str | None:
+    """Return the ``--chat_template_kwargs`` that fit a data set: thinking is on if any answer has thoughts.
+
+    Return None if the template has no such setting, or if its default already fits.
+    """
+    if not (switch := template.thinking_switch):
+        return None
+    conversations = (side for row in rows for side in (sides_of(row) if row.kind == "preference" else [row]))
+    undecided = [row for row in conversations if row.kind == "conversation" and not switch.is_set_by(row.messages)]
+    thinks = any(_thinking_answers(row, template) or _has_sampled_tags(row) for row in undecided)
+    if not undecided or thinks == switch.is_on_by_default:
+        return None
+    return json.dumps({switch.name: switch.on if thinks else switch.off})
+
+
+def with_thinking_mode(rows: Sequence[Row], template: ConversationTemplate, counts: Tally) -> list[Row]:
+    """Turn thinking off if no answer has thoughts. ``rows`` is one conversation, or the two sides of a pair."""
+    switch, messages = template.thinking_switch, rows[0].messages
+    if not switch or any(map(_is_prescribed, rows)):
+        return [*rows]
+    if switch.is_on(messages):
+        if switch.is_set_by(messages) or any(_thinking_answers(row, template) for row in rows):
+            return [*rows]
+        counts.remark(THINKING_OFF, source=rows[0].source)
+        rows = [replace(row, messages=switch.turned_off(row.messages)) for row in rows]
+    return [replace(row, messages=(*map(_without_empty_thoughts, row.messages),)) for row in rows]
+
+
+def _without_empty_thoughts(message: Message) -> Message:
+    """Remove the empty thoughts with which data marks an answer as direct. The template has its own mark."""
+    if message["role"] != "assistant":
+        return message
+    return message | {"content": _EMPTY_THOUGHTS.sub("", message["content"])}
+
+
+def has_unfinished_thoughts(row: Row) -> bool:
+    """Whether a trained answer opens thoughts and never closes them. Sampled tokens have rules of their own."""
+    if row.response_tokens is not None or "sample_id" in row.extra:
+        return False
+    answers = (row.messages[i]["content"] for i in row.trained_answers)
+    return any(answer.lstrip().startswith(THINK) and THOUGHT not in answer for answer in answers)
+
+
+def without_stripped_answers(row: Row, template: ConversationTemplate, counts: Tally) -> Row:
+    """Exclude answers without thoughts that precede one with thoughts: data sets often keep only the last thoughts."""
+    switch = template.thinking_switch
+    if not _is_plain_dialogue(row) or (switch and not switch.is_on(row.messages)):
+        return row
+    thinking = _thinking_answers(row, template)
+    stripped = {i for i in row.trained_answers if i < max(thinking, default=0) and i not in thinking}
+    if stripped:
+        counts.remark(STRIPPED, source=row.source)
+    return replace(row, no_loss=row.no_loss | stripped)
+
+
+def split_by_prompt(row: Row, template: ConversationTemplate) -> list[Row]:
+    """Split a dialogue so that every answer is trained once, after its own prompt. The whole dialogue comes last."""
+    if not _is_plain_dialogue(row):
+        return [row]
+    whole, switch = row, template.thinking_switch
+    thinking = _thinking_answers(row, template) if switch and switch.is_on(row.messages) else []
+    if thinking and row.trained_answers[-1] not in thinking:  # the last answers need thinking turned off
+        whole = replace(row, no_loss=row.no_loss | {*thinking})
+    trained = {*whole.trained_answers}
+    if template.rewrites_answers:
+        (in_mode,) = with_thinking_mode([whole], template, Tally())
+        with row.named():
+            segments = template.segments(in_mode.messages, no_loss=whole.no_loss)
+        trained &= {segment.message_index for segment in segments if segment.is_response}
+    others = [i for i in row.trained_answers if i not in trained]
+    own_rows = [replace(row, messages=row.messages[: i + 1], no_loss=frozenset(range(i))) for i in others]
+    return [*own_rows, replace(row, no_loss=row.no_loss | {*others})]
+
+
+def _is_plain_dialogue(row: Row) -> bool:
+    """Whether a row has several trained answers as text. A conversation with tools is always trained as one episode."""
+    return len(row.trained_answers) > 1 and row.response_tokens is None and not uses_tools(row.messages)
+
+
+def _is_prescribed(row: Row) -> bool:
+    """Whether a row only fits the prompt as it is: it was sampled that way, or continues the start of an answer."""
+    is_sampled_episode = row.response_tokens is not None and bool(row.extra.get("episode"))
+    return is_sampled_episode or _has_sampled_tags(row) or any(message.get(PREFILL) for message in row.messages)
+
+
+def _has_sampled_tags(row: Row) -> bool:
+    """Whether a row's token IDs were sampled with thinking on, even if its thoughts are empty or cut off."""
+    if row.response_tokens is None:
+        return False
+    return THOUGHT in row.messages[-1]["content"] or bool(opened_by(str(row.extra.get("prompt_tail") or "")))
+
+
+def _thinking_answers(row: Row, template: ConversationTemplate) -> list[int]:
+    """List the indices of the trained answers that have thoughts."""
+    return [i for i in row.trained_answers if _has_thoughts(row.messages[i]["content"], template)]
+
+
+def _has_thoughts(content: str, template: ConversationTemplate) -> bool:
+    """Whether an answer has thoughts in ``<think>`` tags or in the model's own markup. Other markup is only text."""
+    split = split_thoughts(content) if has_signs(content) else None
+    if split is None or not split.thoughts.strip():
+        return False
+    layout = template.layout.markup.thoughts
+    if split.tags[0]:
+        return split.tags[0] == THINK or (layout is not None and split.tags[0] == layout.opening)
+    return bool(unopened_thoughts(content, is_opened=bool(opened_by(template.render_prompt(QUESTION)))))
+
+
+WITH_MARKUP = ("all", "by_format")
+"""Choices that also train on what the chat template writes after the last end token, as TRL does."""
+ONLY_PROMPT = "only the prompt is trained on: no response within the length limit"
+
+
+def last_span(loss_mask: Sequence[bool]) -> range:
+    """Return the positions of the last run of consecutive targets; an empty range if the mask has no target."""
+    span, start = range(0), 0
+    for is_target, group in groupby(loss_mask):
+        stop = start + len([*group])
+        if is_target:
+            span = range(start, stop)
+        start = stop
+    return span
+
+
+def chosen_mask(responses: list[bool], train_on: TrainOn, row: Row) -> list[bool]:
+    """Turn the mask of a conversation's responses into its loss mask."""
+    if train_on == "all" or (train_on == "by_format" and row.is_dialogue):
+        return [True] * len(responses)
+    span = last_span(responses)
+    if train_on == "responses" or not span:
+        return responses
+    if train_on == "by_format":
+        for _ in range(_num_completion_turns(row) - 1):
+            span = last_span(responses[: span.start]) or span
+        span = range(span.start, len(responses))
+    return [position in span for position in range(len(responses))]
+
+
+def _num_completion_turns(row: Row) -> int:
+    completion = row.extra.get("completion")
+    if not isinstance(completion, list):
+        return 1
+    return sum(isinstance(turn, dict) and turn.get("role") == "assistant" for turn in completion)
