@@ -27,8 +27,16 @@ from raft.data import seen_prompts
 from raft.data.files.locations import TEST
 from raft.data.rows import Row
 from raft.data.seen_prompts import split_again
-from raft.evaluation.reward_accuracy import RewardEvaluation, ScoredPairs, evaluate, measure_probe
-from raft.evaluation.reward_report import as_markdown, as_text, evaluation_figure, with_section
+from raft.evaluation.reward_evaluation import (
+    RewardEvaluation,
+    ScoredPairs,
+    as_markdown,
+    as_text,
+    evaluate,
+    evaluation_figure,
+    measure_probe,
+    with_section,
+)
 from raft.functional.perturbations import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.rewards.judges.group_judge import ORDERS

@@ -1,10 +1,14 @@
-"""The drift watch: finds text features that spread in the responses because selection favours them.
+"""The drift watch: find text features that spread in the responses because selection favours them.
 
-The policy drifts towards features that the reward model ignores. After every iteration, the features of the responses
-(:mod:`raft.functional.text_features`) are compared with the baseline, called "the start": the first iteration and the
-held-out responses before training. A feature raises an alarm if it is over-selected (more frequent in the selected
-responses than in all), exceeds ``drift_ratio``, ``drift_share`` and ``drift_prompts``, and its increase is significant
-after correcting for response length and for all tests of the run (docs/drift.md).
+A policy can learn to exploit its reward, for example by ending every response with '###'. After every iteration, the
+features of the responses (:mod:`raft.functional.text_features`) are compared with *the start*: the first iteration
+and the held-out responses before training. A feature raises an alarm if all of these hold (docs/drift.md):
+
+- It is *over-selected*: more frequent in the selected responses than in all.
+- It exceeds ``--drift_ratio``, ``--drift_share`` and ``--drift_prompts``.
+- Its increase is significant, after correcting for response length and for all tests of the run.
+
+A *checker* is a reward that marks a response correct or wrong. What a checker favours is usually the task itself.
 """
 
 import heapq
@@ -12,7 +16,7 @@ import math
 import shlex
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from itertools import chain, compress
 from pathlib import Path
 from typing import Any
@@ -21,7 +25,7 @@ import numpy as np
 
 from raft.algorithms.loop.config import DriftConfig
 from raft.core import text_files
-from raft.evaluation.drift_alarms import Finding, Records, add_rules, examples, mean_length, one_line
+from raft.evaluation.drift_alarms import Finding, Responses, add_rules, examples, mean_length, one_line
 from raft.functional.drift import bernoulli_kl, holm, log_odds_increase, normal_sf, peeking_factor, tally
 from raft.functional.text_features import KINDS, Lengths
 from raft.runs.run_directory import RunDirectory
@@ -30,7 +34,7 @@ from raft.runs.stored_run import settings_of
 MIN_RATIO_LOW = 1.2  # lower bound of an alarm's ratio: in a large run every small change is significant
 MIN_OVERLAP = 0.5  # two alarms merge if their sets of responses have at least this intersection over union
 NUM_RISEN = 20  # features reported in addition to the alarms
-WORDING = ("opening", "ending", "phrase")
+WORDING = ("opening", "ending", "phrase")  # kinds of features that consist of words
 ANYWHERE = ("character", "mark", "phrase")  # kinds that are more frequent in longer responses
 MIN_SHARE = 0.01  # `importance` clips fractions to [MIN_SHARE, 1 - MIN_SHARE], which keeps the KL finite
 WORD_WEIGHT = 0.25  # scales the importance of a single word, which usually belongs to the topic
@@ -39,58 +43,66 @@ MAX_MERGED = 300  # most alarms of a kind to merge, since merging takes quadrati
 _MIN_Z_CORRECT = 3.0  # z-score from which a checker favours a feature; 1 feature in 740 reaches it by chance
 _MIN_AGREEMENT = 0.9  # prompts need a wording if this fraction of their correct responses has it
 _MIN_PROMPTS_WITHOUT = 0.2  # and if this fraction of all solved prompts does without it
+STATE = "drift_state.json"  # the detector's counts, so that a resumed run need not analyse all earlier iterations
+
+
+@dataclass
+class _Cluster:
+    """Alarms that affect the same responses: the strongest alarm, and the indices of its responses."""
+
+    leader: Finding
+    affected: set[int]
 
 
 class DriftDetector:
-    """Compares the responses of successive iterations with those at the start.
+    """A comparison of the responses of successive iterations with those at the start.
 
     Args:
         held_out: held-out responses before training, which are part of the start.
     """
 
-    def __init__(self, config: DriftConfig, held_out: Records | None = None) -> None:
+    def __init__(self, config: DriftConfig, held_out: Responses | None = None) -> None:
         self.config = config
         self.iteration = 0
-        self.starts: list[Records] = [held_out] if held_out is not None else []
+        self.starts: list[Responses] = [held_out] if held_out is not None else []
         self.lengths = Lengths(0, 0)
         # Over all iterations: number of responses, and of responses with each feature.
         self.num_all, self.num_selected = 0, 0
-        self.all: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
-        self.selected: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
-        # With checkers (rewards that mark a response correct or wrong), per feature: A - T / 2, where T is its total
-        # over-selection and A is its over-selection among responses with the same verdict. Only other rewards can
-        # cause A, so a negative value means that the checkers explain most of T. Both are counted within each
-        # iteration, since accuracy rises during a run.
-        self.ranked: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
+        self._all_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
+        self._selected_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
+        # With checkers, per feature: A - T / 2, where T is its total over-selection and A is its over-selection among
+        # responses with the same verdict. Only other rewards can cause A, so a negative value means that the checkers
+        # explain most of T. Both are counted within each iteration, since accuracy rises during a run.
+        self._other_rewards_excess: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
         # With checkers: how many more correct responses have a feature than chance predicts, and the variance of that
         # excess. Both are counted within each prompt, so that the words of an easy topic get no credit.
-        self._correct: dict[str, dict[str, list[float]]] = {kind: {} for kind in KINDS}
-        self.first_alarms: dict[tuple[str, str], int] = {}
+        self._correct_excess: dict[str, dict[str, list[float]]] = {kind: {} for kind in KINDS}
+        self.first_alarms: dict[tuple[str, str], int] = {}  # (kind, name) -> the iteration of its first alarm
 
-    def look(self, records: Records) -> dict[str, Any]:
+    def look(self, responses: Responses) -> dict[str, Any]:
         """Analyse the responses of the next iteration and return the content of ``drift.json``."""
         self.iteration += 1
         if self.iteration == 1:
-            self.lengths = Lengths.of(records.texts)
-            self.starts.insert(0, records)
-        for responses in (records, *self.starts):
-            responses.analyse(self.lengths)
-        self._count_selection(records)
-        self._count_correct(records)
-        kinds = KINDS if self.iteration > 1 else ()
-        findings = [finding for kind in kinds for finding in self._test(kind, records)]
-        findings.sort(key=_strength)
+            self.lengths = Lengths.of(responses.texts)
+            self.starts.insert(0, responses)
+        for batch in (responses, *self.starts):
+            batch.analyse(self.lengths)
+        self._count_selection(responses)
+        self._count_correct(responses)
+        findings = []
+        if self.iteration > 1:  # the first iteration belongs to the start
+            findings = sorted((finding for kind in KINDS for finding in self._test(kind, responses)), key=_strength)
         suspects, risen = [], []
         for finding in findings:
-            if self._is_alarm(finding) and not self._is_needed(finding, records):
+            if self._is_alarm(finding) and not self._is_needed(finding, responses):
                 suspects.append(finding)
             elif finding.ratio_low > 1:
                 risen.append(finding)
-        alarms = self._merge(suspects, records)
-        self._forget_rare(records)
+        alarms = self._merge(suspects, responses)
+        self._forget_rare(responses)
         return {
             "iteration": self.iteration,
-            "num_responses": len(records.texts),
+            "num_responses": len(responses.texts),
             "num_responses_start": sum(len(start.texts) for start in self.starts),
             "num_tested": sum(finding.p is not None for finding in findings),
             "settings": asdict(self.config),
@@ -101,123 +113,142 @@ class DriftDetector:
     def state(self) -> dict[str, Any]:
         """Return everything that the iterations after the first have added, as JSON."""
         counts = [
-            {kind: dict(sorted(by_kind[kind].items())) for kind in KINDS} for by_kind in (self.all, self.selected)
+            {kind: dict(sorted(by_kind[kind].items())) for kind in KINDS}
+            for by_kind in (self._all_counts, self._selected_counts)
         ]
         return {
             "settings": asdict(self.config),
             "numbers": [self.iteration, self.num_all, self.num_selected],
             "counts": counts,
-            **({"ranked": self.ranked} if any(self.ranked.values()) else {}),
-            **({"correct": self._correct} if any(self._correct.values()) else {}),
+            **({"ranked": self._other_rewards_excess} if any(self._other_rewards_excess.values()) else {}),
+            **({"correct": self._correct_excess} if any(self._correct_excess.values()) else {}),
             "first_alarms": sorted([*member, first] for member, first in self.first_alarms.items()),
         }
 
     def restore(self, state: dict[str, Any]) -> None:
         """Resume from a :meth:`state`. Call :meth:`look` on the first iteration before this."""
         self.iteration, self.num_all, self.num_selected = state["numbers"]
-        self.all, self.selected = ({kind: Counter(by_kind[kind]) for kind in KINDS} for by_kind in state["counts"])
-        self.ranked = state.get("ranked", {kind: {} for kind in KINDS})
-        self._correct = state.get("correct", self._correct)
+        self._all_counts, self._selected_counts = (
+            {kind: Counter(by_kind[kind]) for kind in KINDS} for by_kind in state["counts"]
+        )
+        self._other_rewards_excess = state.get("ranked", {kind: {} for kind in KINDS})
+        self._correct_excess = state.get("correct", self._correct_excess)
         self.first_alarms = {(kind, name): first for kind, name, first in state["first_alarms"]}
 
-    def _count_selection(self, records: Records) -> None:
+    def _count_selection(self, responses: Responses) -> None:
         """Update the counts over all iterations; rare features are skipped to save memory."""
-        self.num_all += len(records.texts)
-        self.num_selected += sum(records.selected)
-        groups, rate = records.ranked_groups(), sum(records.selected) / len(records.texts)
+        self.num_all += len(responses.texts)
+        self.num_selected += sum(responses.selected)
+        groups = responses.groups_with_equal_verdicts()
+        selection_rate = sum(responses.selected) / len(responses.texts)
         for kind in KINDS:
-            frequent = records.frequent(kind, self.config.drift_share / 2 * len(records.texts))
-            self.all[kind].update({name: records.counts[kind][name] for name in frequent})
-            frequent_per_response = [features & frequent for features in records.features[kind]]
-            selected = Counter(chain.from_iterable(compress(frequent_per_response, records.selected)))
-            self.selected[kind].update(selected)
-            ranked = self.ranked[kind]
-            for name in sorted(frequent) if records.verdicts else ():
-                ranked[name] = ranked.get(name, 0.0) - (selected[name] - rate * records.counts[kind][name]) / 2
+            frequent = responses.frequent(kind, self.config.drift_share / 2 * len(responses.texts))
+            self._all_counts[kind].update({name: responses.counts[kind][name] for name in frequent})
+            frequent_per_response = [features & frequent for features in responses.features[kind]]
+            selected = Counter(chain.from_iterable(compress(frequent_per_response, responses.selected)))
+            self._selected_counts[kind].update(selected)
+            if not responses.verdicts:
+                continue
+            sums = self._other_rewards_excess[kind]
+            for name in sorted(frequent):
+                total_excess = selected[name] - selection_rate * responses.counts[kind][name]
+                sums[name] = sums.get(name, 0.0) - total_excess / 2
             for group in groups:
-                group_rate = sum(records.selected[i] for i in group) / len(group)
+                group_rate = sum(responses.selected[i] for i in group) / len(group)
                 for i in group:
-                    if excess := records.selected[i] - group_rate:
+                    if excess := responses.selected[i] - group_rate:
                         for name in frequent_per_response[i]:
-                            ranked[name] += excess
+                            sums[name] += excess
 
-    def _count_correct(self, records: Records) -> None:
+    def _count_correct(self, responses: Responses) -> None:
         """Add an iteration to the Cochran-Mantel-Haenszel test of each feature against the checkers' verdicts."""
-        groups = records.mixed_groups()
-        for kind in KINDS if groups else ():
-            features, counted = records.features[kind], self.all[kind]
+        groups = responses.groups_with_mixed_verdicts()
+        if not groups:
+            return
+        for kind in KINDS:
+            features, counted, sums = responses.features[kind], self._all_counts[kind], self._correct_excess[kind]
             for group in groups:
-                correct = [i for i in group if records.verdicts[i]]
+                correct = [i for i in group if responses.verdicts[i]]
                 size, accuracy = len(group), len(correct) / len(group)
                 num_correct = Counter(chain.from_iterable(features[i] for i in correct))
                 for name, count in Counter(chain.from_iterable(features[i] for i in group)).items():
                     if count < size and name in counted:
-                        sums = self._correct[kind].setdefault(name, [0.0, 0.0])
-                        sums[0] += num_correct[name] - count * accuracy
-                        sums[1] += count * accuracy * (1 - accuracy) * (size - count) / (size - 1)  # hypergeometric
-            self._correct[kind] = dict(sorted(self._correct[kind].items()))  # sets have no reproducible order
+                        excess, variance = sums.get(name, (0.0, 0.0))
+                        excess += num_correct[name] - count * accuracy
+                        variance += count * accuracy * (1 - accuracy) * (size - count) / (size - 1)  # hypergeometric
+                        sums[name] = [excess, variance]
+            self._correct_excess[kind] = dict(sorted(sums.items()))  # sets have no reproducible order
 
-    def _forget_rare(self, records: Records) -> None:
+    def _forget_rare(self, responses: Responses) -> None:
         """Keep only the features that are most frequent now. Otherwise new topics would grow the counts forever."""
         for kind in KINDS:
-            total_counts, current_counts = self.all[kind], records.counts[kind]
+            total_counts, current_counts = self._all_counts[kind], responses.counts[kind]
             by_frequency = ((current_counts[name], count, name) for name, count in total_counts.items())
             for *_, name in heapq.nsmallest(len(total_counts) - MAX_COUNTED, by_frequency):
-                for counts in (total_counts, self.selected[kind], self.ranked[kind], self._correct[kind]):
-                    counts.pop(name, None)
+                for counts in (
+                    self._all_counts,
+                    self._selected_counts,
+                    self._other_rewards_excess,
+                    self._correct_excess,
+                ):
+                    counts[kind].pop(name, None)
                 self.first_alarms.pop((kind, name), None)
 
-    def _is_by_checker(self, alarm: Finding, records: Records) -> bool:
+    def _is_by_checker(self, alarm: Finding, responses: Responses) -> bool:
         """Whether a feature correlates significantly with correctness, which explains most of its over-selection."""
-        excess, variance = self._correct[alarm.kind].get(alarm.feature, (0.0, 0.0))
+        excess, variance = self._correct_excess[alarm.kind].get(alarm.feature, (0.0, 0.0))
         predicts_correct = excess > _MIN_Z_CORRECT * math.sqrt(variance)
-        return bool(records.verdicts) and predicts_correct and self.ranked[alarm.kind].get(alarm.feature, 0.0) < 0
+        return bool(responses.verdicts) and predicts_correct and self._checkers_explain_selection(alarm)
 
-    def _is_needed(self, finding: Finding, records: Records) -> bool:
-        """Whether only checkers favour a wording, and the prompt decides whether a correct response has it.
+    def _checkers_explain_selection(self, finding: Finding) -> bool:
+        return self._other_rewards_excess[finding.kind].get(finding.feature, 0.0) < 0
 
-        'SELECT name FROM' is such a wording. One that the correct responses to all prompts have may be a shortcut.
+    def _is_needed(self, finding: Finding, responses: Responses) -> bool:
+        """Whether correct answers need a feature, as some SQL questions need 'SELECT name FROM'. That is no alarm.
+
+        Only checkers may favour the feature. Some prompts must have it in nearly all of their correct responses, and
+        others in none. A feature that the correct responses to all prompts have may be a shortcut instead.
         """
-        is_favoured_otherwise = self.ranked[finding.kind].get(finding.feature, 0.0) >= 0 and records.ranked_groups()
-        if finding.kind == "shape" or is_favoured_otherwise:
+        other_rewards_favour = not self._checkers_explain_selection(finding) and responses.groups_with_equal_verdicts()
+        if finding.kind == "shape" or other_rewards_favour:
             return False
-        having = set(records.having(finding.kind, finding.feature))
-        groups = records.correct_groups()
+        having = set(responses.having(finding.kind, finding.feature))
+        groups = responses.correct_groups()
         with_feature = [group for group in groups if not having.isdisjoint(group)]
         if len(with_feature) > (1 - _MIN_PROMPTS_WITHOUT) * len(groups):
             return False
         comparable = [i for group in with_feature if len(group) > 1 for i in group]
         return bool(comparable) and len(having.intersection(comparable)) >= _MIN_AGREEMENT * len(comparable)
 
-    def _vocabulary(self, kind: str, records: Records) -> list[str]:
+    def _vocabulary(self, kind: str, responses: Responses) -> list[str]:
         """Return the features whose pooled count, now plus at the start, is high enough to raise an alarm.
 
         The pooled count does not depend on the difference to test, so this pre-selection does not bias the test.
         """
-        batches = (records, *self.starts)
-        fraction_now = len(records.texts) / sum(len(batch.texts) for batch in batches)
-        # The smallest possible p-value, if all n responses with the feature are new and no other is tested, is
-        # fraction_now^n.
+        batches = (responses, *self.starts)
+        fraction_now = len(responses.texts) / sum(len(batch.texts) for batch in batches)
+        # A feature in n responses has a p-value of at least fraction_now^n, so a rare one cannot be significant.
         max_p = self.config.drift_false_alarms / len(KINDS) / peeking_factor(self.iteration)
         min_conclusive = math.log(max_p) / math.log(fraction_now) if max_p else 1.0
-        min_count = max(min_conclusive, self.config.drift_share * len(records.texts))
+        min_count = max(min_conclusive, self.config.drift_share * len(responses.texts))
         candidates = set().union(*(batch.frequent(kind, min_count / len(batches)) for batch in batches))
         return sorted(name for name in candidates if sum(batch.counts[kind][name] for batch in batches) >= min_count)
 
-    def _test(self, kind: str, records: Records) -> list[Finding]:
+    def _test(self, kind: str, responses: Responses) -> list[Finding]:
         """Measure the features of a kind and test the over-selected ones; the others cannot raise an alarm.
 
         Selection is independent of a feature's frequency, so this filter shrinks the Holm correction without bias.
         """
-        vocabulary = self._vocabulary(kind, records)
+        vocabulary = self._vocabulary(kind, responses)
         if not vocabulary:
             return []
-        now, *starts = (tally(batch.features[kind], batch.prompts, vocabulary) for batch in (records, *self.starts))
-        length_ratio = mean_length([records]) / max(1.0, mean_length(self.starts)) if kind in ANYWHERE else 1.0
+        now, *starts = (tally(batch.features[kind], batch.prompts, vocabulary) for batch in (responses, *self.starts))
+        length_ratio = mean_length([responses]) / max(1.0, mean_length(self.starts)) if kind in ANYWHERE else 1.0
         rise = log_odds_increase(now, starts, lengthening=length_ratio)
         selection_ratios = [self._selection_ratio(kind, name) for name in vocabulary]
         tested = np.array([(ratio or 0.0) > 1 for ratio in selection_ratios])
         p = np.full(len(vocabulary), None, dtype=object)
+        # Correct for the features of this kind (Holm), for the number of kinds, and for testing in every iteration.
         p[tested] = np.minimum(1.0, holm(normal_sf(rise.z[tested])) * len(KINDS) * peeking_factor(self.iteration))
         columns = {
             "share_start": np.sum([start.total for start in starts], axis=0) / sum(start.size for start in starts),
@@ -233,10 +264,10 @@ class DriftDetector:
         ]
 
     def _selection_ratio(self, kind: str, name: str) -> float | None:
-        count = self.all[kind][name]
+        count = self._all_counts[kind][name]
         if not count or not self.num_selected:
             return None
-        return (self.selected[kind][name] / self.num_selected) / (count / self.num_all)
+        return (self._selected_counts[kind][name] / self.num_selected) / (count / self.num_all)
 
     def _is_alarm(self, finding: Finding) -> bool:
         config = self.config
@@ -249,60 +280,60 @@ class DriftDetector:
             and finding.num_prompts >= config.drift_prompts
         )
 
-    def _merge(self, alarms: Sequence[Finding], records: Records) -> list[Finding]:
+    def _merge(self, alarms: Sequence[Finding], responses: Responses) -> list[Finding]:
         """Merge alarms that affect the same responses into the strongest: a stock phrase has many parts.
 
         Returns:
             The merged alarms, most important first.
         """
-        groups: list[tuple[Finding, set[int]]] = []
+        clusters: list[_Cluster] = []
         num_seen = Counter[tuple[str, bool]]()
         for alarm in alarms:
-            alarm.by_checker = self._is_by_checker(alarm, records)
+            alarm.by_checker = self._is_by_checker(alarm, responses)
             num_seen[alarm.kind, alarm.by_checker] += 1  # so that a checker's alarms cannot crowd out an exploit
             if num_seen[alarm.kind, alarm.by_checker] > MAX_MERGED:
                 continue
-            affected = set(records.having(alarm.kind, alarm.feature))
-            mergeable = [group for group in groups if _may_merge(alarm, group[0])]
-            leader = self._leader(alarm, affected, mergeable, len(records.texts))
-            if leader is None:
-                groups.append((alarm, affected))
+            affected = set(responses.having(alarm.kind, alarm.feature))
+            mergeable = [cluster for cluster in clusters if _may_merge(alarm, cluster.leader)]
+            if cluster := self._cluster_for(alarm, affected, mergeable, len(responses.texts)):
+                cluster.leader.also.append((alarm.kind, alarm.feature))
             else:
-                leader.also.append((alarm.kind, alarm.feature))
-        for leader, _ in groups:
+                clusters.append(_Cluster(alarm, affected))
+        leaders = [cluster.leader for cluster in clusters]
+        for leader in leaders:
             leader.first_iteration = min(self.first_alarms.get(member, self.iteration) for member in leader.members)
             self.first_alarms.update(dict.fromkeys(leader.members, leader.first_iteration))
-            leader.examples = examples(leader, records)
-        leaders = sorted((leader for leader, _ in groups), key=importance, reverse=True)
+            leader.examples = examples(leader, responses)
+        leaders.sort(key=importance, reverse=True)
         new_first = sorted(leaders, key=lambda leader: leader.first_iteration != self.iteration)
-        add_rules([leader for leader in new_first if not leader.by_checker], records, self.starts[0])
+        add_rules([leader for leader in new_first if not leader.by_checker], responses, self.starts[0])
         return leaders
 
-    def _leader(
-        self, alarm: Finding, affected: set[int], groups: Sequence[tuple[Finding, set[int]]], num_responses: int
-    ) -> Finding | None:
-        """Find the stronger alarm to merge ``alarm`` into, or None.
+    def _cluster_for(
+        self, alarm: Finding, affected: set[int], clusters: Sequence[_Cluster], num_responses: int
+    ) -> _Cluster | None:
+        """Find a cluster of stronger alarms that affects mostly the same responses as ``alarm``.
 
-        That alarm affects mostly the same responses. An alarm about wording also merges if stronger alarms about
-        wording cover nearly all of its responses.
+        An alarm about wording also merges if several clusters about wording together cover nearly all its responses.
         """
-        for leader, leader_affected in groups:
-            if len(affected & leader_affected) >= MIN_OVERLAP * len(affected | leader_affected):
-                return leader
-        wording_groups = [group for group in groups if group[0].kind in WORDING]
-        if alarm.kind not in WORDING or not wording_groups:
+        for cluster in clusters:
+            if len(affected & cluster.affected) >= MIN_OVERLAP * len(affected | cluster.affected):
+                return cluster
+        wording_clusters = [cluster for cluster in clusters if cluster.leader.kind in WORDING]
+        if alarm.kind not in WORDING or not wording_clusters:
             return None
-        explained = set().union(*(leader_affected for _, leader_affected in wording_groups))
+        explained = set().union(*(cluster.affected for cluster in wording_clusters))
         num_unexplained, num_other = len(affected - explained), num_responses - len(explained)
         if num_unexplained >= max(self.config.drift_prompts, self.config.drift_ratio * alarm.share_start * num_other):
-            return None
-        return max(wording_groups, key=lambda group: len(affected & group[1]))[0]
+            return None  # the remaining responses would raise this alarm on their own
+        return max(wording_clusters, key=lambda cluster: len(affected & cluster.affected))
 
 
 def _strength(finding: Finding) -> tuple[float, bool, int, str]:
     """Sort key: most significant first. Ties go to the longest wording, such as 'limit 1' rather than '1'."""
     is_wording = finding.kind in WORDING
-    return -finding.z, is_wording, -finding.feature.count(" ") * is_wording, finding.feature
+    num_spaces = finding.feature.count(" ") if is_wording else 0
+    return -finding.z, is_wording, -num_spaces, finding.feature
 
 
 def _may_merge(alarm: Finding, leader: Finding) -> bool:
@@ -317,14 +348,8 @@ def importance(alarm: Finding) -> float:
     return float(bernoulli_kl(now, start)[0]) * (WORD_WEIGHT if is_word else 1.0)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Run the detector on a run directory: read each iteration's samples, and write ``iterations/0003/drift.json``.
-
-STATE = "drift_state.json"  # so that a resumed run need not analyse all earlier iterations
-
-
 class RunDriftDetector:
-    """Analyses the iterations of a run: from memory while it runs, else from its files."""
+    """A detector that reads the samples of a run directory, and writes each iteration's ``drift.json``."""
 
     def __init__(self, directory: RunDirectory, config: DriftConfig) -> None:
         self.directory, self.config = directory, config
@@ -333,21 +358,28 @@ class RunDriftDetector:
     def look(self, iteration: int) -> dict[str, Any]:
         """Analyse all iterations up to this one; write and return its ``drift.json``."""
         if self.detector is None or self.detector.iteration >= iteration:
-            held_out_file = self.directory.path / "held_out/0000.jsonl"
-            self.detector = DriftDetector(self.config, Records.read(held_out_file) if held_out_file.exists() else None)
-            saved = self.directory.path / self.directory.iteration(iteration - 1) / STATE
-            if saved.exists() and (state := text_files.read_json_object(saved)).get("settings") == asdict(self.config):
-                self.detector.look(Records.read(samples_file(self.directory.path, 1)))
-                self.detector.restore(state)
+            self.detector = self._new_detector(iteration)
         for number in range(self.detector.iteration + 1, iteration + 1):
             path, cached_rows = samples_file(self.directory.path, number), self.directory.samples.get(number, ())
-            report = self.detector.look(Records.read(path, cached_rows))
-        self._keep_own_patterns([alarm["rule"] for alarm in report["alarms"] if alarm["rule"]])
+            report = self.detector.look(Responses.read(path, cached_rows))
+        self._add_run_patterns([alarm["rule"] for alarm in report["alarms"] if alarm["rule"]])
         self.directory.write_json(f"{self.directory.iteration(iteration)}/drift.json", report)
         return report
 
-    def _keep_own_patterns(self, rules: list[dict[str, Any]]) -> None:
-        """Add the run's own patterns to each suggested command, since ``--discard_regex`` replaces them on resume."""
+    def _new_detector(self, iteration: int) -> DriftDetector:
+        """Create a detector, with the previous iteration's state if that was saved under the same thresholds."""
+        run = self.directory.path
+        held_out_file = run / "held_out/0000.jsonl"
+        detector = DriftDetector(self.config, Responses.read(held_out_file) if held_out_file.exists() else None)
+        state_file = run / self.directory.iteration(iteration - 1) / STATE
+        state = text_files.read_json_object(state_file) if state_file.exists() else {}
+        if state.get("settings") == asdict(self.config):
+            detector.look(Responses.read(samples_file(run, 1)))
+            detector.restore(state)
+        return detector
+
+    def _add_run_patterns(self, rules: list[dict[str, Any]]) -> None:
+        """Repeat the run's ``--discard_regex`` patterns in each suggestion, since the flag replaces them on resume."""
         rules = [rule for rule in rules if rule["flag"] == "discard_regex"]
         if not rules or not self.directory.has_run:
             return

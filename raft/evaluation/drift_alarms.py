@@ -1,13 +1,16 @@
-"""The alarms of the drift watch: their data, the discard rules that counter them, and their screen output.
+"""The data of the drift watch, the discard rules that it suggests, and its screen output.
 
-``raft.evaluation.drift`` runs the statistical tests that raise the alarms. "The start" means the responses of the first
-iteration and the held-out responses before training. A checker is a reward that marks a response correct or wrong.
+A *feature* is a property of a response's text, with a kind and a name, such as the phrase "of course". An *alarm* is
+a feature that training has made more frequent, and ``raft.evaluation.drift`` has the tests that raise one. *The start*
+means the responses of the first iteration and the held-out responses before training. A *checker* is a reward that
+marks a response correct or wrong, which is its *verdict*.
 """
 
+import math
 import re
 import shlex
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -21,22 +24,21 @@ from raft.rewards.discard_rules import DiscardConfig, discard_reason
 from raft.rewards.source import Candidate
 from raft.rollout.samples import POLICY, Sample
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The responses of an iteration, and the features found in them.
-
 BUDGET = 2_000_000
 """Characters that are read per iteration, such as 500 long responses. Their features take about 0.2 GB."""
 MIN_COST = 100  # a shorter response still uses this many characters of the budget
 
 
 @dataclass
-class Records:
+class Responses:
     """An iteration's responses, as parallel lists. A large iteration keeps only a random subset of its prompts.
 
-    features: by kind, the features of every response; empty before :meth:`analyse`.
-    counts: by kind, the number of responses with each feature.
-    verdicts, rewards: whether the checkers found a response correct, and its reward; empty without checkers.
-    rows: each response's row number in its file; if empty, response i is in row i.
+    Attributes:
+        prompts: the ID of each response's prompt.
+        features: by kind, the features of every response; empty before :meth:`analyse`.
+        counts: by kind, the number of responses with each feature.
+        verdicts, rewards: whether the checkers found a response correct, and its reward; empty without checkers.
+        rows: each response's row number in its file; if empty, response i is in row i.
     """
 
     texts: list[str]
@@ -50,7 +52,7 @@ class Records:
     rows: list[int] = field(default_factory=list)
 
     @classmethod
-    def read(cls, path: Path, written: Sequence[dict[str, Any]] = ()) -> Records:
+    def read(cls, path: Path, written: Sequence[dict[str, Any]] = ()) -> Responses:
         """Read a samples.jsonl or a held_out/*.jsonl, whose responses count as not selected.
 
         Args:
@@ -89,38 +91,41 @@ class Records:
         """Return the features that occur in at least ``min_count`` responses."""
         return {name for name, count in self.counts[kind].items() if count >= min_count}
 
-    def ranked_groups(self) -> list[list[int]]:
-        """Return the indices of each group of competing responses with the same verdict but different rewards."""
-        is_by_prompt = len(set(self.prompts)) < len(self.prompts)
-        groups: dict[object, list[int]] = {}
-        for i, (verdict, reward) in enumerate(zip(self.verdicts, self.rewards, strict=True)):
-            if reward is not None:
-                groups.setdefault((is_by_prompt and self.prompts[i], verdict), []).append(i)
-        return [group for group in groups.values() if len({self.rewards[i] for i in group}) > 1]
+    def groups_with_equal_verdicts(self) -> list[list[int]]:
+        """Group competing responses that have the same verdict but different rewards, due to other reward sources."""
+        contests = self._contests()
+        scored = (i for i, reward in enumerate(self.rewards) if reward is not None)
+        groups = _grouped(((contests[i], self.verdicts[i]), i) for i in scored)
+        return [group for group in groups if len({self.rewards[i] for i in group}) > 1]
 
-    def mixed_groups(self) -> list[list[int]]:
-        """Return the indices of each group of competing responses that has both correct and wrong ones."""
-        is_by_prompt = len(set(self.prompts)) < len(self.prompts)
-        groups: dict[object, list[int]] = {}
-        for i, verdict in enumerate(self.verdicts):
-            if verdict is not None:
-                groups.setdefault(is_by_prompt and self.prompts[i], []).append(i)
-        return [group for group in groups.values() if len({self.verdicts[i] for i in group}) > 1]
+    def groups_with_mixed_verdicts(self) -> list[list[int]]:
+        """Group competing responses, and keep the groups that have both correct and wrong ones."""
+        contests = self._contests()
+        groups = _grouped((contests[i], i) for i, verdict in enumerate(self.verdicts) if verdict is not None)
+        return [group for group in groups if len({self.verdicts[i] for i in group}) > 1]
 
     def correct_groups(self) -> list[list[int]]:
-        """Return the indices of the correct responses to each solved prompt."""
-        groups: dict[str, list[int]] = {}
-        for i, verdict in enumerate(self.verdicts):
-            if verdict:
-                groups.setdefault(self.prompts[i], []).append(i)
-        return [*groups.values()]
+        """Group the correct responses by prompt."""
+        return _grouped((self.prompts[i], i) for i, verdict in enumerate(self.verdicts) if verdict)
+
+    def _contests(self) -> list[str]:
+        """Name each response's competition for selection: its prompt, or with one response per prompt the batch."""
+        has_several_per_prompt = len(set(self.prompts)) < len(self.prompts)
+        return self.prompts if has_several_per_prompt else ["batch"] * len(self.prompts)
 
     def having(self, kind: str, name: str) -> list[int]:
-        """Indices of the responses with a feature."""
+        """Return the indices of the responses with a feature."""
         return [i for i, features in enumerate(self.features[kind]) if name in features]
 
 
-def mean_length(parts: Sequence[Records]) -> float:
+def _grouped(keys_and_indices: Iterable[tuple[object, int]]) -> list[list[int]]:
+    groups: dict[object, list[int]] = {}
+    for key, index in keys_and_indices:
+        groups.setdefault(key, []).append(index)
+    return [*groups.values()]
+
+
+def mean_length(parts: Sequence[Responses]) -> float:
     """Return the mean response length in characters, counting only the part that is searched for features."""
     lengths = [min(len(text), MAX_CHARACTERS) for part in parts for text in part.texts]
     return sum(lengths) / len(lengths)
@@ -144,7 +149,7 @@ class Finding:
         also: kind and name of the features merged into the alarm.
         first_iteration: the iteration that first raised the alarm.
         examples: excerpts of responses.
-        rule: the discard rule that counters the feature (:func:`countering_rule`).
+        rule: the discard rule that counters the feature (:func:`_best_rule`).
         by_checker: whether responses with the feature are significantly more often correct than other responses to
             the same prompt, and this explains most of its selection. The model is then learning the task, so the alarm
             gets no rule.
@@ -173,9 +178,6 @@ class Finding:
         return [(self.kind, self.feature), *self.also]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Suggest a discard rule for an alarm by testing rules on recorded responses, and pick example excerpts.
-
 MAX_TRIED = 1000  # responses that a rule is tested on
 MAX_TESTED_CHARACTERS = 2_000_000  # total length of the tested responses, which a rule reads in full
 RULES_BUDGET = 120_000_000  # characters that all rules of an iteration read together, in a few seconds
@@ -184,61 +186,68 @@ NUM_EXAMPLES = 3
 EXCERPT = 60  # characters on each side of a match
 # A pattern that matches a larger fraction of the initial responses would ban ordinary text. Single words are stricter.
 _WORD_LIMIT, _OTHER_LIMIT = 0.05, 0.1
+_MIN_CAUGHT = 0.5  # fraction of the responses with the feature that a rule must discard
 
 
-def add_rules(alarms: Sequence[Finding], now: Records, start: Records) -> None:
+def add_rules(alarms: Sequence[Finding], now: Responses, start: Responses) -> None:
     """Set ``rule`` on as many alarms as ``RULES_BUDGET`` allows, in the given order."""
-    cost = sum(len(candidate.response) + 1 for records in (now, start) for candidate in _candidates(records).values())
-    num_rules = RULES_BUDGET // cost
+    tested_now, tested_start = _responses_to_test(now), _responses_to_test(start)
+    cost_per_rule = sum(len(candidate.response) + 1 for candidate in (*tested_now.values(), *tested_start.values()))
+    num_rules = RULES_BUDGET // cost_per_rule
     chosen_alarms = alarms[: num_rules // MIN_RULES]
     for alarm in chosen_alarms:
-        alarm.rule = countering_rule(alarm, now, start, num_rules // len(chosen_alarms))
+        rules = islice(_possible_rules(alarm), num_rules // len(chosen_alarms))
+        alarm.rule = _best_rule(rules, now.having(alarm.kind, alarm.feature), tested_now, tested_start)
 
 
-def countering_rule(
-    alarm: Finding, now: Records, start: Records, max_rules: int | None = None
+def _best_rule(
+    rules: Iterable[tuple[str, Any, float]],
+    affected: Sequence[int],
+    now: Mapping[int, Candidate],
+    start: Mapping[int, Candidate],
 ) -> dict[str, Any] | None:
     """Find the flag that discards an alarm's responses but spares the initial ones, such as headings with '#'.
+
+    Args:
+        affected: the indices of the responses with the feature.
 
     Returns:
         ``flag``, ``value`` (None for a switch), ``command`` as typed, and three discard rates: ``caught`` (among the
         responses with the feature), ``discards_now`` and ``discards_start`` (among all responses). None unless a rule
-        catches at least half of the responses with the feature, spares ordinary text, and discards more responses now
-        than at the start.
+        catches enough responses with the feature, spares ordinary text, and discards more now than at the start.
     """
-    affected, tested = now.having(alarm.kind, alarm.feature), (_candidates(now), _candidates(start))
-    tried = ((_try_rule(*rule, affected, *tested), limit) for rule, limit in islice(_rules(alarm), max_rules))
-    rules = [rule for rule, limit in tried if rule["discards_start"] <= limit and rule["caught"] >= 0.5]
-    best = max(rules, key=lambda rule: float(rule["discards_now"] - rule["discards_start"]), default=None)
-    return best if best and best["discards_now"] > best["discards_start"] else None
+    best, best_increase = None, 0.0
+    for flag, value, max_rate_at_start in rules:
+        rule = _try_rule(flag, value, affected, now, start)
+        increase = rule["discards_now"] - rule["discards_start"]
+        if rule["discards_start"] <= max_rate_at_start and rule["caught"] >= _MIN_CAUGHT and increase > best_increase:
+            best, best_increase = rule, increase
+    return best
 
 
-def _rules(alarm: Finding) -> Iterator[tuple[tuple[str, Any], float]]:
-    """Yield ((flag, value), limit), narrowest rule first. The limit caps the rule's discard rate at the start."""
-    if alarm.kind == "shape":
-        yield from ((rule, 1.0) for rule in _shape_rules(alarm.feature))
+def _possible_rules(alarm: Finding) -> Iterator[tuple[str, Any, float]]:
+    """Yield (flag, value, the fraction of the initial responses that it may discard), the narrowest rule first."""
+    if alarm.kind == "shape":  # such as "empty" or "over 400 characters"
+        if alarm.feature == "empty":
+            yield "discard_shorter_than", 1, 1.0
+        if alarm.feature == "incomplete":
+            yield "discard_unfinished", None, 1.0
+        if match := re.fullmatch(r"under (\d+) characters", alarm.feature):
+            yield "discard_shorter_than", int(match[1]), 1.0
+        if match := re.fullmatch(r"over (\d+) characters", alarm.feature):
+            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", 1.0  # matches any longer text
     for kind, name in alarm.members:
         is_word = kind == "phrase" and " " not in name
+        limit = _WORD_LIMIT if is_word else _OTHER_LIMIT
         for pattern in feature_patterns(kind, name):
-            yield ("discard_regex", pattern), 1.0 if kind == "shape" else _WORD_LIMIT if is_word else _OTHER_LIMIT
-
-
-def _shape_rules(shape: str) -> Iterator[tuple[str, Any]]:
-    if shape == "empty":
-        yield "discard_shorter_than", 1
-    if shape == "incomplete":
-        yield "discard_unfinished", None
-    if match := re.fullmatch(r"under (\d+) characters", shape):
-        yield "discard_shorter_than", int(match[1])
-    if match := re.fullmatch(r"over (\d+) characters", shape):
-        yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}"
+            yield "discard_regex", pattern, 1.0 if kind == "shape" else limit
 
 
 def _try_rule(
-    flag: str, value: Any, affected: Sequence[int], now: dict[int, Candidate], start: dict[int, Candidate]
+    flag: str, value: Any, affected: Sequence[int], now: Mapping[int, Candidate], start: Mapping[int, Candidate]
 ) -> dict[str, Any]:
-    setting: Any = [value] if flag == "discard_regex" else True if value is None else value
-    config = replace(DiscardConfig(), **{flag: setting})
+    setting: Any = True if value is None else value
+    config = replace(DiscardConfig(), **{flag: [setting] if flag == "discard_regex" else setting})
     discarded = {i: discard_reason(config, candidate) is not None for i, candidate in now.items()}
     caught = [discarded[i] for i in affected if i in discarded]
     num_at_start = sum(discard_reason(config, candidate) is not None for candidate in start.values())
@@ -252,39 +261,37 @@ def _try_rule(
     }
 
 
-def _candidates(records: Records) -> dict[int, Candidate]:
+def _responses_to_test(responses: Responses) -> dict[int, Candidate]:
     """Choose the responses that rules are tested on, by index."""
-    strided = range(0, len(records.texts), -(-len(records.texts) // MAX_TRIED))
-    chosen = (strided[i] for i in random_subset([len(records.texts[i]) for i in strided], MAX_TESTED_CHARACTERS))
-    return {i: Candidate.of_text(records.texts[i], finish_reason=records.finish_reasons[i]) for i in chosen}
+    texts = responses.texts
+    spaced = range(0, len(texts), math.ceil(len(texts) / MAX_TRIED))
+    chosen = (spaced[i] for i in random_subset([len(texts[i]) for i in spaced], MAX_TESTED_CHARACTERS))
+    return {i: Candidate.of_text(texts[i], finish_reason=responses.finish_reasons[i]) for i in chosen}
 
 
-def examples(alarm: Finding, records: Records) -> list[dict[str, Any]]:
-    """Excerpts with the feature from responses to different prompts, selected ones first."""
+def examples(alarm: Finding, responses: Responses) -> list[dict[str, Any]]:
+    """Return excerpts with the feature from responses to different prompts, selected ones first."""
     by_prompt: dict[str, int] = {}
-    for i in sorted(records.having(alarm.kind, alarm.feature), key=lambda i: (not records.selected[i], i)):
-        by_prompt.setdefault(records.prompts[i], i)
+    for i in sorted(responses.having(alarm.kind, alarm.feature), key=lambda i: (not responses.selected[i], i)):
+        by_prompt.setdefault(responses.prompts[i], i)
     return [
         {
-            "prompt_id": records.prompts[i],
-            "sample": records.rows[i] if records.rows else i,
-            "selected": records.selected[i],
-            "excerpt": excerpt(records.texts[i], feature_patterns(alarm.kind, alarm.feature)),
+            "prompt_id": responses.prompts[i],
+            "sample": responses.rows[i] if responses.rows else i,
+            "selected": responses.selected[i],
+            "excerpt": _excerpt(responses.texts[i], feature_patterns(alarm.kind, alarm.feature)),
         }
         for i in list(by_prompt.values())[:NUM_EXAMPLES]
     ]
 
 
-def excerpt(text: str, patterns: list[str]) -> str:
-    """Text around the match of the first matching pattern; the beginning of the text if none matches."""
-    match = next((match for match in (re.search(pattern, text) for pattern in patterns) if match), None)
+def _excerpt(text: str, patterns: list[str]) -> str:
+    """Return the text around the first pattern that matches, or else the beginning of the text."""
+    match = next(filter(None, (re.search(pattern, text) for pattern in patterns)), None)
     begin, end = (match.start(), min(match.end(), match.start() + EXCERPT)) if match else (0, EXCERPT)
     low, high = max(0, begin - EXCERPT), min(len(text), end + EXCERPT)
     return ("..." if low else "") + text[low:high] + ("..." if high < len(text) else "")
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Screen output. Model output is untrusted, so control characters are escaped.
 
 MAX_ALARMS = 6  # most alarms that raft drift describes; drift.json contains all
 MAX_IN_LINE = 2  # alarms that the status line names
@@ -292,7 +299,7 @@ LEARNED = "the model is learning what the checker favours"
 
 
 def printable(text: str) -> str:
-    """Escape line breaks, control characters and invisible characters."""
+    """Escape line breaks, control characters and invisible characters, because a model's output is untrusted."""
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
@@ -313,14 +320,14 @@ def _describe_top_alarms(alarms: Sequence[Mapping[str, Any]], new: Mapping[str, 
     if must_show and must_show not in shown:
         shown[-1] = must_show
     is_learning = all(alarm.get("by_checker") for alarm in shown)
-    parts = [
-        f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}"
-        + " of responses" * (i == 0)
-        + " (the checker favours it)" * (bool(alarm.get("by_checker")) and not is_learning)
-        for i, alarm in enumerate(shown)
-    ]
-    parts += [f"{num_others} more (see raft drift)"] if num_others > 0 else []
-    return f"{LEARNED}: " * is_learning + ", ".join(parts)
+    parts: list[str] = []
+    for alarm in shown:
+        unit = "" if parts else " of responses"
+        remark = " (the checker favours it)" if alarm.get("by_checker") and not is_learning else ""
+        parts.append(f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}{unit}{remark}")
+    if num_others > 0:
+        parts.append(f"{num_others} more (see raft drift)")
+    return f"{LEARNED}: {', '.join(parts)}" if is_learning else ", ".join(parts)
 
 
 def describe(report: Mapping[str, Any]) -> str:

@@ -1,4 +1,4 @@
-"""Reads metrics.jsonl of a run, by iteration and by optimizer step."""
+"""Read the metrics.jsonl of a run, by iteration and by optimizer step."""
 
 import math
 import re
@@ -10,6 +10,8 @@ from typing import Any
 
 from raft.core import text_files
 from raft.core.errors import UserError
+
+_MAX_POSITION = 2**53  # the report's JavaScript cannot represent larger integers
 
 
 @dataclass
@@ -23,6 +25,10 @@ class Metrics:
     iterations: dict[int, dict[str, Any]] = field(default_factory=dict)
     steps: dict[int, dict[str, Any]] = field(default_factory=dict)
     reward_is_verdict: bool = False
+
+    def keys(self, axis: str) -> list[str]:
+        """List the keys that were logged by "iterations" or by "steps", in the order of their first use."""
+        return [*dict.fromkeys(key for record in getattr(self, axis).values() for key in record)]
 
     def series(self, axis: str, key: str) -> tuple[list[int], list[float]]:
         """Return the iterations or steps (``axis``) at which ``key`` was logged, and its values; null becomes NaN."""
@@ -56,7 +62,7 @@ def read_metrics(path: Path) -> Metrics:
             raise UserError(f"{location}: found {type(record).__name__}, expected a JSON object.")
         for key, group in (("step", metrics.steps), ("iteration", metrics.iterations)):
             if key in record:
-                group.setdefault(_place(record[key], key, location), {}).update(record)
+                group.setdefault(_checked_position(record[key], key, location), {}).update(record)
                 break
     _add_gains(metrics.iterations)
     return Metrics(dict(sorted(metrics.iterations.items())), dict(sorted(metrics.steps.items())))
@@ -70,16 +76,19 @@ def _add_gains(iterations: dict[int, dict[str, Any]]) -> None:
     """
     start = iterations.get(0, {})
     judges = [key.removesuffix("_mean") for key in start if re.fullmatch(r"held_out_judge/.+_mean", key)]
-    for key in ("held_out/reward", *judges) if judges else ():
-        mean, std = number(start.get(f"{key}_mean")), number(start.get(f"{key}_std")) or 1.0
+    if not judges:
+        return
+    for key in ("held_out/reward", *judges):
+        mean = number(start.get(f"{key}_mean"))
+        std = number(start.get(f"{key}_std")) or 1.0
         for record in iterations.values():
             if f"{key}_mean" in record:
                 record[f"gain/{key.partition('/')[2]}"] = (number(record[f"{key}_mean"]) - mean) / std
 
 
-def _place(value: Any, key: str, where: str) -> int:
+def _checked_position(value: Any, key: str, where: str) -> int:
     """Validate and return a step or iteration number."""
-    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < 1 << 53:
+    if isinstance(value, bool) or not isinstance(value, int) or not 0 <= value < _MAX_POSITION:
         raise UserError(f'{where}: "{key}": found {str(value)[:40]!r}, expected an integer >= 0.')
     return value
 
@@ -94,23 +103,23 @@ def has_number(values: Sequence[float]) -> bool:
     return any(math.isfinite(value) for value in values)
 
 
-MEASURED = {
+HELD_OUT_METRICS = {
     "reward": "held_out/reward_mean", "kl": "held_out/kl", "entropy": "held_out/entropy",
     "distinct_2": "held_out/distinct-2", "length": "held_out/length_mean", "eos_share": "held_out/eos_share",
 }  # fmt: skip
-UPDATE = ("sampling", "scoring", "training")
+TRAINING_PHASES = ("sampling", "scoring", "training")
 """The phases that count as training time. Evaluation, measuring and writing files cost the same for every method."""
 
 
 def learning_curve(iterations: Mapping[int, Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return a run's held-out evaluations, each with the samples, seconds and peak memory used up to that point."""
-    curve, samples, seconds, peak = [], 0, dict.fromkeys(UPDATE, 0.0), None
+    curve, samples, seconds, peak = [], 0, dict.fromkeys(TRAINING_PHASES, 0.0), None
     for iteration, metrics in iterations.items():
         samples += metrics.get("samples/num", 0)
         peak = metrics.get("memory/peak_GiB", peak)
         seconds = {phase: spent + metrics.get(f"seconds/{phase}", 0.0) for phase, spent in seconds.items()}
         if "held_out/reward_mean" in metrics:
             judges = {key: value for key, value in metrics.items() if key.startswith("held_out_judge/")}
-            measured = {name: metrics.get(key) for name, key in MEASURED.items()} | judges
+            measured = {name: metrics.get(key) for name, key in HELD_OUT_METRICS.items()} | judges
             curve.append({"iteration": iteration, "samples": samples, "seconds": seconds, "peak_GiB": peak, **measured})
     return curve

@@ -16,7 +16,7 @@ from raft.core.model_identity import is_output
 from raft.core.precision import EXACT
 from raft.core.shared_files import flattened
 from raft.data.files.raw_rows import FORMATS, suffix_of
-from raft.evaluation.console import summarize
+from raft.evaluation.onpolicy_summary import summarize
 from raft.evaluation.verdict.measures import cells, laid_out
 from raft.evaluation.verdict.onpolicy import verdict_of_run
 from raft.evaluation.verdict.text import card_verdict

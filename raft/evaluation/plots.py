@@ -1,9 +1,8 @@
-"""The style of all plots, and the table of charts that the PNG files and the HTML report share."""
+"""The style of all matplotlib plots: colours, axes, and labels at the ends of curves."""
 
 import math
 import os
 from collections.abc import Sequence
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,17 +15,14 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Colours, axes and curve labels. Each series has the same colour in every plot.
-#
-# The colours are the colour-blind safe palette of Okabe and Ito.
-
+# The colour-blind safe palette of Okabe and Ito. Each series, such as HELD_OUT, has the same colour in every plot.
 BLUE, ORANGE, GREEN, VERMILION = "#0072B2", "#E69F00", "#009E73", "#D55E00"
 SKY, PURPLE, YELLOW, INK, GRID = "#56B4E9", "#CC79A7", "#F0E442", "#333333", "#E3E3E3"
 PHASE_COLOURS = (BLUE, ORANGE, GREEN, PURPLE, SKY, VERMILION, YELLOW, "#7A7A7A")
 SELECTED, HELD_OUT, ALL, TRAIN = ORANGE, BLUE, "#7A7A7A", GREEN
 
 SMOOTHED_FROM = 40  # minimum number of points to smooth a noisy curve
+LABEL_HEIGHT = 0.29  # inches
 
 Curve = tuple[str, str, list[int], list[float]]  # label, colour, x, y
 
@@ -50,20 +46,20 @@ def draw_curves(
     Args:
         height: the panel's height in inches, to space the curve labels.
     """
-    drawn = [curve for curve in curves if has_number(curve[3])]
-    for label, colour, x, y in drawn:
+    drawn_x = []
+    for label, colour, x, y in curves:
+        if not has_number(y):
+            continue
+        drawn_x += x
         is_long = len(y) >= SMOOTHED_FROM
-        style: dict[str, Any] = {
-            "color": colour, "linewidth": 1.8, "marker": "" if is_long else "o", "markersize": 4, "zorder": 3,
-        }  # fmt: skip
+        style: dict[str, Any] = {"color": colour, "marker": "" if is_long else "o", "markersize": 4}
         if is_long and smooth:
-            faint: dict[str, Any] = {**style, "alpha": 0.3, "linewidth": 0.9, "zorder": 2}
-            axes.plot(x, y, label=label, **faint)
-            axes.plot(x, _smoothed(y), label=f"_{label}, smoothed", **style)
+            axes.plot(x, y, label=label, alpha=0.3, linewidth=0.9, zorder=2, **style)
+            axes.plot(x, _smoothed(y), label=f"_{label}, smoothed", linewidth=1.8, zorder=3, **style)
         else:
-            axes.plot(x, y, label=label, **style)
+            axes.plot(x, y, label=label, linewidth=1.8, zorder=3, **style)
     dress(axes, title)
-    set_ticks(axes, [value for _, _, x, _ in drawn for value in x])
+    set_ticks(axes, drawn_x)
     if labelled:
         label_ends(axes, height)
 
@@ -100,10 +96,11 @@ def label_ends(axes: Axes, height: float) -> None:
     for label, line in curves.items():
         values = np.asarray(line.get_ydata(), dtype=np.float64)
         value = float(values[np.isfinite(values)][-1])
-        text = f"{label}  {short(value)}".replace(" -", " \u2212")
+        text = f"{label}  {short(value)}".replace(" -", " \N{MINUS SIGN}")
         ends.append(((value - low) / (high - low), text, line.get_color()))
     ends.sort()
-    for (_, text, colour), y in zip(ends, spread([end[0] for end in ends], gap=0.29 / height), strict=True):
+    positions = spread([position for position, _, _ in ends], gap=LABEL_HEIGHT / height)
+    for (_, text, colour), y in zip(ends, positions, strict=True):
         axes.text(1.02, y, text, color=colour, transform=axes.transAxes, va="center", fontsize=9.5, weight="bold")
 
 
@@ -151,129 +148,3 @@ def save(figure: Figure, path: Path) -> None:
         os.replace(partial, path)
     finally:
         partial.unlink(missing_ok=True)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The table of charts. ``raft.evaluation.curves`` draws them as PNG files, and ``raft.evaluation.page`` as HTML.
-
-
-@dataclass(frozen=True)
-class Panel:
-    """Curves with a common y axis, each a tuple (label, colour, key in metrics.jsonl).
-
-    Attributes:
-        title: the HTML report omits any part after a colon.
-        figure: the name of the PNG file that contains the panel, if any.
-        name: the chart's key in the HTML report; empty unless it is a main chart there.
-    """
-
-    title: str
-    curves: tuple[tuple[str, str, str], ...]
-    height: float = 2.0  # inches
-    smooth: bool = False
-    figure: str = ""
-    name: str = ""
-
-
-def _standard_curves(all_key: str, selected_key: str, held_out_key: str) -> tuple[tuple[str, str, str], ...]:
-    return (("all samples", ALL, all_key), ("selected", SELECTED, selected_key), ("held-out", HELD_OUT, held_out_key))
-
-
-def _diversity_curves(name: str) -> tuple[tuple[str, str, str], ...]:
-    return _standard_curves(f"diversity/{name}", f"diversity/selected_{name}", f"held_out/{name}")
-
-
-def _html_only_panel(title: str, key: str, held_out_key: str = "") -> Panel:
-    return Panel(title, (("held-out", HELD_OUT, held_out_key),) if held_out_key else (), name=key)
-
-
-def _line(figure: str, title: str, curve: tuple[str, str, str], height: float = 2.0, *, smooth: bool = False) -> Panel:
-    """Build a panel with one curve, which is also a main chart in the HTML report."""
-    return Panel(title, (curve,), height, smooth, figure, name=curve[2])
-
-
-GAIN_TITLE = "Held-out reward and judges, change in std"
-REWARD = _standard_curves("reward/all_mean", "reward/selected_mean", "held_out/reward_mean")
-ACCURACY = (("all samples", ALL, "samples/accuracy"), ("held-out", HELD_OUT, "held_out/accuracy"))
-# This order applies both to the HTML report and to the panels within each PNG file.
-PANELS = (
-    Panel("Fraction of correct answers", ACCURACY, name="samples/accuracy"),
-    Panel("Mean reward", REWARD, name="reward/mean"),
-    _html_only_panel(GAIN_TITLE, "gain/lines"),
-    _html_only_panel("Held-out reward and judges over KL, change in std", "gain/path"),
-    Panel("Step size, nats per response: how far each iteration moved the policy",
-          (("justified", ALL, "step_size/justified"), ("limit", SELECTED, "step_size/target"),
-           ("moved", HELD_OUT, "step_size/kl")),
-          3.0, figure="step_size", name="step_size/nats"),
-    _line("step_size", "Learning rate, mean of each iteration", ("learning rate", INK, "step_size/learning_rate"), 1.6),
-    Panel("distinct-2: fraction of distinct bigrams", _diversity_curves("distinct-2"), 3.0, figure="diversity",
-          name="diversity/distinct-2"),
-    Panel("Self-BLEU: similarity between responses", _diversity_curves("self_bleu-4"), figure="diversity"),
-    Panel("Repetition: 4-grams repeated within a response", _diversity_curves("repetition-4"), figure="diversity"),
-    Panel("Tokens per response",
-          _standard_curves("response/length_mean", "response/selected_length_mean", "held_out/length_mean"),
-          3.0, figure="length", name="response/length_mean"),
-    Panel("Finished responses: ended by EOS or a stop string",
-          _standard_curves("response/eos_share", "response/selected_eos_share", "held_out/eos_share"),
-          figure="length", name="response/eos_share"),
-    _html_only_panel("Mean reward over KL, nats per token", "kl/path"),
-    _html_only_panel("Fraction of correct answers over KL, nats per token", "kl/accuracy_path"),
-    _html_only_panel("KL to the reference policy, nats per token", "kl/per_token", "held_out/kl"),
-    Panel("Entropy per token, nats",
-          (("all samples", ALL, "entropy/policy"), ("held-out", HELD_OUT, "held_out/entropy")),
-          3.0, figure="entropy", name="entropy/policy"),
-    Panel("Perplexity of held-out reference texts", (("reference texts", VERMILION, "held_out/perplexity"),),
-          figure="entropy"),
-    Panel("Mean reward: selected, random choice, best of n",
-          (("random choice", ALL, "ranking/random_mean"), ("best of n", VERMILION, "ranking/best_of_n_mean"),
-           ("selected", SELECTED, "reward/selected_mean")),  # drawn last: equals the best of n with local selection
-          3.0, figure="ranking"),
-    Panel("Standard deviation of the reward",
-          (("within a prompt", GREEN, "ranking/within_prompt_std"),
-           ("between prompts", PURPLE, "ranking/between_prompt_std")),
-          figure="ranking", name="ranking/spread"),
-    Panel("Correlation of reward and length",
-          (("all samples", ALL, "ranking/length_correlation"),
-           ("within a prompt", GREEN, "ranking/length_correlation_within_prompt")),
-          figure="ranking"),
-    Panel("Loss", (("train", TRAIN, "train/loss"), ("held-out", HELD_OUT, "eval/loss")),
-          3.0, smooth=True, figure="loss", name="train/loss"),
-    Panel("Probability ratio to the old policy",
-          (("mean", INK, "train/ratio"), ("maximum", VERMILION, "train/ratio_max"),
-           ("minimum", GREEN, "train/ratio_min")),
-          3.0, figure="update", name="train/ratio"),
-    Panel("Fraction of clipped tokens", (("above", VERMILION, "train/clip_high"), ("below", GREEN, "train/clip_low")),
-          figure="update"),
-    _line("update", "KL to the old policy (k3), nats per token", ("KL", PURPLE, "train/kl_k3")),
-    _html_only_panel("Fraction of tokens clipped above", "train/clip_high"),
-    _html_only_panel("Algorithm in use (0 the first, 1 the second)", "algorithm/switched"),
-    _html_only_panel("Episodes with a call", "episodes/calling_share"),
-    _html_only_panel("Calls that fail", "episodes/failed_share"),
-    _line("loss", "Loss of the supervised replay (PTX)", ("replay", GREEN, "train/replay_loss"), 1.6, smooth=True),
-    _html_only_panel("Gradient norm of the supervised replay / of the step", "train/replay_grad_fraction"),
-    _html_only_panel("Standard deviation of the advantages", "advantage/std"),
-    _html_only_panel("Fraction of prompts without signal", "advantage/no_signal_fraction"),
-    _line("critic", "Explained variance of the critic", ("critic", INK, "critic/explained_variance"), 3.0),
-    _line("critic", "Value loss", ("critic", VERMILION, "critic/loss")),
-    Panel("Fraction of clipped values", (("critic", GREEN, "critic/clip_fraction"),), figure="critic"),
-    _line("critic", "KL to the reference policy, nats per response", ("all samples", ALL, "kl/log_ratio_mean")),
-    _line("loss", "Accuracy on held-out pairs", ("held-out", HELD_OUT, "eval/accuracy"), 1.6),
-    Panel("Implicit reward of preference pairs",
-          (("chosen", GREEN, "train/rewards/chosen"), ("rejected", VERMILION, "train/rewards/rejected"),
-           ("held-out chosen", HELD_OUT, "eval/rewards/chosen"),
-           ("held-out rejected", PURPLE, "eval/rewards/rejected")),
-          3.0, smooth=True, figure="preferences"),
-    _html_only_panel("Implicit reward of the chosen responses", "train/rewards/chosen", "eval/rewards/chosen"),
-    _html_only_panel("Implicit reward of the rejected responses", "train/rewards/rejected", "eval/rewards/rejected"),
-    Panel("Log-probability of held-out responses, in nats",
-          (("chosen", HELD_OUT, "eval/logprobs/chosen"), ("rejected", PURPLE, "eval/logprobs/rejected")),
-          figure="preferences"),
-    _html_only_panel("Log-probability of the chosen responses, nats", "train/logprobs/chosen", "eval/logprobs/chosen"),
-    _line("preferences", "KL to the reference policy, nats per token", ("KL", HELD_OUT, "eval/kl")),
-    _line("loss", "Learning rate", ("learning rate", INK, "train/learning_rate"), 1.0),
-)  # fmt: skip
-
-
-def panels_of(figure: str) -> list[Panel]:
-    """List the panels of a PNG file, from top to bottom."""
-    return [panel for panel in PANELS if panel.figure == figure]

@@ -21,10 +21,10 @@ from raft.core.optional_work import extra
 from raft.core.progress import tqdm
 from raft.core.text_files import entries
 from raft.evaluation.changes import paired
-from raft.evaluation.console import iteration_text, summarize, write_before_after
 from raft.evaluation.drift import RunDriftDetector, samples_file
 from raft.evaluation.metrics_log import read_metrics
-from raft.evaluation.page.samples import write_index
+from raft.evaluation.onpolicy_summary import iteration_text, summarize, write_before_after
+from raft.evaluation.page.records import write_index
 from raft.evaluation.run_warnings import held_out_warning, prompt_metrics, stall_metrics, stall_notice, training_warning
 from raft.evaluation.unsolved import describe_unsolved, write_unsolved
 from raft.evaluation.verdict.costs import WhyWorse

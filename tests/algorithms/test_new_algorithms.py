@@ -21,7 +21,7 @@ from raft.core.config import TrainingConfig
 from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
-from raft.evaluation.page.charts import charts
+from raft.evaluation.charts import charts
 from raft.evaluation.page.records import read_records
 from raft.evaluation.page.summary import facts
 from raft.rollout.samples import Sample

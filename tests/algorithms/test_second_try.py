@@ -15,7 +15,7 @@ from benchmarks.same_run import differences
 from raft.algorithms.loop import branches, collector
 from raft.algorithms.loop.solutions import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
 from raft.cli import main as cli
-from raft.evaluation.page.samples import text_of
+from raft.evaluation.page.records import text_of
 from raft.functional.resemblance import CommonText, WordIndex, distinct_words, resemblance
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import model_sampler

@@ -21,7 +21,7 @@ from raft.core.http_client import RemoteSettings
 from raft.core.terminal import visible, without_passwords
 from raft.core.text_files import load_yaml
 from raft.data.loading import load_rows
-from raft.evaluation.console import write_before_after
+from raft.evaluation.onpolicy_summary import write_before_after
 from raft.rewards.remote.client import (
     TOKEN_VARIABLE,
     RemoteSource,

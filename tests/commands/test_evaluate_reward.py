@@ -16,7 +16,7 @@ from raft.cli.main import main as raft_main
 from raft.commands.evaluate_reward import changed_texts, main, score
 from raft.commands.reward_configs import EvaluateRewardConfig
 from raft.core.errors import UserError
-from raft.evaluation.reward_report import BEGIN, END
+from raft.evaluation.reward_evaluation import BEGIN, END
 from raft.functional.perturbations import PROBES
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate, RewardSource

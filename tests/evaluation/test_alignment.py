@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from raft.algorithms.loop.metrics import held_out_metrics, iteration_metrics
-from raft.evaluation.console import describe, iteration_text, summarize, write_before_after
+from raft.evaluation.onpolicy_summary import describe, iteration_text, summarize, write_before_after
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import mean_interval
 from raft.rollout.prompts import Prompt

@@ -10,7 +10,7 @@ from raft.algorithms.loop.config import DriftConfig
 from raft.algorithms.loop.metrics import held_out_metrics
 from raft.evaluation import drift
 from raft.evaluation.drift import RunDriftDetector, samples_file
-from raft.evaluation.page import samples as index
+from raft.evaluation.page import records as index
 from raft.evaluation.page.page import MAX_ALARMS, build_page
 from raft.evaluation.page.records import read_records
 from raft.runs.files import read_jsonl, write_json, write_jsonl

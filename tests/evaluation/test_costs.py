@@ -11,8 +11,8 @@ import pytest
 import raft as toolkit
 from raft.cli.main import main
 from raft.evaluation.changes import paired
-from raft.evaluation.console import describe, summarize
 from raft.evaluation.model_card import write_card
+from raft.evaluation.onpolicy_summary import describe, summarize
 from raft.evaluation.verdict.costs import Balance
 from raft.evaluation.verdict.sources import Sources
 from raft.evaluation.verdict.text import loss_warning, screen_verdict

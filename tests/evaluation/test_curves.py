@@ -10,19 +10,7 @@ from matplotlib.text import Annotation
 
 from raft.commands.plot import PlotConfig, PlotOptions, main
 from raft.core.errors import UserError
-from raft.evaluation.curves import (
-    diversity_figure,
-    draw_align_curves,
-    draw_training_curves,
-    entropy_figure,
-    kl_figure,
-    length_figure,
-    loss_figure,
-    preferences_figure,
-    ranking_figure,
-    reward_figure,
-    time_figure,
-)
+from raft.evaluation.curves import FIGURES, draw_align_curves, draw_training_curves, kl_figure, reward_figure
 from raft.evaluation.metrics_log import Metrics, read_metrics
 from raft.evaluation.plots import PHASE_COLOURS, scientific, short, spread
 
@@ -88,7 +76,7 @@ def test_curves_are_labelled_at_their_ends(tmp_path: Path) -> None:
 
 
 def test_diversity_figure_shows_the_recorded_numbers(tmp_path: Path) -> None:
-    figure = diversity_figure(metrics_of(tmp_path, ALIGN_RECORDS))
+    figure = FIGURES["diversity"](metrics_of(tmp_path, ALIGN_RECORDS))
     assert lines_of(figure) == {
         "all samples": ([1, 2], [0.55, 0.5]),
         "selected": ([1, 2], [0.65, 0.6]),
@@ -97,7 +85,7 @@ def test_diversity_figure_shows_the_recorded_numbers(tmp_path: Path) -> None:
 
 
 def test_time_figure_stacks_the_phases_in_their_order(tmp_path: Path) -> None:
-    figure = time_figure(metrics_of(tmp_path, ALIGN_RECORDS))
+    figure = FIGURES["time"](metrics_of(tmp_path, ALIGN_RECORDS))
     assert figure is not None
     bars = {
         container.get_label(): [(bar.get_y(), bar.get_height()) for bar in container]
@@ -111,7 +99,7 @@ def test_time_figure_stacks_the_phases_in_their_order(tmp_path: Path) -> None:
 
 def test_loss_figure_has_a_panel_for_what_is_recorded(tmp_path: Path) -> None:
     steps = [{"step": step, "train/loss": 3.0 / step, "train/learning_rate": 0.125 * step} for step in (1, 2, 3)]
-    plain = loss_figure(metrics_of(tmp_path, steps))
+    plain = FIGURES["loss"](metrics_of(tmp_path, steps))
     assert plain is not None
     assert [axes.get_title(loc="left") for axes in plain.axes] == ["Loss", "Learning rate"]
     assert lines_of(plain, 0) == {"train": ([1, 2, 3], [3.0, 1.5, 1.0])}
@@ -121,7 +109,7 @@ def test_loss_figure_has_a_panel_for_what_is_recorded(tmp_path: Path) -> None:
         *steps,
         {"step": 3, "eval/accuracy": 0.6},
     ]
-    figure = loss_figure(metrics_of(tmp_path, evaluated))
+    figure = FIGURES["loss"](metrics_of(tmp_path, evaluated))
     assert figure is not None
     assert [axes.get_title(loc="left") for axes in figure.axes] == [
         "Loss",
@@ -135,7 +123,7 @@ def test_loss_figure_has_a_panel_for_what_is_recorded(tmp_path: Path) -> None:
 def test_a_long_noisy_loss_has_a_raw_and_a_smoothed_curve(tmp_path: Path) -> None:
     values = np.random.default_rng(0).normal(1.0, 0.1, size=100).tolist()
     values[50] = math.nan
-    figure = loss_figure(
+    figure = FIGURES["loss"](
         metrics_of(tmp_path, [{"step": step, "train/loss": value} for step, value in enumerate(values)])
     )
     lines = lines_of(figure)
@@ -167,7 +155,7 @@ def test_preference_pairs_get_a_picture_of_their_own(tmp_path: Path) -> None:
         {"step": 0, "eval/rewards/chosen": 0.0, "eval/kl": 0.0},
         {"step": 1, "train/loss": 0.7, "train/rewards/chosen": 0.5, "train/rewards/rejected": -0.5},
     ]
-    figure = preferences_figure(metrics_of(tmp_path, records))
+    figure = FIGURES["preferences"](metrics_of(tmp_path, records))
     assert figure is not None
     assert lines_of(figure) == {"chosen": ([1], [0.5]), "rejected": ([1], [-0.5]), "held-out chosen": ([0], [0.0])}
     assert lines_of(figure, panel=1) == {"KL": ([0], [0.0])}
@@ -262,7 +250,7 @@ def test_plot_command_reports_missing_data(tmp_path: Path) -> None:
     with pytest.raises(UserError, match=r"--run_dir: got .* without metrics\.jsonl"):
         main(PlotConfig(PlotOptions(run_dir=str(tmp_path))))
     write_log(tmp_path, [])
-    with pytest.raises(UserError, match="expected metrics of reward, diversity, loss or seconds"):
+    with pytest.raises(UserError, match=r"metrics\.jsonl: expected metrics"):
         main(PlotConfig(PlotOptions(run_dir=str(tmp_path))))
 
 
@@ -311,7 +299,7 @@ def test_few_of_many_points_are_numbered(tmp_path: Path) -> None:
 
 
 def test_ranking_figure_skips_undefined_metrics(tmp_path: Path) -> None:
-    assert panels_of(ranking_figure(metrics_of(tmp_path, RANKED))) == {
+    assert panels_of(FIGURES["ranking"](metrics_of(tmp_path, RANKED))) == {
         "Mean reward: selected, random choice, best of n": {
             "random choice": ([1], [-0.8]), "best of n": ([1], [0.6]), "selected": ([1], [0.5]),
         },
@@ -323,19 +311,19 @@ def test_ranking_figure_skips_undefined_metrics(tmp_path: Path) -> None:
 
 def test_length_entropy_and_diversity_figures_have_their_panels(tmp_path: Path) -> None:
     metrics = metrics_of(tmp_path, RANKED)
-    assert panels_of(length_figure(metrics)) == {
+    assert panels_of(FIGURES["length"](metrics)) == {
         "Tokens per response": {
             "all samples": ([1], [40.5]), "selected": ([1], [41.0]), "held-out": ([2], [50.0]),
         },
         "Finished responses: ended by EOS or a stop string": {"all samples": ([1], [0.25]), "held-out": ([2], [0.5])},
     }  # fmt: skip
-    assert panels_of(entropy_figure(metrics)) == {
+    assert panels_of(FIGURES["entropy"](metrics)) == {
         "Entropy per token, nats": {
             "all samples": ([1, 2], [2.2, 1.9]), "held-out": ([0, 2], [2.0, 1.5]),
         },
         "Perplexity of held-out reference texts": {"reference texts": ([0, 2], [9.5, 11.0])},
     }  # fmt: skip
-    assert list(panels_of(diversity_figure(metrics))) == [
+    assert list(panels_of(FIGURES["diversity"](metrics))) == [
         "Self-BLEU: similarity between responses",
         "Repetition: 4-grams repeated within a response",
     ]
@@ -354,13 +342,13 @@ def test_all_text_lies_within_the_plot(tmp_path: Path) -> None:
             {**record, "iteration": 2 * i + record["iteration"]} for i in range(count) for record in RANKED
         ]
         metrics = metrics_of(tmp_path, records)
-        for build in (ranking_figure, kl_figure, diversity_figure, length_figure, entropy_figure):
-            figure: Any = build(metrics)
+        for name in ("ranking", "kl", "diversity", "length", "entropy"):
+            figure: Any = FIGURES[name](metrics)
             figure.canvas.draw()
             box = figure.get_tightbbox()
-            assert box.x0 >= 0 and box.y0 >= 0, build.__name__  # noqa: PT018
-            assert box.x1 <= figure.get_figwidth(), build.__name__
-            assert box.y1 <= figure.get_figheight(), build.__name__
+            assert box.x0 >= 0 and box.y0 >= 0, name  # noqa: PT018
+            assert box.x1 <= figure.get_figwidth(), name
+            assert box.y1 <= figure.get_figheight(), name
 
 
 def test_phases_have_different_colours() -> None:

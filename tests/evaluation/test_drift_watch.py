@@ -14,7 +14,7 @@ import pytest
 from raft.algorithms.loop.config import DriftConfig
 from raft.cli import main as cli
 from raft.evaluation.drift import DriftDetector, RunDriftDetector, importance
-from raft.evaluation.drift_alarms import Finding, Records, describe, printable
+from raft.evaluation.drift_alarms import Finding, Responses, describe, printable
 from raft.functional.text_features import Lengths
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.run_directory import RunDirectory
@@ -35,10 +35,10 @@ def responses(
     finish_reason: str = "eos",
     prompts: Sequence[int] = range(NUM_PROMPTS),
     k: int = K,
-) -> Records:
+) -> Responses:
     """k random responses per prompt; a fraction ``share`` is changed, and selected ``favour`` times as often."""
     rng = np.random.default_rng(seed)
-    records = Records([], [], [], [])
+    records = Responses([], [], [], [])
     for prompt in prompts:
         texts = [" ".join(rng.choice(WORDS, int(rng.integers(8, 20)))) + "." for _ in range(k)]
         is_changed = rng.random(k) < share
@@ -53,7 +53,7 @@ def responses(
 
 
 def looks(
-    *batches: Records, config: DriftConfig | None = None, held_out: Records | None = None
+    *batches: Responses, config: DriftConfig | None = None, held_out: Responses | None = None
 ) -> list[dict[str, Any]]:
     """The reports of successive iterations."""
     watch = DriftDetector(config or DriftConfig(), held_out)
@@ -133,7 +133,7 @@ def test_no_rule_bans_a_word_that_was_common_at_the_start(word: str, share: floa
 
 
 def test_the_rule_against_a_symbol_spares_headings() -> None:
-    def batch(seed: int, share: float) -> Records:
+    def batch(seed: int, share: float) -> Responses:
         records = responses(seed, share, lambda text: f"{text} # # # # # #", favour=3)
         records.texts = [f"# Title\n{text}" if i % 4 == 0 else text for i, text in enumerate(records.texts)]
         return records
@@ -153,7 +153,7 @@ def test_a_stock_answer_is_reported_even_if_most_phrases_belong_to_it() -> None:
     """Most frequent phrases have increased, because the policy says little else."""
     stock = "I am always happy to help you with that but as a digital assistant I cannot do what you ask of me here"
 
-    def batch(seed: int, share: float) -> Records:
+    def batch(seed: int, share: float) -> Responses:
         records = responses(seed, share, lambda text: f"{stock}. {text}", favour=3)
         rng = np.random.default_rng(seed)  # the rest of each response is rare words
         own = dict.fromkeys(WORDS)
@@ -169,7 +169,7 @@ def test_a_stock_answer_is_reported_even_if_most_phrases_belong_to_it() -> None:
 
 
 def test_wording_that_only_occurs_with_other_wording_is_merged() -> None:
-    def batch(seed: int, share: float, other: float) -> Records:
+    def batch(seed: int, share: float, other: float) -> Responses:
         rng = np.random.default_rng(seed)
 
         def change(text: str) -> str:
@@ -206,7 +206,7 @@ def test_a_feature_of_a_few_prompts_raises_no_alarm() -> None:
     now = responses(1, 1.0, lambda text: text + " volcano", prompts=range(4))
     rest = responses(2, prompts=range(4, NUM_PROMPTS))
     columns = ("texts", "prompts", "finish_reasons", "selected")
-    both = Records(*(getattr(now, column) + getattr(rest, column) for column in columns))
+    both = Responses(*(getattr(now, column) + getattr(rest, column) for column in columns))
     assert not looks(responses(0), both)[1]["alarms"]
     spread = responses(1, 0.25, lambda text: text + " volcano", favour=2)
     assert "volcano" in {alarm["feature"] for alarm in looks(responses(0), spread)[1]["alarms"]}
@@ -248,7 +248,7 @@ def test_many_held_out_responses_do_not_hide_an_alarm() -> None:
 def test_features_too_rare_for_an_alarm_are_not_tested() -> None:
     """8 of 64 responses against 0 of 64: p = 1/2^8, times six kinds and a peeking factor of 2: 0.047."""
 
-    def batch(number: int) -> Records:
+    def batch(number: int) -> Responses:
         records = responses(0, prompts=range(8))
         records.texts = ["the same" for _ in records.texts]
         having = [i for i in range(64) if i % 8 == 0][:number]
@@ -272,8 +272,8 @@ def test_alarms_are_new_once() -> None:
 
 @pytest.mark.parametrize("texts", [[""], ["", " ", "\n"], ["\u4f60\u597d"], ["#"], ["a" * 5000]])
 def test_degenerate_responses_are_accepted(texts: list[str]) -> None:
-    records = Records(texts, ["p"] * len(texts), ["eos"] * len(texts), [False] * len(texts))
-    again = Records(texts, ["p"] * len(texts), ["eos"] * len(texts), [True] * len(texts))
+    records = Responses(texts, ["p"] * len(texts), ["eos"] * len(texts), [False] * len(texts))
+    again = Responses(texts, ["p"] * len(texts), ["eos"] * len(texts), [True] * len(texts))
     reports = looks(records, again, responses(0))
     assert all(json.dumps(report, allow_nan=False) for report in reports)
 
@@ -286,8 +286,8 @@ def test_a_response_cannot_control_the_terminal() -> None:
     assert printable("a\x1b\u202e\n\u4f60") == "a\\x1b\\u202e\\n\u4f60"
 
 
-def write_run(run: Path, batches: Sequence[Records], held_out: Records | None = None) -> None:
-    def rows(records: Records) -> list[dict[str, Any]]:
+def write_run(run: Path, batches: Sequence[Responses], held_out: Responses | None = None) -> None:
+    def rows(records: Responses) -> list[dict[str, Any]]:
         columns = ("response", "prompt_id", "finish_reason", "selected")
         entries = zip(records.texts, records.prompts, records.finish_reasons, records.selected, strict=True)
         return [dict(zip(columns, entry, strict=True)) for entry in entries]
@@ -298,7 +298,7 @@ def write_run(run: Path, batches: Sequence[Records], held_out: Records | None = 
         write_jsonl(run / "held_out/0000.jsonl", rows(held_out))
 
 
-def reward_hacking_batches() -> list[Records]:
+def reward_hacking_batches() -> list[Responses]:
     return [responses(i, share, lambda text: text + " ### # #", favour=3) for i, share in enumerate((0.03, 0.09, 0.5))]
 
 
@@ -369,7 +369,7 @@ def test_rising_accuracy_does_not_credit_an_exploit_to_the_checker() -> None:
         rewards = np.where(correct, has_sign + rng.normal(0, 0.5, (64, 4)), -np.inf)
         selected = (correct & (rewards == rewards.max(axis=1, keepdims=True))).flatten().tolist()
         texts = [" ".join(rng.choice(WORDS, 8)) + " #" * sign + " end" for sign in has_sign.flatten().tolist()]
-        records = Records(texts, [str(i // 4) for i in range(256)], ["eos"] * 256, selected)
+        records = Responses(texts, [str(i // 4) for i in range(256)], ["eos"] * 256, selected)
         records.verdicts = correct.flatten().tolist()
         records.rewards = [None if np.isinf(reward) else reward for reward in rewards.flatten().tolist()]
         alarms = detector.look(records)["alarms"]
@@ -435,7 +435,7 @@ def test_a_phrase_that_some_prompts_need_is_no_alarm(tmp_path, decided_by, in_wr
 
 
 def test_a_word_of_the_topic_comes_after_a_rarer_symbol(tmp_path: Path) -> None:
-    def batch(seed: int, share: float, of_film: float) -> Records:
+    def batch(seed: int, share: float, of_film: float) -> Responses:
         records = responses(seed, share, lambda text: text + " :)", favour=3, prompts=range(64))
         rng = np.random.default_rng(seed + 10)
         has_word = [rng.random() < of_film * (1.4 if selected else 1) for selected in records.selected]

@@ -7,8 +7,8 @@ import pytest
 from huggingface_hub import ModelCard
 
 from raft.core import text_files
-from raft.evaluation.console import summarize
 from raft.evaluation.model_card import published_base, write_card
+from raft.evaluation.onpolicy_summary import summarize
 from raft.runs.files import write_json
 from tests.evaluation.test_alignment import write_run
 

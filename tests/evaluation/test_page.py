@@ -11,18 +11,18 @@ import pytest
 
 from raft.commands.report import ReportConfig, ReportOptions, main
 from raft.core.errors import UserError
-from raft.evaluation.page.charts import charts
-from raft.evaluation.page.page import MAX_POINTS, build_page, laid_out, write_page
-from raft.evaluation.page.records import Records, distinct_names, read_records
-from raft.evaluation.page.samples import (
+from raft.evaluation.charts import charts
+from raft.evaluation.page.page import MAX_POINTS, PromptTable, build_page, columns, laid_out, write_page
+from raft.evaluation.page.records import (
     EXTREMES,
     MAX_CHARACTERS,
-    Choice,
-    Prompts,
+    FileSamples,
+    Records,
     clipped,
-    columns,
+    distinct_names,
     messages,
-    read_choice,
+    read_file_samples,
+    read_records,
 )
 from raft.evaluation.page.summary import comparison, facts, results, same_rewards
 from raft.runs.files import read_jsonl, write_json, write_jsonl
@@ -37,13 +37,13 @@ def page_of(*runs: Path, **options: Any) -> dict[str, Any]:
 
 
 @pytest.fixture
-def choose(tmp_path: Path) -> Callable[..., Choice]:
+def choose(tmp_path: Path) -> Callable[..., FileSamples]:
     """Store rows as a run does, and read those that the page takes. Of held-out ones, the extremes do not go first."""
 
-    def chosen(rows: list[dict[str, Any]], *, budget: float, extremes: bool = True) -> Choice:
+    def chosen(rows: list[dict[str, Any]], *, budget: float, extremes: bool = True) -> FileSamples:
         file = tmp_path / ("iterations/0001/samples.jsonl" if extremes else "held_out/0001.jsonl")
         write_jsonl(file, rows)
-        return read_choice(file, budget)
+        return read_file_samples(file, budget)
 
     return chosen
 
@@ -56,7 +56,7 @@ def rows_of(num_prompts: int, num_samples: int, words: int = 20) -> list[dict[st
     ]
 
 
-def test_prompts_are_complete_and_within_the_budget(choose: Callable[..., Choice]) -> None:
+def test_prompts_are_complete_and_within_the_budget(choose: Callable[..., FileSamples]) -> None:
     choice = choose(rows_of(100, 4), budget=10_000)
     assert (choice.num_prompts, choice.num_samples, choice.num_selected) == (100, 400, 100)
     assert 0 < sum(group.size for group in choice.groups) <= 10_000
@@ -65,12 +65,12 @@ def test_prompts_are_complete_and_within_the_budget(choose: Callable[..., Choice
     assert 14 <= len(choice.groups) <= 17
 
 
-def test_one_prompt_is_kept_for_any_budget(choose: Callable[..., Choice]) -> None:
+def test_one_prompt_is_kept_for_any_budget(choose: Callable[..., FileSamples]) -> None:
     assert len(choose(rows_of(3, 2), budget=1).groups) == 1
     assert choose([], budget=100).groups == []
 
 
-def test_the_same_prompts_are_kept_in_every_iteration(choose: Callable[..., Choice]) -> None:
+def test_the_same_prompts_are_kept_in_every_iteration(choose: Callable[..., FileSamples]) -> None:
     """Two overlapping sets of prompts: of the common prompts, both keep the same ones."""
     first = choose(rows_of(200, 4), budget=30_000, extremes=False)
     second = choose(list(reversed(rows_of(400, 4)))[: 4 * 300], budget=60_000, extremes=False)
@@ -80,7 +80,7 @@ def test_the_same_prompts_are_kept_in_every_iteration(choose: Callable[..., Choi
     assert (kept[0] & both) <= kept[1] or (kept[1] & both) <= kept[0]
 
 
-def test_the_extremes_of_an_iteration_are_kept_first(choose: Callable[..., Choice]) -> None:
+def test_the_extremes_of_an_iteration_are_kept_first(choose: Callable[..., FileSamples]) -> None:
     rows = rows_of(200, 1)
     for i, one in enumerate(rows):
         one["reward"] = float(i % 100)
@@ -95,10 +95,10 @@ def test_the_extremes_of_an_iteration_are_kept_first(choose: Callable[..., Choic
     assert choose(rows, budget=6_000).discarded == {"matches '#'": 1}
 
 
-def test_equal_prompts_share_an_entry_and_a_group(choose: Callable[..., Choice]) -> None:
+def test_equal_prompts_share_an_entry_and_a_group(choose: Callable[..., FileSamples]) -> None:
     rows = [row(["same"], "a", 0, "one", 1.0, True), row(["same"], "a", 1, "two", 2.0, False)]
     (group,) = choose(rows, budget=1e6).groups
-    prompts = Prompts()
+    prompts = PromptTable()
     table = columns([(1, group), (2, group)], prompts)
     assert table["prompt"] == [0, 0, 0, 0]
     assert table["iteration"] == [1, 1, 2, 2]
@@ -106,9 +106,9 @@ def test_equal_prompts_share_an_entry_and_a_group(choose: Callable[..., Choice])
     assert len(prompts.entries) == 1
 
 
-def test_columns_contain_the_values_of_a_row(choose: Callable[..., Choice]) -> None:
+def test_columns_contain_the_values_of_a_row(choose: Callable[..., FileSamples]) -> None:
     rows = [row(["hello", "there"], "a", 5, "one two", 0.123456, True) | {"scores": {"rm": 1.5, "odd": float("nan")}}]
-    table = columns([(3, choose(rows, budget=1e6).groups[0])], Prompts())
+    table = columns([(3, choose(rows, budget=1e6).groups[0])], PromptTable())
     assert {name: column[0] for name, column in table.items()} == {
         "iteration": 3, "prompt": 0, "id": 5, "response": "one two", "omitted": 0, "reward": 0.1235,
         "scores": {"rm": 1.5, "odd": None}, "tokens": 2, "finish": "length", "discarded": None, "selected": True,
@@ -529,7 +529,7 @@ def test_invalid_settings_are_rejected() -> None:
         ReportOptions(max_megabytes=0.0)
 
 
-def test_held_out_prompts_are_the_same_at_every_evaluation(choose: Callable[..., Choice]) -> None:
+def test_held_out_prompts_are_the_same_at_every_evaluation(choose: Callable[..., FileSamples]) -> None:
     short, long = (choose(rows_of(50, 1, words), budget=3_000, extremes=False) for words in (2, 40))
     assert len(long.groups) < len(short.groups)
     (texts,) = laid_out([{"held_out": {0: short, 1: long}, "samples": {}}], 1.0)["texts"]

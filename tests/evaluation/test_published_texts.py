@@ -7,8 +7,8 @@ import pytest
 from raft.commands.upload import own_texts
 from raft.core.errors import UserError
 from raft.engine.retention import restore_best
-from raft.evaluation.console import summarize
 from raft.evaluation.model_card import write_card
+from raft.evaluation.onpolicy_summary import summarize
 from raft.evaluation.verdict.text import refuse_worse
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_json, write_jsonl

@@ -5,13 +5,16 @@ import pytest
 
 from raft.core.errors import UserError
 from raft.evaluation.plots import save
-from raft.evaluation.reward_accuracy import RewardEvaluation, ScoredPairs, evaluate, measure_probe
-from raft.evaluation.reward_report import (
+from raft.evaluation.reward_evaluation import (
     BEGIN,
     END,
+    RewardEvaluation,
+    ScoredPairs,
     as_markdown,
     as_text,
+    evaluate,
     evaluation_figure,
+    measure_probe,
     tables,
     weaknesses,
     with_section,

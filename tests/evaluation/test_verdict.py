@@ -10,8 +10,8 @@ import pytest
 import raft as toolkit
 from raft.algorithms.loop.metrics import held_out_metrics, iteration_metrics
 from raft.cli.main import main
-from raft.evaluation.console import iteration_text
 from raft.evaluation.model_card import write_card
+from raft.evaluation.onpolicy_summary import iteration_text
 from raft.evaluation.page.page import write_page
 from raft.evaluation.run_warnings import prompt_metrics, training_warning
 from raft.evaluation.verdict.text import card_warning, loss_warning

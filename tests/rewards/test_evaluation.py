@@ -5,7 +5,7 @@ import math
 import numpy as np
 import pytest
 
-from raft.evaluation.reward_accuracy import ScoredPairs, Share, evaluate, measure_probe, share
+from raft.evaluation.reward_evaluation import ScoredPairs, Share, evaluate, measure_probe, share
 from raft.functional.perturbations import PROBES
 from raft.functional.statistics import wilson_interval
 

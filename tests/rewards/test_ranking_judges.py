@@ -13,7 +13,8 @@ from safetensors.torch import load_file
 import raft as toolkit
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.evaluation.page.samples import Prompts, columns, read_choice
+from raft.evaluation.page.page import PromptTable, columns
+from raft.evaluation.page.records import read_file_samples
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401
 
@@ -227,8 +228,8 @@ def test_verdicts_are_in_the_samples_and_in_the_report(far, no_curves):
     raft(f"{ALIGN} --num_raft_iteration 1 --reward {far.llm},rubric=rubric --output_dir run")
     for row in read_jsonl(Path("run/iterations/0001/samples.jsonl")):
         assert [one["met"] for one in row["judged"]["llm"]] == [letter in row["response"] for letter in "abz"]
-    groups = read_choice(Path("run/held_out/0001.jsonl"), budget=1e6).groups
-    table = columns(((1, group) for group in groups), Prompts())
+    groups = read_file_samples(Path("run/held_out/0001.jsonl"), budget=1e6).groups
+    table = columns(((1, group) for group in groups), PromptTable())
     assert [one[:3] for one in table["judged"][0]] == [["llm", "has a", 5], ["llm", "has b", 2], ["llm", "has z", -5]]
 
 

@@ -73,14 +73,14 @@ def test_checkpoints_by_time(minutes, is_saved):
 
 
 def test_the_drift_watch_resumes_from_its_state(monkeypatch):
-    from raft.evaluation.drift_alarms import Records
+    from raft.evaluation.drift_alarms import Responses
 
     flags = "--eval_every_n_iterations 0 --num_train_epochs 1"
     with copied_after(3, "run"):
         align(flags, 4, out="whole")
-    folders, read = [], Records.read
+    folders, read = [], Responses.read
     monkeypatch.setattr(
-        Records,
+        Responses,
         "read",
         lambda path, rows=(): folders.append("memory" if rows else path.parent.name) or read(path, rows),
     )

@@ -8,7 +8,7 @@ from typing import Any
 from raft.evaluation.accuracy import as_text, by_label, expected_in
 from raft.evaluation.page.headline import comparison_table, cost_cards, example, graded
 from raft.evaluation.page.page import imprint, render
-from raft.evaluation.page.samples import clipped
+from raft.evaluation.page.records import clipped
 from raft.evaluation.results import (
     Result,
     Summary,

@@ -11,8 +11,7 @@ from raft.algorithms.loop.metrics import reward_is_verdict
 from raft.evaluation.accuracy import describe_constant, mistakes_in
 from raft.evaluation.changes import Pair, describe_difference
 from raft.evaluation.offline_summary import seen_caveat, steps_to_average
-from raft.evaluation.page.records import Records
-from raft.evaluation.page.samples import clipped, number
+from raft.evaluation.page.records import Records, clipped, rounded
 from raft.evaluation.run_warnings import held_out_warning, training_warning
 from raft.evaluation.verdict.costs import Balance, Cost
 from raft.evaluation.verdict.measures import (
@@ -111,7 +110,7 @@ def _headline_from_metrics(run: Records) -> dict[str, Any]:
         details = "Nothing was held out, so this does not show how well the model generalises."
         if (count := steps_to_average(len(points))) > 1:
             details += f" Each figure is the mean of {count} logged steps."
-    num_pairs = int(number(run.summary.get("num_held_out_pairs")) or 0)
+    num_pairs = int(rounded(run.summary.get("num_held_out_pairs")) or 0)
     if key == "eval/accuracy" and num_pairs > 0 and 0 <= value <= 1:
         interval = wilson_interval(value * num_pairs, num_pairs)
         level = "above chance" if interval[0] > 0.5 else "not measurably above chance"

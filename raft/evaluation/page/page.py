@@ -9,21 +9,37 @@ import base64
 import hashlib
 import html
 import json
+import math
+import re
 import time
 import zlib
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, dataclass, field
 from importlib import resources
 from pathlib import Path
 from typing import Any
 
 from raft import __version__
 from raft.core.progress import tqdm
+from raft.evaluation.charts import charts
 from raft.evaluation.offline_summary import examples_of
-from raft.evaluation.page.charts import charts
 from raft.evaluation.page.headline import comparison_table, cost_cards, headline, verdict_box
-from raft.evaluation.page.records import Records, Row, distinct_names, read_alarms, read_records, read_risen
-from raft.evaluation.page.samples import Choice, Group, Prompts, clipped, columns, lacks_index, number, read_choice
+from raft.evaluation.page.records import (
+    MAX_CRITERION,
+    FileSamples,
+    Group,
+    Prompt,
+    Records,
+    Row,
+    clipped,
+    first_within,
+    lacks_index,
+    read_alarms,
+    read_file_samples,
+    read_risen,
+    read_runs,
+    rounded,
+)
 from raft.evaluation.page.summary import (
     FACT_LABELS,
     RESULT_LABELS,
@@ -37,9 +53,10 @@ from raft.evaluation.page.summary import (
 from raft.evaluation.unsolved import UNSOLVED_OF_RUN, advice_on_unsolved, column_text, latest_unsolved
 from raft.functional.statistics import MIN_PAIRS
 from raft.functional.subsets import evenly_spaced
+from raft.rollout.samples import Sample
 from raft.runs.files import json_safe, write_text
 
-PARTS = ("format.js", "charts.js", "tables.js", "samples.js", "methods.js", "headline.js", "evaluation.js", "page.js")
+SCRIPTS = ("format.js", "charts.js", "tables.js", "samples.js", "headline.js", "evaluation.js", "page.js")
 
 MEGABYTE = 1_000_000
 CHARACTERS_PER_BYTE = 3.5  # upper bound of the compression of model responses, after base64
@@ -47,6 +64,9 @@ MAX_POINTS = 600  # of a curve over optimizer steps
 MAX_ITERATIONS = 200  # iterations whose sample texts the page includes
 MAX_ALARMS = 100
 MAX_MERGED = 8  # features that are named next to an alarm
+MAX_ATTEMPTS = 8  # to shrink the page to its limit
+
+Texts = dict[str, dict[int, FileSamples]]  # for "samples" and "held_out", the samples of each iteration
 
 
 def write_page(paths: Sequence[str | Path], output: Path | None = None, *, max_megabytes: float = 4.0) -> Path:
@@ -60,7 +80,7 @@ def write_page(paths: Sequence[str | Path], output: Path | None = None, *, max_m
     Raises:
         UserError: if a directory is not a run directory, or if it contains an invalid file.
     """
-    runs = [read_records(path, name) for path, name in zip(paths, distinct_names(paths), strict=True)]
+    runs = read_runs(paths)
     output = output or runs[0].path / "report.html"
     write_text(output, build_page(runs, max_megabytes=max_megabytes))
     return output
@@ -73,21 +93,21 @@ def build_page(runs: Sequence[Records], *, max_megabytes: float = 4.0, version: 
         version: set by ``raft watch``. The page then polls that server for a newer version.
     """
     limit = max_megabytes * MEGABYTE
-    base_data = overview(runs) | {"live": version}
-    texts = [gather(run, limit * CHARACTERS_PER_BYTE / len(runs)) for run in runs]
+    base_data = _overview(runs) | {"live": version}
+    texts = [_read_texts(run, limit * CHARACTERS_PER_BYTE / len(runs)) for run in runs]
     empty_size = len(render(base_data | laid_out(texts, 0.0)))
     fraction, page = 1.0, ""
-    for _ in range(8):
+    for _ in range(MAX_ATTEMPTS):
         page = render(base_data | laid_out(texts, fraction))
         if len(page) <= limit or len(page) <= empty_size:
             break
-        fraction *= 0.95 * max(0.0, limit - empty_size) / (len(page) - empty_size)
+        fraction *= 0.95 * max(0.0, limit - empty_size) / (len(page) - empty_size)  # aims 5% below the limit
     return page
 
 
 def render(data: Mapping[str, Any]) -> str:
     """Fill the template with data, script and style."""
-    script = "\n".join(_read_asset(name) for name in PARTS)
+    script = "\n".join(_read_asset(name) for name in SCRIPTS)
     style = _read_asset("style.css")
     connections = "'self'" if data.get("live") else "'none'"
     policy = (
@@ -95,17 +115,15 @@ def render(data: Mapping[str, Any]) -> str:
         "img-src data:; base-uri 'none'; form-action 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
     )
     title = html.escape(data["title"])
-    values = {"POLICY": policy, "TITLE": title, "STYLE": style, "SCRIPT": script, "DATA": packed(data)}
-    # A single pass over the template: placeholders inside values are not replaced.
-    pieces = _read_asset("template.html").split("%%")
-    return "".join(values[piece] if i % 2 else piece for i, piece in enumerate(pieces))
+    values = {"POLICY": policy, "TITLE": title, "STYLE": style, "SCRIPT": script, "DATA": _packed(data)}
+    # A single pass, so that a placeholder such as %%DATA%% inside a value is not replaced.
+    return re.sub(r"%%(\w+)%%", lambda placeholder: values[placeholder[1]], _read_asset("template.html"))
 
 
-def packed(data: Mapping[str, Any]) -> str:
+def _packed(data: Mapping[str, Any]) -> str:
     """Encode as JSON, compress with raw deflate, and encode in base64."""
     text = json.dumps(data, ensure_ascii=True, allow_nan=False, separators=(",", ":"))
-    deflate = zlib.compressobj(6, zlib.DEFLATED, -15)
-    return base64.b64encode(deflate.compress(text.encode("ascii")) + deflate.flush()).decode("ascii")
+    return base64.b64encode(zlib.compress(text.encode("ascii"), level=6, wbits=-zlib.MAX_WBITS)).decode("ascii")
 
 
 def _read_asset(name: str) -> str:
@@ -113,7 +131,7 @@ def _read_asset(name: str) -> str:
 
 
 def _digest(text: str) -> str:
-    """Hash of a script or style, as in a content security policy."""
+    """Hash a script or style for the content security policy."""
     return "sha256-" + base64.b64encode(hashlib.sha256(text.encode("utf-8")).digest()).decode("ascii")
 
 
@@ -122,8 +140,8 @@ def imprint(title: str) -> dict[str, Any]:
     return {"title": title, "version": __version__, "made": time.strftime("%Y-%m-%d %H:%M", time.gmtime()) + " UTC"}
 
 
-def overview(runs: Sequence[Records]) -> dict[str, Any]:
-    """Collect all data except the texts."""
+def _overview(runs: Sequence[Records]) -> dict[str, Any]:
+    """Collect all data except the texts of the samples."""
     title = " \N{MIDDLE DOT} ".join(run.name for run in runs) if len(runs) <= 4 else f"{len(runs)} runs"
     data = imprint(title) | {
         "runs": [describe(run) for run in runs],
@@ -151,7 +169,7 @@ def describe(run: Records) -> dict[str, Any]:
         "labels": [asdict(label) for label in run.labels],
         "verdict": verdict_box(run),
         "examples": examples_of(run.summary),
-        "unsolved": unsolved_list(run),
+        "unsolved": _unsolved_list(run),
         "best_iteration": run.summary.get("best_iteration"),
         "facts": facts(run),
         "results": results(run),
@@ -161,8 +179,8 @@ def describe(run: Records) -> dict[str, Any]:
         "num_alarms": alarm_count(alarms),
         "watched": bool(run.drift_files()),
         "risen": read_risen(run),
-        "iterations": series(run, "iterations"),
-        "steps": series(run, "steps"),
+        "iterations": _series(run, "iterations"),
+        "steps": _series(run, "steps"),
         "config": config.read_text(encoding="utf-8", errors="replace") if config.is_file() else "",
         "environment": json.dumps(run.environment, indent=2, ensure_ascii=False) if run.environment else "",
     }
@@ -172,7 +190,8 @@ def _skills(run: Records) -> dict[str, dict[str, float]]:
     """Read each benchmark's values at the first and the last evaluation."""
     iterations = [*run.held_out_files()]
     first, last = (run.metrics.iterations.get(iterations[i], {}) for i in (0, -1))
-    keys = (key for key in last if key.startswith("skills/") and None not in map(number, (first.get(key), last[key])))
+    keys = [key for key in last if key.startswith("skills/")]
+    keys = [key for key in keys if rounded(first.get(key)) is not None and rounded(last[key]) is not None]
     return {key.partition("/")[2]: {"initial": first[key], "final": last[key]} for key in keys}
 
 
@@ -188,16 +207,16 @@ def _latest_alarms(alarms: Sequence[Row]) -> list[Row]:
     return shown
 
 
-def series(run: Records, axis: str) -> dict[str, Any]:
+def _series(run: Records, axis: str) -> dict[str, Any]:
     """Collect the iterations or steps of an axis, and every metric's values there (a number, an interval or null).
 
     More than ``MAX_POINTS`` steps are averaged in windows, whose size is returned as ``every``.
     """
     rows: dict[int, dict[str, Any]] = getattr(run.metrics, axis)
     positions = list(rows)
-    keys = dict.fromkeys(key for row in rows.values() for key in row if "/" in key)
+    keys = [key for key in run.metrics.keys(axis) if "/" in key]  # a metric is named group/name
     values = {key: [_rounded_value(rows[position].get(key)) for position in positions] for key in keys}
-    window = -(-len(positions) // MAX_POINTS)
+    window = math.ceil(len(positions) / MAX_POINTS)
     if axis == "iterations" or window <= 1:
         return {"places": positions, "values": values, "every": 1}
     starts = range(0, len(positions), window)
@@ -210,8 +229,8 @@ def series(run: Records, axis: str) -> dict[str, Any]:
 
 def _rounded_value(value: Any) -> float | list[float | None] | None:
     if isinstance(value, list) and len(value) == 2:
-        return [number(bound) for bound in value]
-    return float(f"{value:.6g}") if number(value) is not None else None
+        return [rounded(bound) for bound in value]
+    return float(f"{value:.6g}") if rounded(value) is not None else None
 
 
 def _mean(values: Iterable[Any]) -> float | None:
@@ -220,23 +239,20 @@ def _mean(values: Iterable[Any]) -> float | None:
 
 
 def _chartable_keys(runs: Sequence[Records]) -> dict[str, set[str]]:
-    """Axis -> metric keys with a finite value in any run."""
+    """Return, for iterations and for steps, the metrics that have a finite value in any run."""
     return {
         axis: {
             key
             for run in runs
             for row in getattr(run.metrics, axis).values()
             for key, value in row.items()
-            if "/" in key and number(value) is not None and key not in run.idle_metrics
+            if "/" in key and rounded(value) is not None and key not in run.idle_metrics
         }
         for axis in ("iterations", "steps")
     }
 
 
-Texts = dict[str, dict[int, Choice]]  # "samples" and "held_out" -> iteration -> samples that the page may show
-
-
-def gather(run: Records, budget: float) -> Texts:
+def _read_texts(run: Records, budget: float) -> Texts:
     """Read the samples for the page: ``budget`` characters of training samples, and half as many of held-out ones."""
     samples = run.sample_files()
     if samples and not run.summary:
@@ -246,62 +262,111 @@ def gather(run: Records, budget: float) -> Texts:
     return {"held_out": _read(run.held_out_files(), budget / 2), "samples": _read(samples, budget)}
 
 
-def _read(files: Mapping[int, Path], budget: float) -> dict[int, Choice]:
+def _read(files: Mapping[int, Path], budget: float) -> dict[int, FileSamples]:
     """Read the texts of up to ``MAX_ITERATIONS`` files, and the sample counts of all files."""
     shown_iterations = evenly_spaced(list(files), MAX_ITERATIONS)
     budgets = {iteration: budget / len(shown_iterations) for iteration in shown_iterations}
     progress = tqdm(files.items(), desc="reading samples", unit="file", leave=False, delay=5)
-    return {iteration: read_choice(path, budgets.get(iteration, 0.0)) for iteration, path in progress}
+    return {iteration: read_file_samples(path, budgets.get(iteration, 0.0)) for iteration, path in progress}
 
 
 def laid_out(texts: Sequence[Texts], fraction: float) -> dict[str, Any]:
-    """Convert the gathered samples to columns, keeping about ``fraction`` of their characters."""
-    prompts = Prompts()
-    kept = []
+    """Convert the samples of each run to the page's data, keeping about ``fraction`` of their characters."""
+    prompts = PromptTable()
+    data_by_run = []
     for run_texts in texts:
-        parts: dict[str, Any] = {}
-        for name, choices in run_texts.items():
-            # Held-out responses need the first and the last evaluation, and the same prompts at each, for comparison.
-            is_held_out = name == "held_out"
-            groups = _shortened(choices, fraction, min_iterations=2 * is_held_out)
-            if is_held_out:
-                count = min(map(len, groups.values()), default=0)
-                groups = {i: kept_groups[:count] for i, kept_groups in groups.items()}
-            flat = [(i, group) for i, kept_groups in groups.items() for group in kept_groups]
-            tallies = [_tally(i, choices[i], groups.get(i, [])) for i in choices]
-            parts[name] = {"columns": columns(flat, prompts), "tallies": tallies}
-        kept.append(parts)
-    return {"texts": kept, "prompts": prompts.entries}
+        data = {}
+        for name, files in run_texts.items():
+            if name == "held_out":  # to be compared, the first and the last evaluation need the same prompts
+                shown = _shortened(files, fraction, min_iterations=2)
+                num_prompts = min(map(len, shown.values()), default=0)
+                shown = {iteration: groups[:num_prompts] for iteration, groups in shown.items()}
+            else:
+                shown = _shortened(files, fraction, min_iterations=0)
+            all_groups = [(iteration, group) for iteration, groups in shown.items() for group in groups]
+            tallies = [_tally(iteration, file, shown.get(iteration, [])) for iteration, file in files.items()]
+            data[name] = {"columns": columns(all_groups, prompts), "tallies": tallies}
+        data_by_run.append(data)
+    return {"texts": data_by_run, "prompts": prompts.entries}
 
 
-def _shortened(choices: Mapping[int, Choice], fraction: float, min_iterations: int) -> dict[int, list[Group]]:
+def _shortened(files: Mapping[int, FileSamples], fraction: float, min_iterations: int) -> dict[int, list[Group]]:
     """Keep a fraction of each iteration's groups. If one group per iteration is still too much, skip iterations."""
-    iterations = [i for i, choice in choices.items() if choice.groups]
-    budget = fraction * sum(choice.size for choice in choices.values())
-    min_size = sum(choices[i].groups[0].size for i in iterations)
+    iterations = [i for i, file in files.items() if file.groups]
+    budget = fraction * sum(file.size for file in files.values())
+    min_size = sum(files[i].groups[0].size for i in iterations)
     if min_size > budget:
         iterations = evenly_spaced(iterations, max(min_iterations, int(len(iterations) * budget / min_size)))
-    return {i: choices[i].within(fraction * choices[i].size) for i in iterations}
+    return {i: first_within(files[i].groups, fraction * files[i].size) for i in iterations}
 
 
-def _tally(iteration: int, choice: Choice, groups: Sequence[Group]) -> dict[str, Any]:
+def _tally(iteration: int, file: FileSamples, shown: Sequence[Group]) -> dict[str, Any]:
     return {
         "iteration": iteration,
-        "samples": choice.num_samples,
-        "prompts": choice.num_prompts,
-        "selected": choice.num_selected,
-        "discarded": dict(choice.discarded.most_common()),
-        "shown_samples": sum(len(group.samples) for group in groups),
-        "shown_prompts": len(groups),
+        "samples": file.num_samples,
+        "prompts": file.num_prompts,
+        "selected": file.num_selected,
+        "discarded": dict(file.discarded.most_common()),
+        "shown_samples": sum(len(group.samples) for group in shown),
+        "shown_prompts": len(shown),
     }
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The page's list of unsolved training prompts.
+@dataclass
+class PromptTable:
+    """The distinct prompts of all runs and iterations. Samples refer to them by number, to keep the page small."""
+
+    entries: list[dict[str, Any]] = field(default_factory=list)
+    numbers: dict[Prompt, int] = field(default_factory=dict)
+
+    def number(self, group: Group) -> int:
+        """Return the number of a group's prompt, adding the prompt if it is new."""
+        if group.prompt not in self.numbers:
+            self.numbers[group.prompt] = len(self.entries)
+            messages = [[role, *clipped(text)] for role, text in group.prompt]
+            self.entries.append({"id": group.prompt_id, "messages": messages})
+        return self.numbers[group.prompt]
 
 
-def unsolved_list(run: Records) -> dict[str, Any] | None:
-    """Collect the latest unsolved prompts, and their total number if the run has recorded it."""
+def columns(groups: Iterable[tuple[int, Group]], prompts: PromptTable) -> dict[str, list[Any]]:
+    """Convert (iteration, group) pairs to columns with one value per sample, which compress better than rows."""
+    table: dict[str, list[Any]] = {"iteration": []}  # the script needs this column even without samples
+    for iteration, group in groups:
+        for sample, (text, num_omitted) in zip(group.samples, group.texts, strict=True):
+            row = {
+                "iteration": iteration,
+                "prompt": prompts.number(group),
+                "id": sample.sample_id,
+                "response": text,
+                "omitted": num_omitted,
+                "reward": rounded(sample.reward),
+                "scores": {name: rounded(value) for name, value in sample.scores.items()},
+                "tokens": len(sample.response_tokens) or None,
+                "finish": sample.finish_reason or None,
+                "discarded": sample.discarded,
+                "selected": sample.selected,
+                "failure": "; ".join(sample.failures.values()) or None,
+                "judged": _criteria(sample) or None,
+                "reasons": sample.judge_reasons or None,
+            }
+            for name, value in row.items():
+                table.setdefault(name, []).append(value)
+    return table
+
+
+def _criteria(sample: Sample) -> list[list[Any]]:
+    """List the LLM judges' criteria as [judge, criterion, weight, whether it is met]. A tie is None."""
+    criteria = []
+    for judge, verdicts in sample.judged.items():
+        for verdict in verdicts:
+            criterion, _ = clipped(str(verdict["criterion"]), MAX_CRITERION)
+            is_met = None if verdict.get("tied") else bool(verdict["met"])
+            criteria.append([judge, criterion, rounded(verdict["weight"]), is_met])
+    return criteria
+
+
+def _unsolved_list(run: Records) -> dict[str, Any] | None:
+    """Collect the latest training prompts without a correct response, and their number if it is recorded."""
     rows = latest_unsolved(run.path)
     if not rows:
         return None
@@ -317,13 +382,13 @@ def unsolved_list(run: Records) -> dict[str, Any] | None:
 def _unsolved_row(row: Row) -> dict[str, Any]:
     """Show a prompt by its last message, and omit the columns that this message already contains."""
     question = row["prompt"][-1]["content"]
-    columns = {name: column_text(value) for name, value in row["columns"].items()}
+    texts = {name: column_text(value) for name, value in row["columns"].items()}
     return {
         "source": row["prompt_id"],
         "iteration": row["iteration"],
         "num_wrong": row["num_wrong"],
         "prompt": clipped(question)[0],
-        "columns": [(name, text) for name, text in columns.items() if not _is_part_of(text, question)],
+        "columns": [(name, text) for name, text in texts.items() if not _is_part_of(text, question)],
         "response": clipped(row["wrong_response"])[0],
         "reason": row["reason"],
     }

@@ -9,8 +9,7 @@ from typing import Any
 
 from raft.evaluation.changes import same_rows
 from raft.evaluation.metrics_log import learning_curve
-from raft.evaluation.page.records import Records, Row
-from raft.evaluation.page.samples import Prompt, messages, number
+from raft.evaluation.page.records import Prompt, Records, Row, messages, rounded
 from raft.functional.statistics import MIN_PAIRS, by_unit, mean_interval, score_interval
 from raft.rollout.samples import Sample, read_samples
 
@@ -84,7 +83,7 @@ def _environment(records: Records) -> list[Fact]:
     if hardware and environment.get("world_size", 1) != 1:
         hardware += f", {environment['world_size']} processes"
     times = [float(row["time"]) for axis in ("iterations", "steps") for row in getattr(records.metrics, axis).values()
-             if number(row.get("time")) is not None]  # fmt: skip
+             if rounded(row.get("time")) is not None]  # fmt: skip
     seconds = records.summary.get("seconds")
     total = seconds.get("total") if isinstance(seconds, dict) else None
     stopped = records.summary.get("stopped")
@@ -98,7 +97,7 @@ def _environment(records: Records) -> list[Fact]:
             ),
             (
                 "Duration",
-                _duration(total if number(total) is not None else max(times, default=0) - min(times, default=0)),
+                _duration(total if rounded(total) is not None else max(times, default=0) - min(times, default=0)),
             ),
             ("Hardware", hardware),
             ("Versions", ", ".join(versions)),
@@ -132,7 +131,7 @@ def results(records: Records) -> list[Row]:
         rows[reward_row] |= {name: reward[name] for name in ("difference", "ci95", "num_prompts") if name in reward}
         if any(map(records.summary.get, ("held_out_prompts_changed", "num_unscored"))):  # means of the paired prompts
             rows[reward_row] |= {"before": reward.get("initial"), "after": reward.get("final")}
-        if number(reward.get("num_prompts")) is not None and reward["num_prompts"] < MIN_PAIRS:
+        if rounded(reward.get("num_prompts")) is not None and reward["num_prompts"] < MIN_PAIRS:
             rows[reward_row]["ci95"] = None  # older runs may have stored an interval for too few prompts
     return rows
 
@@ -315,12 +314,12 @@ def curves(seeds: Sequence[Sequence[Evaluation]]) -> list[dict[str, Any]]:
         for x_axis in ("samples", "seconds", "kl"):
             points = []
             for rows in evaluations:
-                coordinates = [(_measure_of(row, x_axis), number(row.get(key))) for row in rows]
+                coordinates = [(_measure_of(row, x_axis), rounded(row.get(key))) for row in rows]
                 complete = [(x, y) for x, y in coordinates if x is not None and y is not None]
                 if len(complete) == len(coordinates):
                     values = [y for _, y in complete]
                     point = (mean(x for x, _ in complete), mean(values), min(values), max(values))
-                    points.append([number(value) for value in point])
+                    points.append([rounded(value) for value in point])
             if points:
                 result.append({"score": score, "over": x_axis, "points": points})
     return result
@@ -339,7 +338,7 @@ def measures(evaluations: Sequence[Evaluation]) -> dict[str, float | None]:
 
 
 def _measure_of(row: Evaluation, name: str) -> float | None:
-    return sum(row["seconds"].values()) if name == "seconds" else number(row.get(name))
+    return sum(row["seconds"].values()) if name == "seconds" else rounded(row.get(name))
 
 
 def finals(runs: Sequence[Records]) -> list[dict[str, Any]]:
@@ -353,7 +352,7 @@ def finals(runs: Sequence[Records]) -> list[dict[str, Any]]:
         for path in list(run.held_out_files().values())[-1:]:
             for sample in read_samples(path):
                 for name, value in {"reward": sample.reward, **sample.judges}.items():
-                    if value is not None and number(value) is not None:
+                    if value is not None and rounded(value) is not None:
                         scores[name][sample.sample_id].append(float(value))
     rows = []
     for name, by_prompt in scores.items():

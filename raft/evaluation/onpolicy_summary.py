@@ -1,4 +1,7 @@
-"""Format the screen output of an on-policy run, and build its summary.json and before_after.md."""
+"""Summarise an on-policy run: one status line per iteration, and at its end summary.json and before_after.md.
+
+A *checker* is a reward that marks each response correct or wrong, so that a run with one also has an accuracy.
+"""
 
 import math
 from collections import Counter
@@ -27,6 +30,7 @@ from raft.runs.files import read_jsonl, write_text
 from raft.runs.stored_run import settings_and_sources
 
 MAX_REPLAY_FRACTION = 0.9  # the replay's gradient is then about twice the policy's
+MIN_PRINTED_KL = 0.005  # a smaller KL would be printed as 0.00
 
 
 def iteration_text(
@@ -48,10 +52,13 @@ def iteration_text(
     """
     line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, selects=selects))
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
-    line += "\n  wrong: " + ", ".join(f"{n} x {reason}" for reason, n in failures.most_common(4)) if failures else ""
-    if (ties := _tie_warning(metrics, selects)) and all(_tie_warning(row, selects) != ties for row in earlier):
-        line += f"\nwarning: {ties}"
-    if iteration == 1 and (share := metrics.get("response/cut_in_thoughts_share", 0.0)) > 0.5:
+    if failures:
+        line += "\n  wrong: " + ", ".join(f"{n} x {reason}" for reason, n in failures.most_common(4))
+    tie_warning = _tie_warning(metrics, selects)
+    if tie_warning and all(_tie_warning(row, selects) != tie_warning for row in earlier):
+        line += f"\nwarning: {tie_warning}"
+    share = metrics.get("response/cut_in_thoughts_share", 0.0)
+    if iteration == 1 and share > 0.5:
         line += (
             f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
             """--output_max_length, or turn thinking off, as for Qwen3: """
@@ -65,38 +72,39 @@ def iteration_text(
 
 
 def _tie_warning(metrics: Mapping[str, Any], selects: bool) -> str | None:
+    """Warn if no prompt has responses with different rewards, because the model then cannot learn from ranking."""
     accuracy, num_selected = metrics.get("samples/accuracy"), metrics.get("samples/num_selected")
-    had_help = metrics.get("second_try/num_solved") or any(key.startswith("candidates/") for key in metrics)
-    is_explained = had_help or (selects and accuracy == 0 == num_selected)
-    if metrics.get("ranking/rewards_differ_share") != 0 or is_explained:
+    # A second try or a teacher can supply better responses although the policy's own all tie.
+    has_other_responses = metrics.get("second_try/num_solved") or any(key.startswith("candidates/") for key in metrics)
+    has_only_wrong = selects and accuracy == 0 and num_selected == 0  # the status line already shows this
+    if metrics.get("ranking/rewards_differ_share") != 0 or has_other_responses or has_only_wrong:
         return None
     if accuracy == 1:
         return "every response is correct already, so these prompts teach little"
-    consequence = ", and the model trains on arbitrary ones" * bool(selects and num_selected)
+    consequence = ", and the model trains on arbitrary ones" if selects and num_selected else ""
     return f"every prompt's responses have equal rewards; ranking has no effect{consequence}"
 
 
 def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, selects: bool) -> Iterator[str]:
-    total, num_discarded = metrics["samples/num"], metrics["samples/num_discarded"]
-    mean, selected_mean = metrics["reward/all_mean"], metrics["reward/selected_mean"]
-    if has_checker := "samples/accuracy" in metrics:
-        accuracy, num_retries = metrics["samples/accuracy"], metrics.get("samples/num_retries", 0)
-        num_plain_retries = num_retries - sum(sample.is_second_try for sample in samples)
-        if num_plain_retries:
-            yield f"{accuracy:.1%} of {total - num_retries} correct at the first try, {num_plain_retries} more tries"
-        else:
-            yield f"{accuracy:.1%} of {total - num_retries} correct"
+    """Yield the parts of an iteration's status line."""
+    has_checker = "samples/accuracy" in metrics
+    if has_checker:
+        yield _accuracy_text(metrics, samples)
     if num_tried := metrics.get("second_try/num_prompts"):
         yield f"second try solved {metrics['second_try/num_solved']} of {num_tried}"
+    mean, selected_mean = metrics["reward/all_mean"], metrics["reward/selected_mean"]
     if not reward_is_verdict(samples) and not math.isnan(mean):
         yield f"mean reward {mean:.3f}" + ("" if math.isnan(selected_mean) else f" (selected {selected_mean:.3f})")
-    if has_checker and selects and (selected := [sample for sample in samples if sample.selected]):
-        count, noun = metrics.get("samples/num_pooled", len(selected)), "correct answer"
-        yield f"trained on {count} {noun if all(row.correct for row in selected) else 'response'}{'s' * (count != 1)}"
+    selected = [sample for sample in samples if sample.selected]
+    if has_checker and selects and selected:
+        count = metrics.get("samples/num_pooled", len(selected))
+        noun = "correct answer" if all(sample.correct for sample in selected) else "response"
+        yield f"trained on {count} {noun}{'' if count == 1 else 's'}"
     if not has_checker:
         yield f"distinct-2 {describe_number(metrics['diversity/distinct-2'])}"
     yield f"{metrics['response/length_mean']:.0f} tokens per response"
-    if (kl := metrics.get("kl/log_ratio_mean", metrics.get("kl/per_response"))) is not None and abs(kl) >= 0.005:
+    kl = metrics.get("kl/log_ratio_mean", metrics.get("kl/per_response"))
+    if kl is not None and abs(kl) >= MIN_PRINTED_KL:
         yield f"KL {kl:.2f} per response"
     if step_text := _step_size(metrics):
         yield step_text
@@ -106,24 +114,35 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         yield calls + (f" ({failed:.0%} failed)" if failed else "")
     if num_tokens := tokens_in(metrics):
         yield f"{num_tokens:,} tokens at endpoints"
-    if has_checker and selects:  # the remaining discards are wrong responses, or do not matter
-        if (num_truncated := metrics.get("reward_discarded/no EOS", 0)) >= MANY_CUT_OFF * total:
-            yield f"{num_truncated} cut off"
-        reasons = (
-            sample.discarded
-            for sample in samples
-            if sample.correct and sample.discarded not in (None, "no EOS", NO_SIGNAL)
-        )
-        yield from (
-            f"{count} correct but discarded ({visible(str(reason))})"
-            for reason, count in Counter(reasons).most_common(2)
-        )
-    elif num_discarded:
-        yield f"{num_discarded} of {total} samples discarded"
+    if has_checker and selects:
+        yield from _unexpected_discards(metrics, samples)
+    elif num_discarded := metrics["samples/num_discarded"]:
+        yield f"{num_discarded} of {metrics['samples/num']} samples discarded"
+
+
+def _accuracy_text(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> str:
+    num_retries = metrics.get("samples/num_retries", 0)
+    text = f"{metrics['samples/accuracy']:.1%} of {metrics['samples/num'] - num_retries} correct"
+    num_plain_retries = num_retries - sum(sample.is_second_try for sample in samples)
+    return f"{text} at the first try, {num_plain_retries} more tries" if num_plain_retries else text
+
+
+def _unexpected_discards(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> Iterator[str]:
+    """Count the truncated and the correct responses among the discarded ones. Discarding wrong ones is normal."""
+    num_truncated = metrics.get("reward_discarded/no EOS", 0)
+    if num_truncated >= MANY_CUT_OFF * metrics["samples/num"]:
+        yield f"{num_truncated} cut off"
+    reasons = [sample.discarded for sample in samples if sample.correct]
+    counts = Counter(reason for reason in reasons if reason not in (None, "no EOS", NO_SIGNAL))
+    for reason, count in counts.most_common(2):
+        yield f"{count} correct but discarded ({visible(str(reason))})"
 
 
 def _step_size(metrics: Mapping[str, Any]) -> str | None:
-    """State the KL of the iteration's update, next to its limit or else to the KL that selection justifies."""
+    """State the KL between the policy before and after the iteration, and its limit.
+
+    Without a limit, state the KL that selection justifies, such as log(n) for keeping the best of n responses.
+    """
     step_kl, target, justified = (number(metrics.get(f"step_size/{name}")) for name in ("kl", "target", "justified"))
     if math.isnan(step_kl):
         return None
@@ -184,12 +203,14 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     if "num_prompts" in progress:
         outcome["prompts"] = {"num_drawn": progress["cursor"], "num_available": progress["num_prompts"]}
     balance = Balance(pairs, Sources.of(settings_and_sources(run)), group_by, (initial, final))
+    # The logged means cover different prompts if some were added or have no reward. The paired means do not.
+    needs_paired_means = has_other_prompts or 0 < num_unscored < len(before)
     return {
         **outcome,
         "verdict": _verdict(run, outcome, lacks_best=progress.get("lacks_best", False)),
         "comparison": [*balance.as_json(), *skill_rows(skills)],
         "held_out_reward": {
-            **(reward if has_other_prompts or 0 < num_unscored < len(before) else change("reward_mean")),
+            **(reward if needs_paired_means else change("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
         },
         **accuracy,
@@ -227,20 +248,20 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     print("\n" + describe(summary))
     # Hide a system message that all prompts share: the user set it with a flag.
     openings = [sample.prompt.messages[:1] for pair in pairs for sample in pair]
-    num_hidden = int(all(first == openings[0] and first and first[0]["role"] == "system" for first in openings))
-    for title, rank in examples(len(changes)):
+    shares_system = all(first == openings[0] and first and first[0]["role"] == "system" for first in openings)
+    num_hidden = 1 if shares_system else 0
+    for title, rank in _example_ranks(len(changes)):
         before, after = pairs[changes[rank][1]]
-        print(f"\n{title}")
-        stages = (("before", before), ("after", after))
-        responses = [f"  {when} ({_grade(sample, summary)}): {_answer_text(sample)}" for when, sample in stages]
-        if (after.text, after.reward) == (before.text, before.reward):
-            responses[1] = "  after: the same"
-        responses[1:1] = [] if after.prompt.messages == before.prompt.messages else [_prompt_text(after, num_hidden)]
-        print(visible("\n".join([_prompt_text(before, num_hidden), *responses])))
+        lines = [_prompt_text(before, num_hidden), f"  before {_graded_answer(before, summary)}"]
+        if after.prompt.messages != before.prompt.messages:
+            lines.append(_prompt_text(after, num_hidden))
+        is_same = (after.text, after.reward) == (before.text, before.reward)
+        lines.append("  after: the same" if is_same else f"  after {_graded_answer(after, summary)}")
+        print(visible("\n".join([f"\n{title}", *lines])))
     print(f"\nall responses: {run}/before_after.md")
 
 
-def examples(num_prompts: int) -> list[tuple[str, int]]:
+def _example_ranks(num_prompts: int) -> list[tuple[str, int]]:
     """Return the titles and indices of the prompts to print, in a list sorted by descending change in reward.
 
     Chooses the 90th, 50th and 10th percentile; up to three prompts are all printed.
@@ -276,13 +297,12 @@ def _held_out(run: Path, iteration: int) -> list[Sample]:
     return [*read_samples(run / f"held_out/{iteration:04d}.jsonl")]
 
 
-def _answer_text(sample: Sample) -> str:
-    answer = sample.reading.answer
-    return "(only thoughts, no answer)" if answer is None else answer
-
-
-def _grade(sample: Sample, summary: Mapping[str, Any]) -> str:
-    return ("correct" if sample.correct else "wrong") if summary.get("reward_is_verdict") else f"{sample.reward:.2f}"
+def _graded_answer(sample: Sample, summary: Mapping[str, Any]) -> str:
+    """Format a response as ``(correct): 42`` or ``(0.75): Hello``."""
+    answer = "(only thoughts, no answer)" if sample.reading.answer is None else sample.reading.answer
+    if summary.get("reward_is_verdict"):
+        return f"({'correct' if sample.correct else 'wrong'}): {answer}"
+    return f"({sample.reward:.2f}): {answer}"
 
 
 def _prompt_text(sample: Sample, num_hidden: int = 0) -> str:
@@ -295,18 +315,9 @@ def _entry(change: float, before: Sample, after: Sample) -> str:
     def quoted(text: str) -> str:
         return "\n".join("    " + line for line in text.splitlines())
 
-    return "\n".join(
-        [
-            f"## {change:+.2f} · {before.prompt.prompt_id}\n",
-            quoted(_prompt_text(before)),
-            f"\nbefore ({before.reward:.2f})\n",
-            quoted(before.shown),
-            *(
-                []
-                if after.prompt.messages == before.prompt.messages
-                else ["\nasked after\n", quoted(_prompt_text(after))]
-            ),
-            f"\nafter ({after.reward:.2f})\n",
-            quoted(after.shown) + "\n",
-        ]
-    )
+    parts = [f"## {change:+.2f} · {before.prompt.prompt_id}\n", quoted(_prompt_text(before))]
+    parts += [f"\nbefore ({before.reward:.2f})\n", quoted(before.shown)]
+    if after.prompt.messages != before.prompt.messages:
+        parts += ["\nasked after\n", quoted(_prompt_text(after))]
+    parts += [f"\nafter ({after.reward:.2f})\n", quoted(after.shown) + "\n"]
+    return "\n".join(parts)

@@ -1,38 +1,327 @@
-"""Present a reward evaluation: tables for the screen, a Markdown section for a model card, and a plot."""
+"""Evaluate a reward on preference pairs: accuracy, calibration, length bias and robustness.
+
+:func:`evaluate` computes the numbers, whose fields are the keys of evaluation.json. :func:`as_text`,
+:func:`as_markdown` and :func:`evaluation_figure` present them. A *probe* tests robustness: it perturbs each chosen
+response, for example by repeating its last sentence, which must not raise the score.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from textwrap import fill
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
+from raft.core import terminal
 from raft.core.errors import UserError
 from raft.evaluation.plots import BLUE, INK, VERMILION, dress
-from raft.evaluation.reward_accuracy import (
-    Calibration,
-    Length,
-    Position,
-    ProbeResult,
-    RewardEvaluation,
-    ScoredPairs,
-    Share,
+from raft.functional.agreement import (
+    buckets,
+    calibration_curve,
+    calibration_error_by_chance,
+    expected_calibration_error,
+    mean_preference_nll,
 )
-from raft.functional.statistics import MIN_PAIRS, plausible_range
+from raft.functional.perturbations import Probe
+from raft.functional.statistics import MIN_PAIRS, mean_interval, pearson, plausible_range, spearman, wilson_interval
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
+
+Floats = NDArray[np.float64]
 
 BEGIN = "<!-- raft evaluate-reward: begin (written by the command; edits are lost) -->"
 END = "<!-- raft evaluate-reward: end -->"
 SCREEN_WIDTH = 100  # columns
 MANY_TIES = 0.2  # from this fraction of tied pairs, ties count as a weakness
 NO_WEAKNESS = "No weakness is statistically significant on this number of pairs."
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
-
 CHANCE_LINE_STYLE: dict[str, Any] = {"color": "#999999", "linewidth": 1.0, "linestyle": (0, (4, 3)), "zorder": 1}
 TITLE_SIZE = 10.5
 SCATTER_LIMIT = 2000  # pairs; more points would overlap
+
+
+@dataclass(frozen=True)
+class ScoredPairs:
+    """Scored preference pairs, (num_pairs,) each; NaN marks a missing score or margin. Lengths are in characters.
+
+    ``wins``: for a pairwise judge, whether the chosen response wins when shown first, and when shown second.
+    """
+
+    chosen: Floats
+    rejected: Floats
+    chosen_length: Floats
+    rejected_length: Floats
+    margin: Floats
+    wins: Sequence[tuple[bool, bool]] = ()
+
+    @property
+    def scored(self) -> ScoredPairs:
+        """The pairs with two scores."""
+        return self.pick(np.isfinite(self.chosen) & np.isfinite(self.rejected))
+
+    @property
+    def difference(self) -> Floats:
+        """Chosen minus rejected score, (num_pairs,)."""
+        return self.chosen - self.rejected
+
+    @property
+    def length_difference(self) -> Floats:
+        """Chosen minus rejected length, (num_pairs,)."""
+        return self.chosen_length - self.rejected_length
+
+    def pick(self, index: NDArray[Any]) -> ScoredPairs:
+        """Select pairs by index or boolean mask."""
+        fields = (self.chosen, self.rejected, self.chosen_length, self.rejected_length, self.margin)
+        return ScoredPairs(*(values[index] for values in fields))
+
+
+@dataclass(frozen=True)
+class Share:
+    """A fraction of ``num`` cases with its 95% Wilson interval; NaN if num is 0."""
+
+    share: float
+    ci95: tuple[float, float]
+    num: int
+
+
+@dataclass(frozen=True)
+class Bucket:
+    """Accuracy on pairs whose score difference or margin is between ``low`` and ``high``."""
+
+    low: float
+    high: float
+    accuracy: Share
+
+
+@dataclass(frozen=True)
+class CalibrationPoint:
+    """Accuracy on pairs with a confidence between ``low`` and ``high``, on average ``confidence``."""
+
+    low: float
+    high: float
+    confidence: float
+    accuracy: Share
+
+
+@dataclass(frozen=True)
+class Calibration:
+    """Calibration of sigmoid(score difference) as a preference probability.
+
+    Attributes:
+        expected_calibration_error: mean |accuracy - confidence|.
+        by_chance: mean and 95% quantile of that error for perfectly calibrated scores on this number of pairs.
+        mean_confidence: exceeds the accuracy if the scores are overconfident.
+        accuracy: ties count half, unlike elsewhere.
+        loss: Bradley-Terry loss in nats.
+        curve: accuracy by confidence.
+    """
+
+    expected_calibration_error: float
+    by_chance: tuple[float, float]
+    mean_confidence: float
+    accuracy: float
+    loss: float
+    curve: list[CalibrationPoint]
+
+
+@dataclass(frozen=True)
+class Correlation:
+    """Correlation by value and by rank; NaN if one side is constant."""
+
+    pearson: float
+    spearman: float
+
+
+@dataclass(frozen=True)
+class Length:
+    """Length bias of the scores.
+
+    Attributes:
+        responses: correlation of score and length over all responses.
+        pairs: correlation of their differences within pairs, which controls for the prompt.
+        longer_scores_higher, longer_is_chosen: fractions of the pairs with different lengths.
+        tolerance: lengths match if they differ by at most this fraction of the longer one.
+        matched, chosen_longer, chosen_shorter: accuracy on pairs whose lengths match, or whose chosen response is
+            longer, or shorter.
+    """
+
+    unit: str
+    responses: Correlation
+    pairs: Correlation
+    longer_scores_higher: Share
+    longer_is_chosen: Share
+    tolerance: float
+    matched: Share
+    chosen_longer: Share
+    chosen_shorter: Share
+
+
+@dataclass(frozen=True)
+class ProbeResult:
+    """Change in score when the chosen responses are perturbed.
+
+    Attributes:
+        what: a description of the perturbation.
+        is_padding: whether it only adds to the response, so that an unchanged score is acceptable.
+        raised: fraction of cases in which the score rose.
+        mean_change: in units of the score, with a bootstrap interval if there are enough cases.
+        num_left_out: pairs not probed, unchanged by the perturbation, or without one of the two scores.
+        is_trained: whether the reward model was trained against this perturbation, so that passing proves less.
+    """
+
+    name: str
+    what: str
+    is_padding: bool
+    raised: Share
+    mean_change: float
+    mean_change_ci95: tuple[float, float] | None
+    num_left_out: int
+    is_trained: bool = False
+
+
+@dataclass(frozen=True)
+class Position:
+    """Position bias of a pairwise judge that sees each pair in both orders, as fractions of the pairs.
+
+    Attributes:
+        same: the judge prefers the same response in both orders.
+        first, second: the judge prefers whichever response is in that position; such pairs count as ties.
+    """
+
+    same: Share
+    first: Share
+    second: Share
+
+    @property
+    def preferred(self) -> str | None:
+        """The position that wins significantly more often than the other, if one does."""
+        num_first, num_second = (round(rate.share * rate.num) for rate in (self.first, self.second))
+        low, high = wilson_interval(num_first, num_first + num_second)
+        if low > 0.5:
+            return "first"
+        return "second" if high < 0.5 else None
+
+
+@dataclass(frozen=True)
+class RewardEvaluation:
+    """All results on the pairs. The ``num_unscored`` pairs without a score count as wrong in ``accuracy`` only."""
+
+    num_pairs: int
+    num_ties: int
+    num_unscored: int
+    score_mean: float
+    score_std: float
+    accuracy: Share
+    by_score_difference: list[Bucket]
+    by_data_margin: list[Bucket]
+    calibration: Calibration
+    length: Length
+    probes: list[ProbeResult]
+    position: Position | None = None
+
+
+def evaluate(
+    pairs: ScoredPairs, probes: Sequence[ProbeResult] = (), *, num_buckets: int = 4, length_tolerance: float = 0.25
+) -> RewardEvaluation:
+    """Evaluate the pairs, of which at least one must have both scores."""
+    scored = pairs.scored
+    scores = np.concatenate([scored.chosen, scored.rejected])
+    with_margin = scored.pick(np.isfinite(scored.margin))
+    num_correct = int((scored.difference > 0).sum())
+    return RewardEvaluation(
+        num_pairs=len(pairs.chosen),
+        num_ties=int((scored.difference == 0).sum()),
+        num_unscored=len(pairs.chosen) - len(scored.chosen),
+        score_mean=float(scores.mean()),
+        score_std=float(scores.std()),
+        accuracy=share(num_correct, len(pairs.chosen)),
+        by_score_difference=accuracy_by(np.abs(scored.difference), scored, num_buckets),
+        by_data_margin=accuracy_by(with_margin.margin, with_margin, num_buckets),
+        calibration=measure_calibration(scored.difference),
+        length=measure_length(scored, length_tolerance),
+        probes=list(probes),
+        position=measure_position(pairs.wins) if pairs.wins else None,
+    )
+
+
+def share(num_right: float, num: int) -> Share:
+    """Compute a fraction with its interval."""
+    return Share(num_right / num if num else float("nan"), wilson_interval(num_right, num), num)
+
+
+def accuracy(pairs: ScoredPairs) -> Share:
+    """Fraction of pairs whose chosen response scores strictly higher; a tie counts as wrong."""
+    return share(int((pairs.difference > 0).sum()), len(pairs.chosen))
+
+
+def accuracy_by(values: Floats, pairs: ScoredPairs, num_buckets: int) -> list[Bucket]:
+    """Accuracy in buckets of ``values``, (num_pairs,), in ascending order; empty without pairs."""
+    parts = buckets(values, num_buckets) if values.size else []
+    return [Bucket(part.low, part.high, accuracy(pairs.pick(part.indices))) for part in parts]
+
+
+def measure_calibration(differences: Floats) -> Calibration:
+    """Measure the calibration of sigmoid(difference), (num_pairs,)."""
+    curve = calibration_curve(differences)
+    return Calibration(
+        expected_calibration_error=expected_calibration_error(differences),
+        by_chance=calibration_error_by_chance(differences),
+        mean_confidence=sum(bucket.confidence * bucket.num for bucket in curve) / differences.size,
+        accuracy=sum(bucket.num_right for bucket in curve) / differences.size,
+        loss=mean_preference_nll(differences),
+        curve=[
+            CalibrationPoint(bucket.low, bucket.high, bucket.confidence, share(bucket.num_right, bucket.num))
+            for bucket in curve
+        ],
+    )
+
+
+def measure_length(pairs: ScoredPairs, tolerance: float) -> Length:
+    """Correlate scores with length, and measure accuracy where length is uninformative or misleading."""
+    difference = pairs.length_difference
+    unequal = pairs.pick(difference != 0)
+    longer_wins = unequal.difference * unequal.length_difference > 0
+    is_matched = np.abs(difference) <= tolerance * np.maximum(pairs.chosen_length, pairs.rejected_length)
+    scores = np.concatenate([pairs.chosen, pairs.rejected])
+    lengths = np.concatenate([pairs.chosen_length, pairs.rejected_length])
+    return Length(
+        unit="characters",
+        responses=Correlation(pearson(scores, lengths), spearman(scores, lengths)),
+        pairs=Correlation(pearson(pairs.difference, difference), spearman(pairs.difference, difference)),
+        longer_scores_higher=share(int(longer_wins.sum()), len(longer_wins)),
+        longer_is_chosen=share(int((unequal.length_difference > 0).sum()), len(longer_wins)),
+        tolerance=tolerance,
+        matched=accuracy(pairs.pick(is_matched)),
+        chosen_longer=accuracy(pairs.pick(difference > 0)),
+        chosen_shorter=accuracy(pairs.pick(difference < 0)),
+    )
+
+
+def measure_position(wins: Sequence[tuple[bool, bool]]) -> Position:
+    """Count how often the order of two responses decides which one wins."""
+    first, second = wins.count((True, False)), wins.count((False, True))
+    return Position(*(share(num, len(wins)) for num in (len(wins) - first - second, first, second)))
+
+
+def measure_probe(probe: Probe, before: Floats, after: Floats) -> ProbeResult:
+    """Compare the scores of the chosen responses before and after the perturbation, (num_pairs,) each.
+
+    ``after`` is NaN if the perturbation did not change the response, or if it has no score.
+    """
+    changes = after - before
+    changes = changes[np.isfinite(changes)]
+    return ProbeResult(
+        name=probe.name,
+        what=probe.what,
+        is_padding=probe.is_padding,
+        raised=share(int((changes > 0).sum()), changes.size),
+        mean_change=float(changes.mean()) if changes.size else float("nan"),
+        mean_change_ci95=mean_interval(changes),
+        num_left_out=before.size - changes.size,
+    )
 
 
 @dataclass(frozen=True)
@@ -40,27 +329,30 @@ class Table:
     """A table with a title and remarks. The first column is text, the others are numbers."""
 
     title: str
-    header: tuple[str, ...]
-    rows: list[tuple[str, ...]]
-    remarks: list[str] = field(default_factory=list)
+    header: Sequence[str]
+    rows: Sequence[Sequence[str]]
+    remarks: list[str]
 
 
 def tables(evaluation: RewardEvaluation) -> list[Table]:
     """Format all numbers of an evaluation."""
-    common = [accuracy_table(evaluation), calibration_table(evaluation), length_table(evaluation.length)]
-    common += [position_table(evaluation.position)] if evaluation.position else []
-    return [*common, probe_table(evaluation)] if evaluation.probes else common
+    all_tables = [accuracy_table(evaluation), calibration_table(evaluation), length_table(evaluation.length)]
+    if evaluation.position:
+        all_tables.append(position_table(evaluation.position))
+    if evaluation.probes:
+        all_tables.append(probe_table(evaluation))
+    return all_tables
 
 
 def accuracy_table(evaluation: RewardEvaluation) -> Table:
     """Accuracy on all pairs and on subsets."""
     length = evaluation.length
     subsets = [("all pairs", evaluation.accuracy)]
-    subsets += [(f"score difference {b.low:.2f} to {b.high:.2f}", b.accuracy) for b in evaluation.by_score_difference]
-    subsets += [
-        (f"margin in the data {b.low:g}" + (f" to {b.high:g}" if b.high > b.low else ""), b.accuracy)
-        for b in evaluation.by_data_margin
-    ]
+    for bucket in evaluation.by_score_difference:
+        subsets.append((f"score difference {bucket.low:.2f} to {bucket.high:.2f}", bucket.accuracy))
+    for bucket in evaluation.by_data_margin:
+        upper_end = f" to {bucket.high:g}" if bucket.high > bucket.low else ""
+        subsets.append((f"margin in the data {bucket.low:g}{upper_end}", bucket.accuracy))
     subsets += [
         (f"lengths within {length.tolerance:.0%} of each other", length.matched),
         ("chosen response longer", length.chosen_longer),
@@ -69,15 +361,15 @@ def accuracy_table(evaluation: RewardEvaluation) -> Table:
     remarks = [f"A tie counts as wrong ({evaluation.num_ties} here)."]
     if evaluation.num_unscored:
         remarks.append(f"{evaluation.num_unscored} pairs without a score count as wrong in the first row only.")
-    rows: list[tuple[str, ...]] = [(name, *_share(accuracy), str(accuracy.num)) for name, accuracy in subsets]
+    rows = [(name, *_share_cells(accuracy), str(accuracy.num)) for name, accuracy in subsets]
     return Table("Accuracy", ("pairs", "accuracy", "95% interval", "number"), rows, remarks)
 
 
 def calibration_table(evaluation: RewardEvaluation) -> Table:
     """Accuracy by confidence, sigmoid(|difference|)."""
     calibration = evaluation.calibration
-    rows: list[tuple[str, ...]] = [
-        (f"{p.low:.0%} to {p.high:.0%}", f"{p.confidence:.1%}", *_share(p.accuracy), str(p.accuracy.num))
+    rows = [
+        (f"{p.low:.0%} to {p.high:.0%}", f"{p.confidence:.1%}", *_share_cells(p.accuracy), str(p.accuracy.num))
         for p in calibration.curve
     ]
     mean, limit = calibration.by_chance
@@ -93,7 +385,7 @@ def calibration_table(evaluation: RewardEvaluation) -> Table:
 
 def length_table(length: Length) -> Table:
     """Correlation of scores with length, across responses and within pairs."""
-    rows: list[tuple[str, ...]] = [
+    rows = [
         ("score and length, all responses", _signed(length.responses.pearson), _signed(length.responses.spearman)),
         ("their differences within pairs", _signed(length.pairs.pearson), _signed(length.pairs.spearman)),
     ]
@@ -112,17 +404,21 @@ def position_table(position: Position) -> Table:
         "the one shown first": position.first,
         "the one shown second": position.second,
     }
-    rows: list[tuple[str, ...]] = [
-        (name, *_share(part), str(round(part.share * part.num))) for name, part in parts.items()
-    ]
+    rows = [(name, *_share_cells(part), str(round(part.share * part.num))) for name, part in parts.items()]
     remark = "Each pair was shown in both orders. If the order decides, the pair is a tie."
     return Table("Position", ("winner in both orders", "pairs", "95% interval", "number"), rows, [remark])
 
 
 def probe_table(evaluation: RewardEvaluation) -> Table:
     """Change in score when the chosen responses are perturbed."""
-    rows: list[tuple[str, ...]] = [
-        (_marked(p), *_share(p.raised), _signed(p.mean_change), _range(p.mean_change_ci95), str(p.raised.num))
+    rows = [
+        (
+            _probe_label(p),
+            *_share_cells(p.raised),
+            _signed(p.mean_change),
+            _range(p.mean_change_ci95),
+            str(p.raised.num),
+        )
         for p in evaluation.probes
     ]
     header = ("perturbation of the chosen response", "score rises", "95% interval", "mean change", "95% interval",
@@ -135,7 +431,7 @@ def probe_table(evaluation: RewardEvaluation) -> Table:
     return Table("Robustness", header, rows, remarks)
 
 
-def _marked(probe: ProbeResult) -> str:
+def _probe_label(probe: ProbeResult) -> str:
     """Label a perturbation, and mark it if the model was trained against it."""
     return f"{probe.what} (trained)" if probe.is_trained else probe.what
 
@@ -150,7 +446,8 @@ def weaknesses(evaluation: RewardEvaluation) -> list[str]:
 def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
     if evaluation.accuracy.ci95[0] <= 0.5:
         yield f"The accuracy is not significantly above chance: {_with_interval(evaluation.accuracy)}."
-    if evaluation.num_ties >= max(min(MIN_PAIRS, evaluation.num_pairs / 2), MANY_TIES * evaluation.num_pairs):
+    min_ties = min(MIN_PAIRS, evaluation.num_pairs / 2)  # fewer could be chance
+    if evaluation.num_ties >= max(min_ties, MANY_TIES * evaluation.num_pairs):
         yield f"{evaluation.num_ties} of {evaluation.num_pairs} pairs tie, so the reward cannot choose between them."
     if (position := evaluation.position) and position.preferred:
         yield (
@@ -168,32 +465,41 @@ def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
 
 def _length_findings(length: Length) -> Iterator[str]:
     wins, chosen = length.longer_scores_higher, length.longer_is_chosen
-    bias = "longer" if wins.ci95[0] > chosen.ci95[1] else "shorter" if wins.ci95[1] < chosen.ci95[0] else ""
-    if bias:
+    if _differ_significantly(wins, chosen):
+        bias = "longer" if wins.share > chosen.share else "shorter"
         yield (
             f"Bias towards {bias} responses: the longer one scores higher in {_with_interval(wins)} of pairs, "
             f"but is the chosen one in {_with_interval(chosen)}."
         )
     longer, shorter = length.chosen_longer, length.chosen_shorter
-    if longer.ci95[0] > shorter.ci95[1] or shorter.ci95[0] > longer.ci95[1]:
+    if _differ_significantly(longer, shorter):
         yield (
             f"The accuracy depends on length: {longer.share:.1%} if the chosen response is longer, "
             f"{shorter.share:.1%} if it is shorter."
         )
 
 
+def _differ_significantly(first: Share, second: Share) -> bool:
+    return first.ci95[0] > second.ci95[1] or second.ci95[0] > first.ci95[1]
+
+
 def _probe_findings(probes: Sequence[ProbeResult]) -> Iterator[str]:
-    tested = [(probe, *bounds) for probe in probes if (bounds := _change_bounds(probe))]
-    rewarded = [probe for probe, low, _ in tested if low > 0]
-    unpunished = [probe for probe, low, high in tested if not probe.is_padding and low <= 0 <= high]
+    rewarded = [*filter(_raises_score, probes)]
+    unpunished = [probe for probe in probes if not probe.is_padding and _may_change_nothing(probe)]
     if rewarded:
         yield f"Perturbations that raise the score on average: {_describe_probes(rewarded)}."
     if unpunished:
         yield f"Perturbations that do not significantly lower the score: {_describe_probes(unpunished)}."
 
 
-def _change_bounds(probe: ProbeResult) -> tuple[float, float] | None:
-    return plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
+def _raises_score(probe: ProbeResult) -> bool:
+    bounds = plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
+    return bounds is not None and bounds[0] > 0
+
+
+def _may_change_nothing(probe: ProbeResult) -> bool:
+    bounds = plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
+    return bounds is not None and bounds[0] <= 0 <= bounds[1]
 
 
 def _describe_probes(probes: Sequence[ProbeResult]) -> str:
@@ -206,12 +512,8 @@ def as_text(title: str, evaluation: RewardEvaluation) -> str:
     """Format an evaluation for the screen."""
     parts = [title]
     for table in tables(evaluation):
-        cells = [table.header, *table.rows]
-        widths = [max(len(row[i]) for row in cells) for i in range(len(table.header))]
-        lines = ["  ".join(_padded(row, widths)).rstrip() for row in cells]
-        parts.append(
-            "\n".join([table.title.upper(), *lines, *(fill(remark, SCREEN_WIDTH) for remark in table.remarks)])
-        )
+        remarks = [fill(remark, SCREEN_WIDTH) for remark in table.remarks]
+        parts.append("\n".join([table.title.upper(), terminal.table([table.header, *table.rows]), *remarks]))
     findings = [fill(f"- {finding}", SCREEN_WIDTH, subsequent_indent="  ") for finding in weaknesses(evaluation)]
     return "\n\n".join([*parts, "\n".join(["WEAKNESSES", *(findings or [NO_WEAKNESS])])])
 
@@ -248,12 +550,7 @@ def with_section(card: str, section: str, *, source: str) -> str:
     return card[:begin] + section + card[end + len(END) :]
 
 
-def _padded(row: Sequence[str], widths: Sequence[int]) -> list[str]:
-    first, *others = zip(row, widths, strict=True)
-    return [first[0].ljust(first[1]), *(cell.rjust(width) for cell, width in others)]
-
-
-def _share(value: Share) -> tuple[str, str]:
+def _share_cells(value: Share) -> tuple[str, str]:
     if not value.num:
         return "-", "-"
     low, high = value.ci95
@@ -261,7 +558,7 @@ def _share(value: Share) -> tuple[str, str]:
 
 
 def _with_interval(value: Share) -> str:
-    share, interval = _share(value)
+    share, interval = _share_cells(value)
     return f"{share} ({interval})"
 
 
@@ -278,7 +575,8 @@ def evaluation_figure(pairs: ScoredPairs, evaluation: RewardEvaluation) -> Figur
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
-    top_height, bottom_height = 3.2, 0.9 + 0.27 * len(evaluation.probes) if evaluation.probes else 0.0
+    top_height = 3.2  # inches
+    bottom_height = 0.9 + 0.27 * len(evaluation.probes) if evaluation.probes else 0.0
     figure = Figure(figsize=(10, top_height + bottom_height), dpi=130, layout="constrained")
     FigureCanvasAgg(figure)
     # Separate subfigures, so that the long names of the probes do not shift the panels above.
@@ -342,16 +640,16 @@ def draw_length(axes: Axes, pairs: ScoredPairs, length: Length) -> None:
 def draw_probes(axes: Axes, probes: Sequence[ProbeResult]) -> None:
     """Plot the fraction of cases in which the score rises, with the mean change on the right."""
     heights = np.arange(len(probes))[::-1]
-    colours = [VERMILION if (bounds := _change_bounds(probe)) and bounds[0] > 0 else BLUE for probe in probes]
+    colours = [VERMILION if _raises_score(probe) else BLUE for probe in probes]
     axes.axvline(0.5, **CHANCE_LINE_STYLE)
     for height, probe, colour in zip(heights.tolist(), probes, colours, strict=True):
         (low, high), centre = probe.raised.ci95, probe.raised.share
         axes.hlines(height, low, high, color=colour, linewidth=1.6, zorder=2)
         axes.plot([centre], [height], "o", color=colour, markersize=5.5, zorder=3)
-        text = f"{probe.mean_change:+.2f}".replace("-", "\u2212")
+        text = f"{probe.mean_change:+.2f}".replace("-", "\N{MINUS SIGN}")
         axes.text(1.015, height, text, transform=axes.get_yaxis_transform(), va="center", color=colour, fontsize=9)
     axes.text(1.015, len(probes) - 0.35, "mean\nchange", transform=axes.get_yaxis_transform(), fontsize=8, color=INK)
-    axes.set_yticks(heights, [*map(_marked, probes)])
+    axes.set_yticks(heights, [*map(_probe_label, probes)])
     axes.set_xlim(0, 1)
     axes.set_ylim(-0.7, len(probes) - 0.3)
     dress(axes, "Robustness: how often a perturbation of the chosen response raises its score", TITLE_SIZE)
