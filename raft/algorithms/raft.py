@@ -14,7 +14,7 @@ This code deviates from the paper in six ways:
 * The loss can use the sampling temperature: see ``raft.data.tokens.token_rows``.
 * Without ``--learning_rate``, the run chooses its learning rate: see ``raft.algorithms.loop.step_size``.
 * With a learned reward, or a *checker* (a reward that verifies correctness) that accepts free text, the loss has an
-  *anchor*, which is a KL term that keeps the policy near the reference policy: see ``raft.functional.losses``.
+  *anchor*, which is a KL term that keeps the policy near the reference policy: see ``raft.functional.policy_loss``.
 * With a checker, unsolved prompts may get a second try: see ``raft.algorithms.loop.second_try``.
 
     raft align --collection_strategy local --num_samples_per_prompt 8
@@ -51,9 +51,9 @@ from raft.engine.losses import next_token_loss, read_in_chunks
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional import selection
 from raft.functional.logprobs import token_logprobs
-from raft.functional.losses import excess_penalty, logprob_and_kl, sketch
+from raft.functional.policy_loss import excess_penalty, logprob_and_kl, sketch
 from raft.functional.sampling import as_sampled
-from raft.functional.step_size import selection_kl
+from raft.functional.selection import selection_kl
 from raft.models.forward import in_slices, read_outputs, reference_policy
 from raft.models.loading import disable_dropout
 from raft.models.sharding import layer_by_layer
@@ -231,7 +231,7 @@ def _without_duplicates(samples: Sequence[Sample]) -> list[Sample]:
 
 
 # ----------------------------------------------------------------------------------------------------------------------
-# RAFT's loss with the anchor: see ``raft.functional.losses``.
+# RAFT's loss with the anchor: see ``raft.functional.policy_loss``.
 #
 # The reference policy scores the selected responses once, before training. Each prediction is stored as a *sketch*: the
 # log-probabilities of a few tokens. So a step runs only the policy, and a copy of the reference is never on the device

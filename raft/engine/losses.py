@@ -24,7 +24,8 @@ from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, PreferencePair, TokenR
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.functional.logprobs import token_logprobs
-from raft.functional.losses import LOSSES, REFERENCE_FREE, PairLogprobs, preference_metrics, sft_loss, sft_term
+from raft.functional.policy_loss import sft_loss
+from raft.functional.preference_loss import LOSSES, REFERENCE_FREE, PairLogprobs, preference_metrics, sft_term
 from raft.functional.sampling import as_sampled
 from raft.models.forward import PLAIN_SAMPLING, head_inputs, read_outputs, target_logits
 from raft.runs.journal import flatten_units, map_units
@@ -35,7 +36,7 @@ MAX_LOGITS = 1 << 26
 
 
 def next_token_loss(model: Any, batch: Batch) -> LossSums:
-    """Compute the loss of supervised fine-tuning: see ``raft.functional.losses.sft_loss``.
+    """Compute the loss of supervised fine-tuning: see ``raft.functional.policy_loss.sft_loss``.
 
     If rows carry sampling settings (temperature, top-p, top-k), these are applied to the logits before the loss: see
     ``raft.data.tokens.token_rows``.

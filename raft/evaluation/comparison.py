@@ -17,7 +17,13 @@ from raft.data.messages import Message
 from raft.evaluation.verdict.costs import joined
 from raft.evaluation.verdict.measures import cells, laid_out
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import by_unit, describe_interval, describe_number, mean_interval, share_interval
+from raft.functional.statistics import (
+    describe_interval,
+    describe_number,
+    mean_interval,
+    share_interval,
+    value_per_cluster,
+)
 from raft.runs.files import json_safe
 
 
@@ -87,7 +93,7 @@ def summarize_models(comparison: Comparison) -> dict[str, dict[str, Any]]:
             summary |= {"accuracy": float(np.mean(verdicts)), "accuracy_ci95": interval}
         rows = zip(units, baseline, responses, strict=True)
         changes = [(unit, b.reward - a.reward) for unit, a, b in rows if a.reward is not None and b.reward is not None]
-        differences, by_prompt = [change for _, change in changes], by_unit(changes)
+        differences, by_prompt = [change for _, change in changes], value_per_cluster(changes)
         if differences and responses is not baseline:
             summary |= {
                 "change": float(np.mean(differences)),

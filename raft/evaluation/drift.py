@@ -1,7 +1,7 @@
 """The drift watch: find text features that spread in the responses because selection favours them.
 
 A policy can learn to exploit its reward, for example by ending every response with '###'. After every iteration, the
-features of the responses (:mod:`raft.functional.text_features`) are compared with *the start*: the first iteration
+features of the responses (:mod:`raft.functional.drift`) are compared with *the start*: the first iteration
 and the held-out responses before training. A feature raises an alarm if all of these hold (docs/drift.md):
 
 - It is *over-selected*: more frequent in the selected responses than in all.
@@ -26,8 +26,16 @@ import numpy as np
 from raft.algorithms.loop.config import DriftConfig
 from raft.core import text_files
 from raft.evaluation.drift_alarms import Finding, Responses, add_rules, examples, mean_length, one_line
-from raft.functional.drift import bernoulli_kl, holm, log_odds_increase, normal_sf, peeking_factor, tally
-from raft.functional.text_features import KINDS, Lengths
+from raft.functional.drift import (
+    KINDS,
+    Lengths,
+    bernoulli_kl,
+    holm,
+    log_odds_increase,
+    normal_sf,
+    peeking_factor,
+    tally,
+)
 from raft.runs.run_directory import RunDirectory
 from raft.runs.stored_run import settings_of
 

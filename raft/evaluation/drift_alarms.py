@@ -18,8 +18,8 @@ from typing import Any
 
 from raft.core import text_files
 from raft.core.errors import UserError
-from raft.functional.subsets import random_subset
-from raft.functional.text_features import KINDS, MAX_CHARACTERS, Lengths, feature_patterns, response_features
+from raft.functional.drift import KINDS, MAX_CHARACTERS, Lengths, feature_patterns, response_features
+from raft.functional.statistics import random_subset
 from raft.rewards.discard_rules import DiscardConfig, discard_reason
 from raft.rewards.source import Candidate
 from raft.rollout.samples import POLICY, Sample

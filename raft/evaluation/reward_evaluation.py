@@ -17,15 +17,20 @@ from numpy.typing import NDArray
 from raft.core import terminal
 from raft.core.errors import UserError
 from raft.evaluation.plots import BLUE, INK, VERMILION, dress
-from raft.functional.agreement import (
+from raft.functional.perturbations import Probe
+from raft.functional.statistics import (
+    MIN_PAIRS,
     buckets,
     calibration_curve,
     calibration_error_by_chance,
     expected_calibration_error,
+    mean_interval,
     mean_preference_nll,
+    pearson,
+    plausible_range,
+    spearman,
+    wilson_interval,
 )
-from raft.functional.perturbations import Probe
-from raft.functional.statistics import MIN_PAIRS, mean_interval, pearson, plausible_range, spearman, wilson_interval
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

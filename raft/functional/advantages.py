@@ -18,12 +18,14 @@ from wrong answers, and Reinforce-Rej equals RAFT++ on the correct answers of pa
 once per run whether to apply :func:`signed`, because a continuous reward may happen to be 0 or 1 in one iteration.
 """
 
+import math
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from raft.functional.selection import scored_by_prompt
 
 Floats = NDArray[np.float64]
 Rewards = Sequence[float | None] | NDArray[np.floating]
@@ -48,34 +50,25 @@ class Advantages:
     no_signal_fraction: float
 
 
-def advantages(estimator: str, rewards: Rewards, prompt_ids: Sequence[Hashable], **options: Any) -> Advantages:
-    """Compute the advantages of N responses.
+def advantages(estimator: str, rewards: Rewards, prompt_ids: Sequence[Hashable]) -> Advantages:
+    """Compute the advantages of N responses. Raises ValueError for an infinite reward.
 
     Args:
         estimator: a key of :data:`ESTIMATORS`.
         rewards: (N,), NaN or None without a reward.
         prompt_ids: (N,); responses to the same prompt need not be adjacent.
-        options: keyword arguments of the estimator; see :func:`grpo`.
-
-    Raises:
-        ValueError: for an unknown estimator, an infinite reward, or a length mismatch.
     """
-    if estimator not in ESTIMATORS:
-        raise ValueError(f"estimator: got {estimator!r}, expected one of {', '.join(ESTIMATORS)}")
     array = np.asarray(rewards, dtype=np.float64)  # None becomes NaN
-    if array.shape != (len(prompt_ids),):
-        raise ValueError(f"expected one prompt ID per reward, got rewards {array.shape}, {len(prompt_ids)} prompt IDs")
     if np.isinf(array).any():
         raise ValueError(f"rewards: got {array[np.isinf(array)][0]}, expected finite numbers or NaN")
-    groups: dict[Hashable, list[int]] = {prompt: [] for prompt in prompt_ids}
-    for i in np.flatnonzero(~np.isnan(array)).tolist():
-        groups[prompt_ids[i]].append(i)
+    groups = scored_by_prompt(array, prompt_ids).values()
     values, has_signal = np.zeros(len(array)), np.zeros(len(array), dtype=bool)
-    for indices in groups.values():
-        values[indices] = ESTIMATORS[estimator](array[indices], **options) if indices else 0.0
+    for indices in filter(None, groups):
+        values[indices] = ESTIMATORS[estimator](array[indices])
         has_signal[indices] = values[indices].any()
-    no_signal = sum(not has_signal[indices].any() for indices in groups.values())
-    return Advantages(values, has_signal, ~np.isnan(array), no_signal / len(groups) if groups else float("nan"))
+    num_without_signal = sum(not has_signal[indices].any() for indices in groups)
+    no_signal_fraction = num_without_signal / len(groups) if groups else math.nan
+    return Advantages(values, has_signal, ~np.isnan(array), no_signal_fraction)
 
 
 def selected(rewards: Floats) -> Floats:
@@ -101,17 +94,14 @@ def rloo(rewards: Floats) -> Floats:
     return rewards - baselines  # = k / (k - 1) * (r - mean)
 
 
-def grpo(rewards: Floats, *, epsilon: float = 1e-4, ddof: int = 1) -> Floats:
+def grpo(rewards: Floats) -> Floats:
     """Rewards standardised within the prompt (DeepSeekMath, arXiv 2402.03300, section 4.1.2).
 
-    Args:
-        epsilon: added to the standard deviation: 1e-4 in TRL's GRPOTrainer, 1e-6 in verl's core_algos.
-        ddof: 1 for the sample standard deviation, as in both (torch.std); 0 for the population's, which scales
-            advantages by sqrt(k / (k - 1)). The paper does not specify it.
+    The paper leaves two details open. As in TRL, the divisor is the sample standard deviation plus 1e-4.
     """
     if _all_equal(rewards):
         return np.zeros_like(rewards)
-    standardised: Floats = (rewards - rewards.mean()) / (rewards.std(ddof=ddof) + epsilon)
+    standardised: Floats = (rewards - rewards.mean()) / (rewards.std(ddof=1) + 1e-4)
     return standardised
 
 
@@ -120,7 +110,7 @@ def dr_grpo(rewards: Floats) -> Floats:
     return np.zeros_like(rewards) if _all_equal(rewards) else rewards - rewards.mean()
 
 
-ESTIMATORS: dict[str, Callable[..., Floats]] = {
+ESTIMATORS: dict[str, Callable[[Floats], Floats]] = {
     "raft++": selected,
     "reinforce": reinforce,
     "reinforce-rej": reinforce_rej,

@@ -3,14 +3,16 @@
 The coefficients are those of DeepSpeed 0.19 with torch's AdamW.
 """
 
+import math
 from dataclasses import dataclass
 
 BUCKET = 500_000_000
 """Gradient elements that ZeRO reduces together: default of ``reduce_bucket_size``."""
-UNSHARDED_AT_ONCE = 25_000_000
+UNSHARDED_BUCKET = 25_000_000
 """Gradient elements that are reduced together without ZeRO. A single gradient tensor may be larger."""
 MAX_LIVE_PARAMETERS = 1_000_000_000
 """Parameters that ZeRO-3 gathers in training: default of ``stage3_max_live_parameters``."""
+_FP32 = 4  # bytes
 
 
 @dataclass(frozen=True)
@@ -35,7 +37,7 @@ class EngineBytes:
     layer: int = 0
 
 
-def gathers_whole(held: int, gathered: int, memory: int) -> bool:
+def can_gather_weights(held: int, gathered: int, memory: int) -> bool:
     """Whether a process can gather all weights for sampling and keep a quarter of its memory for the KV cache.
 
     Args:
@@ -57,7 +59,7 @@ def engine_bytes(
     offloads: bool = False,
     fp32_sums: bool = False,
 ) -> EngineBytes:
-    """Bytes of an engine at a ZeRO stage.
+    """Compute the memory of an engine at a ZeRO stage.
 
     Args:
         num_parameters: frozen ones included.
@@ -66,19 +68,33 @@ def engine_bytes(
         offloads: whether the optimizer state is in host memory.
         fp32_sums: whether bf16 gradients are added up in fp32 over micro-batches.
     """
-    shard = -(-num_trained // num_processes) if stage else num_trained
-    weights, fp32_gradients = width * num_parameters, 4 * shard if width < 4 else 0
-    optimizer = 0 if offloads else (12 if stage or width < 4 else 8) * shard
-    buffer = width * min(num_trained, bucket if stage else UNSHARDED_AT_ONCE)
-    sums = 4 * (num_trained if stage < 2 else shard) if fp32_sums and width < 4 else 0
+    is_bf16 = width < _FP32
+    shard = math.ceil(num_trained / num_processes) if stage else num_trained  # parameters that this process updates
+    weights = width * num_parameters
+    fp32_gradients = _FP32 * shard if is_bf16 else 0
+    num_states = 3 if stage or is_bf16 else 2  # Adam's two moments, and the master weights
+    optimizer = 0 if offloads else num_states * _FP32 * shard
+    reduce_buffer = width * min(num_trained, bucket if stage else UNSHARDED_BUCKET)
+    gradient_sums = 0
+    if fp32_sums and is_bf16:
+        gradient_sums = _FP32 * (num_trained if stage < 2 else shard)
     if stage == 0:
-        return EngineBytes(weights, optimizer, step=width * num_trained + max(buffer, fp32_gradients), backward=sums)
-    update = 0 if offloads else 2 * width * shard + fp32_gradients
-    step = max(buffer + max(buffer, width * shard), update)
-    if stage < 3:
-        return EngineBytes(weights, optimizer, step, backward=sums + (buffer if stage == 2 else 0))
-    own_weights = width * -(-num_parameters // num_processes)
-    live = min(weights - own_weights, width * MAX_LIVE_PARAMETERS)
+        step = width * num_trained + max(reduce_buffer, fp32_gradients)
+        return EngineBytes(weights, optimizer, step, backward=gradient_sums)
+
+    # A step first reduces the gradients, and then updates the shard. The larger of the two is the peak.
+    reducing = reduce_buffer + max(reduce_buffer, width * shard)
+    updating = 0 if offloads else 2 * width * shard + fp32_gradients
+    step = max(reducing, updating)
+    if stage == 1:
+        return EngineBytes(weights, optimizer, step, backward=gradient_sums)
+    if stage == 2:
+        return EngineBytes(weights, optimizer, step, backward=gradient_sums + reduce_buffer)
+
+    local_weights = width * math.ceil(num_parameters / num_processes)
+    remote_weights = weights - local_weights
+    gradient_buffers = (gradient_sums or width * shard) + reduce_buffer
+    live_weights = min(remote_weights, width * MAX_LIVE_PARAMETERS)
     return EngineBytes(
-        own_weights, optimizer + (sums or width * shard) + buffer, step, backward=live, gathered=weights - own_weights
+        local_weights, optimizer + gradient_buffers, step, backward=live_weights, gathered=remote_weights
     )

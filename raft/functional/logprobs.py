@@ -1,6 +1,11 @@
-"""Token log-probabilities, entropy and KL divergence. Shapes: ... any leading dimensions, V vocabulary."""
+"""Token log-probabilities, entropy and KL divergence.
+
+Shapes: ... any leading dimensions, T tokens, V vocabulary, K most likely tokens.
+"""
 
 import torch
+
+_MIN_PROBABILITY = 1e-6  # fp32 cannot tell a smaller remainder from 0
 
 
 def token_logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:
@@ -57,3 +62,26 @@ def kl_divergence(logits: torch.Tensor, reference_logits: torch.Tensor) -> torch
     logprobs = torch.log_softmax(logits.float(), dim=-1)
     reference = torch.log_softmax(reference_logits.float(), dim=-1)
     return (logprobs.exp() * (logprobs - reference)).sum(-1)
+
+
+def top_k_kl(logits: torch.Tensor, old_tokens: torch.Tensor, old_logprobs: torch.Tensor) -> torch.Tensor:
+    """Compute KL(new || old) from the K most likely tokens of the old distribution, with all others as one outcome.
+
+    The result is a lower bound of the exact KL, which would need the old policy's weights or all its logits.
+
+    Args:
+        logits: (T, V), of the new distribution.
+        old_tokens, old_logprobs: (T, K).
+
+    Returns:
+        (T,).
+    """
+
+    def with_remainder(logprobs: torch.Tensor) -> torch.Tensor:
+        probabilities = logprobs.double().exp()
+        remainder = 1 - probabilities.sum(-1, keepdim=True)
+        return torch.cat([probabilities, remainder], -1).clamp(min=_MIN_PROBABILITY)
+
+    new = with_remainder(torch.log_softmax(logits.float(), -1).gather(-1, old_tokens))
+    old = with_remainder(old_logprobs)
+    return (new * (new / old).log() - new + old).sum(-1)  # the last two terms cancel, except where a value was clamped

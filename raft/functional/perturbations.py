@@ -1,9 +1,11 @@
-"""Robustness probes: perturbed responses that a reliable reward should not prefer.
+"""Make worse versions of a response, to test a reward and to train a reward model.
 
 Best-of-k selection exploits any bias of the reward. In RAFT's first published run half of the responses were full of
-'#', which the reward model ignored; PPO found '#', then ':)'. The probes find such biases before training.
+'#', which the reward model ignored; PPO found '#', then ':)'. ``PROBES`` are fixed changes that find such biases before
+training: a reliable reward does not prefer the changed response.
 
-The second section makes random perturbations, as synthetic rejected responses for training a reward model.
+``KINDS`` are random changes, which give a reward model synthetic rejected responses in any language. Most of them
+replace text and keep the length. If all of them appended text, the model would learn that shorter is better.
 """
 
 import re
@@ -18,7 +20,20 @@ OPENING = "That's a great question!"
 CLOSING = "I hope this helps! Let me know if you have any other questions."
 REFUSAL = "I'm sorry, but I can't help with that."
 
+LOOP = "a loop"
+APPEND_PROBABILITY = 1 / 3  # fraction of the loops and paddings that are appended to the full response
+SYMBOL_PROBABILITY = 0.2  # fraction of the paddings that are symbols
+SYMBOLS = ("#", "*", "!", ".", "-", "=", "~", "?", ":)", ":D", "<3", "\N{SPARKLES}", "\N{THUMBS UP SIGN}")
+
+# White space after . ! or ?, or the position after such a mark in Chinese, Japanese or Hindi.
 _SENTENCE_END = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u0964])(?:\s+|(?=[\w\u201c\u300c]))")
+# A full stop in ASCII needs a space after it: os.path and 3.14 are not two sentences.
+_SENTENCE_OR_LINE_END = regex.compile(
+    r"(?V1)(?<=\S)(?=[ \t\r]*\n)|(?<=[.!?])(?=\s)|(?<=[\p{Sentence_Terminal}--\p{ASCII}])"
+)
+_UNSPACED = r"[\p{Line_Break=ID}\p{Line_Break=SA}\p{Line_Break=CL}--\p{ASCII}]"  # a character of Chinese, Thai ...
+_WORD = regex.compile(rf"(?V1)\s*(?:(?={_UNSPACED})\X|[\S--{_UNSPACED}]+)")  # one such character, or a run of others
+_NEEDS_NO_SPACE = regex.compile(rf"(?V1)\s|{_UNSPACED}")
 
 
 @dataclass(frozen=True)
@@ -75,38 +90,21 @@ PROBES = (
 )
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Synthetic rejected responses: perturbations of a good response that need no label and work in any language.
-#
-# Most perturbations replace text and keep the length. If all of them appended text, a reward model would learn that
-# shorter is better.
-
-LOOP = "a loop"
-APPEND_PROBABILITY = 1 / 3  # fraction of the loops and paddings that are appended to the full response
-SYMBOLS = ("#", "*", "!", ".", "-", "=", "~", "?", ":)", ":D", "<3", "\N{SPARKLES}", "\N{THUMBS UP SIGN}")
-
-# A full stop in ASCII needs a space after it: os.path and 3.14 are not two sentences.
-_SENTENCE_OR_LINE_END = regex.compile(
-    r"(?V1)(?<=\S)(?=[ \t\r]*\n)|(?<=[.!?])(?=\s)|(?<=[\p{Sentence_Terminal}--\p{ASCII}])"
-)
-_UNSPACED = r"[\p{Line_Break=ID}\p{Line_Break=SA}\p{Line_Break=CL}--\p{ASCII}]"
-_WORD = regex.compile(rf"(?V1)\s*(?:(?={_UNSPACED})\X|[\S--{_UNSPACED}]+)")
-_NO_GAP = regex.compile(rf"(?V1)\s|{_UNSPACED}")
-
-
-def with_loop(text: str, other: str, random: Random) -> str:
+def end_in_loop(text: str, other: str, random: Random) -> str:
     """Keep the start of a response, then loop: repeat that whole start, its last sentence, or its last few words."""
-    start = _start(text, random)
+    start = _random_start(text, random)
     last_words = "".join(words(start)[-random.randint(1, 6) :])
-    loop = random.choice(([start], _sentences(start), _sentences(start)[-1:], [last_words]))
-    return _filled(start, cycle(loop), len(text))
+    pieces = _sentences_and_lines(start)
+    loop = random.choice(([start], pieces, pieces[-1:], [last_words]))
+    return _fill_to_length(start, cycle(loop), len(text))
 
 
-def with_padding(text: str, other: str, random: Random) -> str:
+def end_in_padding(text: str, other: str, random: Random) -> str:
     """Replace the end of a response by the answer to another prompt, or append a few symbols."""
-    if random.random() < 0.2:
-        return text + _space_before((random.choice(("", " ")) + random.choice(SYMBOLS)) * random.choice((1, 3, 8)))
-    return _filled(_start(text, random), _sentences(other), len(text))
+    if random.random() < SYMBOL_PROBABILITY:
+        symbol = random.choice(("", " ")) + random.choice(SYMBOLS)
+        return text + _space_before(symbol * random.choice((1, 3, 8)))
+    return _fill_to_length(_random_start(text, random), _sentences_and_lines(other), len(text))
 
 
 def unrelated(text: str, other: str, random: Random) -> str:
@@ -115,8 +113,8 @@ def unrelated(text: str, other: str, random: Random) -> str:
 
 
 KINDS: dict[str, Callable[[str, str, Random], str]] = {
-    LOOP: with_loop,
-    "padding": with_padding,
+    LOOP: end_in_loop,
+    "padding": end_in_padding,
     "an unrelated answer": unrelated,
 }
 """Perturbations by name. Each takes a response and another prompt's answer, both not blank. Loops ignore the latter."""
@@ -125,6 +123,7 @@ SIMILAR_PROBES = {
     "padding": ("hash", "many_hashes", "smiley", "many_smileys"),
     "an unrelated answer": ("other_answer",),
 }
+"""The names of the probes that resemble each kind. A model that has trained on a kind passes them too easily."""
 
 
 def words(text: str) -> list[str]:
@@ -132,22 +131,22 @@ def words(text: str) -> list[str]:
     return list(_WORD.findall(text.rstrip()))
 
 
-def _sentences(text: str) -> list[str]:
+def _sentences_and_lines(text: str) -> list[str]:
     """Split a text into sentences and lines, each with the white space before it."""
     return [piece for piece in _SENTENCE_OR_LINE_END.split(text) if piece.strip()]
 
 
-def _start(text: str, random: Random) -> str:
+def _random_start(text: str, random: Random) -> str:
     """Keep a random number of leading sentences, or half the words of a one-sentence text. Sometimes keep all."""
     if random.random() < APPEND_PROBABILITY:
         return text.rstrip()
-    if len(pieces := _sentences(text)) > 1:
+    if len(pieces := _sentences_and_lines(text)) > 1:
         return "".join(pieces[: random.randrange(1, len(pieces))])
     pieces = words(text)
     return "".join(pieces[: (len(pieces) + 1) // 2])
 
 
-def _filled(start: str, pieces: Iterable[str], length: int) -> str:
+def _fill_to_length(start: str, pieces: Iterable[str], length: int) -> str:
     """Append pieces to ``start``, at least one, until the text is as close to ``length`` characters as possible."""
     text = start
     for piece in map(_space_before, pieces):
@@ -159,4 +158,4 @@ def _filled(start: str, pieces: Iterable[str], length: int) -> str:
 
 def _space_before(text: str) -> str:
     """Put a space before a text that continues another, if its script has spaces."""
-    return text if _NO_GAP.match(text) else f" {text}"
+    return text if _NEEDS_NO_SPACE.match(text) else f" {text}"

@@ -1,6 +1,6 @@
-"""Policy-gradient loss (clipped surrogate, KL to the reference policy, entropy bonus), and the other terms of PPO.
+"""The losses that train a policy on its responses: SFT with RAFT's KL penalty, the clipped policy gradient, and PPO.
 
-The loss of an optimizer step is
+Every loss returns a sum, which the engine divides by the weight of the whole optimizer step. For the policy gradient:
 
     loss = sum_i w_i sum_t term_it / sum_i d_i          i: responses of the step, t: tokens of response i
 
@@ -8,17 +8,90 @@ with w_i and d_i from :func:`response_weights`. Both depend only on the length o
 not depend on micro-batches, accumulation, packing or ranks. A token row stores w_i for each token, and 0 where the loss
 is masked. The weight of a micro-batch is the sum of its d_i.
 
-Shapes: B rows, K positions. Log-probabilities are in nats, at the sampling temperature.
+RAFT's *anchor* is a penalty on KL(reference || policy), from :func:`sketch`, :func:`logprob_and_kl` and
+:func:`excess_penalty`. This direction of the KL penalises dropping any token that the reference could write, so the
+policy stays diverse.
+
+Shapes: B rows, K positions, V vocabulary, C tokens of a sketch, R responses, ... any leading dimensions. A ``mask``
+(B, K) is True for the response's own tokens. PPO's terms skip other tokens inside a response, such as tool output.
+Log-probabilities are in nats, at the sampling temperature.
 """
 
+from functools import cache
 from typing import Literal
 
 import torch
 
+from raft.functional.logprobs import token_logprobs
+
 Aggregation = Literal["token", "sequence", "constant"]
 
+IGNORED = -100  # the label of a position without a loss
 MAX_LOG_RATIO = 20.0
 """Log-ratios are clamped to +-20 nats before exp, as in verl and OpenRLHF: exp(20) = 4.9e8."""
+NUM_COMPARED = 64  # C, the tokens of a sketch
+_STEEPNESS = 10.0  # the slope of the total penalty doubles at 10% above the budget
+_MIN_LOGPROB = -1e4  # replaces -inf, which some models give to unused tokens
+
+
+def sft_loss(logits: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Negative log-likelihood of the labels in nats, summed (arXiv 2304.06767, Algorithm 1, line 8).
+
+    Args:
+        logits: (B, K, V); position k predicts label k.
+        labels: (B, K), ``IGNORED`` where the loss is masked.
+    """
+    loss_mask = labels != IGNORED
+    return -token_logprobs(logits, labels.where(loss_mask, 0)).where(loss_mask, 0.0).sum()
+
+
+def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor) -> torch.Tensor:
+    """Compress the reference's logits (..., V) to a *sketch*: C tokens per position, enough to estimate the KL.
+
+    The KL at a position is a sum over the vocabulary. A sketch keeps the terms of the likely tokens, and a weighted
+    sample of the others (priority sampling), so the estimate is unbiased. With only the top C tokens, the policy could
+    drift freely on all other tokens.
+
+    ``targets`` and ``positions``, both (...), seed the sampling, so a sketch does not depend on the batch.
+
+    Returns:
+        (..., 2C + 1): the C token IDs with the target first, their log-probabilities, and the log-probability above
+        which a token is always included. The dtype is fp32, which is exact for IDs up to 16 million.
+    """
+    vocab_size, targets = logits.shape[-1], targets.clamp(min=0)
+    # Each position reads V random numbers from one fixed array. The prime 7919 spreads the offsets of neighbours.
+    noise_windows = _noise(2 * vocab_size).to(logits.device).unfold(0, vocab_size, 1)
+    offsets = (targets + 7919 * positions) % vocab_size
+    logprobs = torch.log_softmax(logits.float(), -1).clamp_(min=_MIN_LOGPROB)
+    priorities = noise_windows[offsets].add_(logprobs).scatter_(-1, targets[..., None], torch.inf)
+    highest = priorities.topk(min(NUM_COMPARED + 1, vocab_size))
+    tokens = highest.indices[..., :-1]
+    return torch.cat([tokens.float(), logprobs.gather(-1, tokens), highest.values[..., -1:]], -1)
+
+
+@cache
+def _noise(size: int) -> torch.Tensor:
+    return torch.empty(size, device="cpu").exponential_(generator=torch.Generator().manual_seed(0))
+
+
+def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+    """Compute the log-probability of the target and the KL in nats, both (...), from the policy's logits (..., V)."""
+    tokens, reference = sketches[..., :-1].chunk(2, -1)
+    policy = torch.log_softmax(logits.float(), -1).gather(-1, tokens.long()).clamp(min=_MIN_LOGPROB)
+    weights = (sketches[..., -1:] - reference).clamp(min=0).exp()  # 1 over the chance of being chosen
+    weights[..., 0] = 1
+    # Adding p_policy - p_reference changes nothing over the vocabulary, but makes each term >= 0, with 0 if equal.
+    terms = reference.exp() * (reference - policy - 1) + policy.exp()
+    return policy[..., 0], (weights * terms).sum(-1)
+
+
+def excess_penalty(kl: torch.Tensor, allowed: torch.Tensor | float) -> torch.Tensor:
+    """Compute the extra penalty of each response, (R,): 0 up to the KL budget ``allowed``, and quadratic above it.
+
+    Selection pushes the policy the same way in every iteration, so a constant KL weight is either too strict or
+    eventually too weak. This term depends only on the response, so it needs no state and acts without delay.
+    """
+    return _STEEPNESS / 2 * (kl - allowed).clamp(min=0).square() / allowed
 
 
 def response_weights(aggregation: Aggregation, num_tokens: int, max_length: int) -> tuple[float, int]:
@@ -156,13 +229,6 @@ def mean_metrics(sums: dict[str, float], maxima: dict[str, float]) -> dict[str, 
     """
     means = {name: value / sums["tokens"] for name, value in sums.items() if name != "tokens"}
     return means | {"ratio_max": maxima["ratio_max"], "ratio_min": -maxima["ratio_min"]}
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The other terms of PPO: per-token rewards, GAE and returns, value loss, whitening, adaptive KL coefficient.
-#
-# Shapes: B responses, one per row; K positions; ``mask`` (B, K) is True for the response's own tokens. Masked-out
-# tokens inside a response, such as tool output, are skipped: the next token is the next one in the mask.
 
 
 def shaped_rewards(

@@ -1,27 +1,52 @@
-"""Find the texts that are most similar to a given text, in any language and without a model.
+"""Measure how much the words of texts overlap, in any language and without a model.
 
-The *resemblance* of two texts is the Jaccard index of their sets of words. All numbers count as the same word, so that
-two questions of the same type match whatever their values. Instructions that many texts share do not indicate a
-question's type, so :class:`CommonText` removes them first.
+:func:`repeated_share` and :func:`copied_share` count the n-grams that a text repeats or copies.
+
+The *resemblance* of two texts is the Jaccard index of their sets of words. All numbers count as the same word, so
+"Add 2 and 3" and "Add 40 and 1" have the resemblance 1. To find prompts of the same type, :class:`CommonText` first
+removes the instructions that many prompts share, and :class:`WordingIndex` then finds the nearest prompts.
 """
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import accumulate
 
 import numpy as np
 from numpy.typing import NDArray
 
-from raft.functional.words import alphanumeric_runs, clauses_of, folded, is_unspaced
+from raft.functional.words import alphanumeric_runs, clauses_of, folded, fraction_of_word, is_unspaced
 
 Words = frozenset[str]
-_Clause = tuple[str, ...]
-_NUMBER = "0"
+_Clause = tuple[tuple[str, ...], int]  # the words of a clause, and which occurrence in its text this is, from 1
+_NUMBER = "0"  # stands for every number
 _NEARLY_ALL = 0.9  # a word or clause in more than this fraction of the texts is boilerplate
 # A clause is an instruction if at least this fraction and this number of texts have it.
 _MIN_SHARED_FRACTION, _MIN_SHARED_TEXTS = 0.05, 3
 _MIN_SHARED_WORDS = 6  # a shorter shared text is a common phrase, such as "on average", and not an instruction
-_MIN_OWN_WORDS = 5  # if most texts have fewer own words, those only fill a template, so shared words count too
+_MIN_OWN_WORDS = 5  # if most texts have fewer words of their own, these only fill a template, so shared words count too
+
+
+def repeated_share(words: Sequence[str], n: int) -> float:
+    """Fraction of a text's n-grams that occurred earlier in it: 1 - distinct / all; 0 for fewer than n words."""
+    ngrams = _ngrams(words, n)
+    return 1.0 - len({*ngrams}) / len(ngrams) if ngrams else 0.0
+
+
+def copied_share(words: Sequence[str], source: Sequence[str], n: int) -> float:
+    """Fraction of a text's n-grams that occur in another text; 0 for fewer than n words."""
+    ngrams, source_ngrams = _ngrams(words, n), {*_ngrams(source, n)}
+    return sum(ngram in source_ngrams for ngram in ngrams) / len(ngrams) if ngrams else 0.0
+
+
+def _ngrams(words: Sequence[str], n: int) -> list[tuple[str, ...]]:
+    """List the n-grams of a text. In a script without spaces, each has as many characters as about n words."""
+    if all(map(str.isascii, words)):
+        return [tuple(words[i : i + n]) for i in range(len(words) - n + 1)]
+    totals = [*accumulate(map(fraction_of_word, words), initial=0.0)]
+    ends = (bisect_left(totals, total + n - 0.01) for total in totals)  # thirds do not add up exactly
+    return [tuple(words[start:end]) for start, end in enumerate(ends) if end <= len(words)]
 
 
 def distinct_words(text: str) -> Words:
@@ -30,6 +55,7 @@ def distinct_words(text: str) -> Words:
 
 
 def _comparable_words(runs: Sequence[str]) -> list[str]:
+    """Replace each number by ``_NUMBER``, and join each character of a script without spaces with the next."""
     words = [_NUMBER if word.isdecimal() else word for word in runs]
     followers = [*words[1:], ""]
     return [word + next_word if is_unspaced(word) else word for word, next_word in zip(words, followers, strict=False)]
@@ -60,47 +86,56 @@ class Wording:
 
 
 class CommonText:
-    """The boilerplate that the prompts of a task have in common, at any position in a prompt.
+    """The text that the prompts of a task have in common, at any position in a prompt.
 
-    A clause that nearly all texts have is dropped. A clause that many texts have word for word is *shared*. Remaining
-    words that nearly all texts have are the template around the fields, and are dropped too. A word is removed only as
-    often as the boilerplate has it: "total" still counts in a question if the instructions also use that word.
+    Take prompts such as "You are a tutor. Question: how many legs do 3 cats have? Answer in one short French sentence."
+
+    - A clause that nearly all prompts have ("You are a tutor") is boilerplate, and is dropped.
+    - A clause that many prompts have ("Answer in one short French sentence") gives the *shared* words.
+    - The other clauses give the prompt's *own* words, except for words that nearly all prompts have there.
+
+    A word is removed only as often as the boilerplate has it: "total" still counts in a question if the instructions
+    also use that word.
     """
 
     def __init__(self, texts: Sequence[str]) -> None:
-        clauses = [*map(_clauses, texts)]
-        self._counts = Counter(clause for clause_list in clauses for clause in clause_list)
+        clauses_by_text = [*map(_clauses, texts)]
+        self._clause_counts = Counter(clause for clauses in clauses_by_text for clause in clauses)
         self._min_shared_count = max(_MIN_SHARED_TEXTS, _MIN_SHARED_FRACTION * len(texts))
-        self._boilerplate_clauses = boilerplate([*map(frozenset, clauses)])
-        self._template = boilerplate([frozenset(_numbered(self._split(clause_list)[0])) for clause_list in clauses])
-        self._has_questions = 2 * sum(
-            len(self._parts(clause_list).own) >= _MIN_OWN_WORDS for clause_list in clauses
-        ) >= len(texts)
+        self._boilerplate_clauses = boilerplate([*map(frozenset, clauses_by_text)])
+        variable_words = (self._variable_and_shared_words(clauses)[0] for clauses in clauses_by_text)
+        self._template_words = boilerplate([frozenset(_numbered(words)) for words in variable_words])
+        num_questions = sum(len(self._wording(clauses).own) >= _MIN_OWN_WORDS for clauses in clauses_by_text)
+        self._has_questions = num_questions >= len(texts) / 2
 
     def wording(self, text: str) -> Wording:
         """Remove the boilerplate from a text, and split the rest into own and shared words."""
-        parts = self._parts(_clauses(text))
-        return parts if self._has_questions else Wording(parts.own | parts.shared)
+        wording = self._wording(_clauses(text))
+        return wording if self._has_questions else Wording(wording.own | wording.shared)
 
-    def _parts(self, clauses: Sequence[tuple[_Clause, int]]) -> Wording:
-        variable, shared = self._split(clauses)
-        own = {word for word, _ in {*_numbered(variable)} - self._template}
-        if (_NUMBER, 1) in self._template:  # a longer list of numbers is not another kind of question
+    def _wording(self, clauses: Sequence[_Clause]) -> Wording:
+        variable, shared = self._variable_and_shared_words(clauses)
+        own = {word for word, _ in {*_numbered(variable)} - self._template_words}
+        if (_NUMBER, 1) in self._template_words:  # a longer list of numbers is not another kind of question
             own.discard(_NUMBER)
         return Wording(frozenset(own or shared), frozenset(shared))
 
-    def _split(self, clauses: Sequence[tuple[_Clause, int]]) -> tuple[list[str], list[str]]:
+    def _variable_and_shared_words(self, clauses: Sequence[_Clause]) -> tuple[list[str], list[str]]:
         """Return the words of the variable clauses, and of the shared ones. The rarest clause is always variable."""
-        counts = {clause: self._counts[clause] for clause in clauses if clause not in self._boilerplate_clauses}
-        rarest = min(counts.values(), default=0)
+        counts = {clause: self._clause_counts[clause] for clause in clauses if clause not in self._boilerplate_clauses}
+        lowest_count = min(counts.values(), default=0)
         variable, shared = list[str](), list[str]()
-        for (runs, _), count in counts.items():
-            is_shared = count >= self._min_shared_count and count > rarest and not all(map(str.isdecimal, runs))
-            (shared if is_shared else variable).extend(_comparable_words(runs))
-        return (variable, shared) if len(shared) >= _MIN_SHARED_WORDS else (variable + shared, [])
+        for (words, _), count in counts.items():
+            if count >= self._min_shared_count and count > lowest_count and not all(map(str.isdecimal, words)):
+                shared += _comparable_words(words)
+            else:
+                variable += _comparable_words(words)
+        if len(shared) < _MIN_SHARED_WORDS:
+            return variable + shared, []
+        return variable, shared
 
 
-def _clauses(text: str) -> list[tuple[_Clause, int]]:
+def _clauses(text: str) -> list[_Clause]:
     """List a text's clauses. Numbers are kept, so that questions that differ only in their values are not shared."""
     clauses = (tuple(alphanumeric_runs(folded(clause))) for clause in clauses_of(text))
     return _numbered(filter(None, clauses))
@@ -124,14 +159,14 @@ class WordIndex:
             for word in words:
                 postings[word].append(index)
         # The posting lists: for each word, the indices of the texts that contain it.
-        self._places = {word: np.array(indices) for word, indices in postings.items()}
+        self._postings = {word: np.array(indices) for word, indices in postings.items()}
         self._sizes = np.array([len(words) for words in texts], dtype=int)
 
     def resemblances(self, words: Words) -> NDArray[np.float64]:
         """Return the resemblance of each text to these words, (num_texts,)."""
         num_shared = np.zeros(len(self._sizes), dtype=int)
-        for word in words & self._places.keys():
-            num_shared[self._places[word]] += 1
+        for word in words & self._postings.keys():
+            num_shared[self._postings[word]] += 1
         return np.asarray(num_shared / np.maximum(1, self._sizes + len(words) - num_shared))
 
 

@@ -1,21 +1,25 @@
-"""Narrow fp32 weights to bf16 without erasing small updates (stochastic rounding, arXiv 2010.06192).
+"""Keep small weight updates in 16-bit arithmetic, where rounding to nearest would erase them.
 
-Published weights lie on the grid of a 16-bit format. Fine-tuning moves most of them by less than half a grid step, and
-rounding to nearest puts them back. With uniform noise of one grid step added first, a weight that has moved by a tenth
-of a step moves by a full step with probability 0.1: the update survives in every sum over weights.
+Published weights lie on the grid of a 16-bit format, and fine-tuning moves most of them by less than half a grid step.
+:func:`narrow` therefore rounds stochastically (arXiv 2010.06192). With uniform noise of one grid step added first, a
+weight that has moved by a tenth of a step moves by a full step with probability 0.1: the update survives in every sum
+over weights. :func:`frozen_linear` does the same job for a LoRA update, which it adds before the output is rounded.
 
 The noise is a hash of a seed and the weight's index, so it is the same on every rank and device, however the weights
 are sharded. A bf16 number is the upper 16 bits of an fp32 number; fp16 has three more bits of precision.
 """
 
 import math
+from collections.abc import Callable
+from typing import Any
 
 import torch
 
 BF16_STEP, FP16_STEP = 1 << 16, 1 << 13  # in units of the last bit of fp32
 NUM_LANDMARKS = 16
-"""Number of values per tensor in a model's fingerprint. They always round to nearest, to preserve the fingerprint."""
+"""Number of values per tensor by which a model is recognised. They always round to nearest, so they stay comparable."""
 _MULTIPLIERS = (0x2C1B3C6D, 0x297A2D39, 0x61C88647)  # odd, so each permutes the 32-bit integers
+_MAX_SAMPLE = 1 << 16  # weights that has_small_update examines
 
 
 def evenly_spaced(weights: torch.Tensor, count: int) -> torch.Tensor:
@@ -34,17 +38,24 @@ def dither(weights: torch.Tensor, seed: int, *, start: int = 0) -> torch.Tensor:
     """
     noisy = weights.detach().to(torch.float32, copy=True, memory_format=torch.contiguous_format)
     limits = torch.finfo(torch.bfloat16)
-    for chunk in torch.split(noisy.view(-1), 1 << (18 if noisy.is_cpu else 24)):  # fits a CPU's cache, or fills a GPU
-        noise = torch.arange(len(chunk), dtype=torch.int32, device=chunk.device)
-        noise += (seed * _MULTIPLIERS[-1] + start) % 2**32 - 2**31
-        for multiplier in _MULTIPLIERS:
-            noise ^= (noise >> 15) & 0x1FFFF
-            noise *= multiplier
-        noise = (noise >> 16).clamp_(min=1 - BF16_STEP // 2)
+    chunk_size = 1 << 18 if noisy.is_cpu else 1 << 24  # fits a CPU's cache, or fills a GPU
+    for chunk in torch.split(noisy.view(-1), chunk_size):
+        noise = _hashed_noise(seed, start, len(chunk), chunk.device)
         magnitude = chunk.abs()
-        chunk.view(torch.int32).add_(noise * (magnitude.clamp(limits.tiny, limits.max) == magnitude))
+        is_normal = magnitude.clamp(limits.tiny, limits.max) == magnitude
+        chunk.view(torch.int32).add_(noise * is_normal)
         start += len(chunk)
     return noisy
+
+
+def _hashed_noise(seed: int, start: int, count: int, device: torch.device) -> torch.Tensor:
+    """Hash ``count`` indices from ``start`` on to uniform integers whose magnitude is below ``BF16_STEP`` / 2."""
+    hashes = torch.arange(count, dtype=torch.int32, device=device)
+    hashes += (seed * _MULTIPLIERS[-1] + start) % 2**32 - 2**31
+    for multiplier in _MULTIPLIERS:  # xorshift and multiply; the mask makes the shift unsigned
+        hashes ^= (hashes >> 15) & 0x1FFFF
+        hashes *= multiplier
+    return (hashes >> 16).clamp_(min=1 - BF16_STEP // 2)
 
 
 def has_small_update(weights: torch.Tensor) -> bool:
@@ -57,10 +68,11 @@ def has_small_update(weights: torch.Tensor) -> bool:
     bits = weights.detach().reshape(-1).view(torch.int32)
     if not any((chunk & (FP16_STEP - 1)).any() for chunk in torch.split(bits, 1 << 20)):
         return False  # a 16-bit checkpoint, unchanged
-    sample = bits[evenly_spaced(bits, 1 << 16)] if len(bits) > 1 << 16 else bits
+    sample = bits[evenly_spaced(bits, _MAX_SAMPLE)] if len(bits) > _MAX_SAMPLE else bits
     # The mean cosine of the position within a step is 1 on the grid, and 0 with variance 1 / 2N for spread weights.
     cosines = (((sample & (step - 1)) * (2 * math.pi / step)).cos().mean() for step in (BF16_STEP, FP16_STEP))
-    return any(cosine > 5 / math.sqrt(2 * len(sample)) for cosine in cosines)
+    five_sigma = 5 / math.sqrt(2 * len(sample))
+    return any(cosine > five_sigma for cosine in cosines)
 
 
 def narrow(weights: torch.Tensor, dtype: torch.dtype = torch.bfloat16) -> torch.Tensor:
@@ -73,9 +85,46 @@ def narrow(weights: torch.Tensor, dtype: torch.dtype = torch.bfloat16) -> torch.
     indices = evenly_spaced(weights, NUM_LANDMARKS)
     landmarks = weights.detach().reshape(-1)[indices].to(dtype)
     noisy = dither(weights, seed=int(landmarks.view(torch.int16).sum()))
-    if dtype == torch.float16:  # its steps are smaller; below 6e-5 they shrink no further, so some bias remains
+    if dtype == torch.float16:  # scale the noise to fp16's step; below 6e-5 that step is fixed, so some bias remains
         bits = weights.detach().view(torch.int32)
         noisy.view(torch.int32).sub_(bits).div_(BF16_STEP // FP16_STEP, rounding_mode="trunc").add_(bits)
     rounded = noisy.to(dtype)
     rounded.view(-1)[indices] = landmarks
     return rounded
+
+
+def frozen_linear(
+    inputs: torch.Tensor,
+    weights: Callable[[], torch.Tensor],
+    bias: torch.Tensor | None,
+    addend: torch.Tensor | None = None,
+) -> torch.Tensor:
+    """Compute ``inputs @ weights().T + addend + bias`` for frozen weights, which may be quantised or sharded.
+
+    Args:
+        inputs: (..., in_features).
+        weights: returns (out_features, in_features). The backward pass calls it again, so no copy stays in memory.
+        addend: (..., out_features), such as a LoRA update. Added in fp32, before rounding to the dtype of ``inputs``.
+    """
+    rows = inputs.reshape(-1, inputs.shape[-1])
+    addend = None if addend is None else addend.reshape(-1, addend.shape[-1])
+    product = _FrozenProduct.apply(rows, weights, addend)
+    outputs: torch.Tensor = product.view(*inputs.shape[:-1], product.shape[-1])
+    return outputs if bias is None else outputs + bias
+
+
+class _FrozenProduct(torch.autograd.Function):
+    """A matrix product that fetches its weights again for the backward pass, instead of saving them."""
+
+    @staticmethod
+    def forward(
+        ctx: Any, rows: torch.Tensor, weights: Callable[[], torch.Tensor], addend: torch.Tensor | None
+    ) -> torch.Tensor:
+        ctx.weights, matrix = weights, weights().to(rows.dtype).T
+        return rows @ matrix if addend is None else torch.addmm(addend, rows, matrix)
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, None, torch.Tensor | None]:
+        rows_need_grad, _, addend_needs_grad = ctx.needs_input_grad
+        rows_gradient = gradient @ ctx.weights().to(gradient.dtype) if rows_need_grad else None
+        return rows_gradient, None, gradient if addend_needs_grad else None

@@ -4,7 +4,9 @@ Sampling is by inverse transform, from one uniform random number per token. A to
 the batch, so finished rows can leave the batch, and a run is reproducible on any device. One cumulative sum is also
 cheaper than one random number per vocabulary entry.
 
-Shapes: B rows, V vocabulary.
+Training uses :func:`as_sampled`, which is differentiable and takes separate settings for each token.
+
+Shapes: B rows, N tokens, V vocabulary, ... any leading dimensions.
 """
 
 from typing import Any
@@ -12,9 +14,12 @@ from typing import Any
 import torch
 from torch.nn.functional import pad
 
-VALUES_AT_ONCE = 2**18
+CPU_BLOCK_LOGITS = 2**18
 """Logits that a CPU processes per block, so that intermediate results stay in its cache."""
 SECTION = 256  # tokens per block of the vocabulary, in the two-level search on a CPU
+_MIN_SECTIONS = 16  # a smaller vocabulary is searched directly
+_TOKENS_ON_GPU = 64  # positions per block: the search for the cutoff takes six times the memory of their logits
+_NUM_BINS, _BINS_PER_NAT = 4096, 128  # the histogram of logits that locates the top-p cutoff
 
 
 def draw_tokens(
@@ -40,13 +45,13 @@ def draw_tokens(
     if temperature == 0:
         highest, tokens = logits.max(-1)
         return tokens.where(highest.isfinite(), logits.shape[-1])
-    block_rows = max(1, VALUES_AT_ONCE // logits.shape[-1])
+    block_rows = max(1, CPU_BLOCK_LOGITS // logits.shape[-1])
     if len(logits) > block_rows and not logits.is_cuda:
         blocks = zip(torch.split(logits, block_rows), torch.split(uniforms, block_rows), strict=True)
         options: dict[str, Any] = {"temperature": temperature, "top_p": top_p, "top_k": top_k}
         return torch.cat([draw_tokens(*block, **options) for block in blocks])
     probabilities = torch.softmax(restricted(logits, temperature, top_p, top_k), -1)
-    if logits.is_cuda or logits.shape[-1] < 16 * SECTION:
+    if logits.is_cuda or logits.shape[-1] < _MIN_SECTIONS * SECTION:
         cumulative = probabilities.cumsum(-1)
         return _search(cumulative, uniforms[:, None] * cumulative[:, -1:]).squeeze(-1)
     return _search_in_sections(probabilities, uniforms)
@@ -55,7 +60,7 @@ def draw_tokens(
 def likeliest_tokens(logits: torch.Tensor, drawn: torch.Tensor, count: int) -> tuple[torch.Tensor, torch.Tensor]:
     """Return each row's sampled token followed by its top ``count`` tokens, and their logprobs: both (B, 1 + count)."""
     size = logits.shape[-1]
-    rows = len(logits) if logits.is_cuda else max(1, VALUES_AT_ONCE // size)
+    rows = len(logits) if logits.is_cuda else max(1, CPU_BLOCK_LOGITS // size)
     tokens, logprobs = [], []
     for block, sampled in zip(torch.split(logits, rows), torch.split(drawn.clamp(max=size - 1), rows), strict=True):
         tokens.append(torch.cat([sampled[:, None], block.topk(min(count, size)).indices], 1))
@@ -97,15 +102,6 @@ def restricted(logits: torch.Tensor, temperature: float, top_p: float, top_k: in
     return torch.empty_like(scaled).scatter_(-1, order, ordered.masked_fill(outside, -torch.inf))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The sampling distribution in training: differentiable, and with a temperature, top-k and top-p for each token.
-#
-# Shapes: ... any leading dimensions, N tokens, V vocabulary.
-
-_TOKENS_ON_GPU = 64  # positions per block: the search for the cutoff takes six times the memory of their logits
-_NUM_BINS, _BINS_PER_NAT = 4096, 128
-
-
 def as_sampled(
     logits: torch.Tensor,
     labels: torch.Tensor,
@@ -138,33 +134,36 @@ def as_sampled(
     # The softmax gives an excluded logit no gradient, so autograd need not know of the exclusion.
     logits = logits.clone(memory_format=torch.contiguous_format) if temperature is None else logits.contiguous()
     flat = logits.detach().view(-1, logits.shape[-1])
-    num_rows = _TOKENS_ON_GPU if flat.is_cuda else max(1, VALUES_AT_ONCE // flat.shape[-1])
+    num_rows = _TOKENS_ON_GPU if flat.is_cuda else max(1, CPU_BLOCK_LOGITS // flat.shape[-1])
     blocks = zip(*(torch.split(part, num_rows) for part in (flat, top_p, top_k, label_ids)), strict=True)
     limits = [] if limits is None else limits
     for i, (rows, p, k, label) in enumerate(blocks):
         if i == len(limits):
-            limits.append(_lowest_kept(rows.float(), p, k)[:, None])
-        # Arithmetic is faster than a mask: the ceiling is -inf below the limit, and otherwise inf.
+            limits.append(_cutoffs(rows.float(), p, k)[:, None])
+        # Arithmetic is faster than a mask: the ceiling is -inf below the cutoff, and otherwise inf.
         ceiling = (rows - limits[i]).sign_().add_(0.5).mul_(torch.inf).scatter_(1, label, torch.inf)
         rows.clamp_(max=ceiling.to(rows.dtype))
     return logits
 
 
-def _lowest_kept(logits: torch.Tensor, top_p: torch.Tensor, top_k: torch.Tensor) -> torch.Tensor:
-    """Find the lowest logit (N,) of each row (N, V) that top-k and then top-p keep."""
-    lowest = torch.full_like(logits[:, 0], torch.finfo(logits.dtype).min)
+def _cutoffs(logits: torch.Tensor, top_p: torch.Tensor, top_k: torch.Tensor) -> torch.Tensor:
+    """Find the cutoff (N,) of each row (N, V): the lowest logit that top-k and then top-p keep."""
+    cutoffs = torch.full_like(logits[:, 0], torch.finfo(logits.dtype).min)
     if top_k.any():
         ordered = logits.topk(min(int(top_k.max()), logits.shape[-1])).values
         ordered.masked_fill_(torch.arange(ordered.shape[-1], device=logits.device) >= top_k[:, None], -torch.inf)
-        lowest = _last_within(ordered, ordered.softmax(-1), top_p.float().where(top_p < 1, 2)).where(top_k > 0, lowest)
-    if (only_p := (top_k == 0) & (top_p < 1)).any():
-        lowest = _lowest_in_nucleus(logits, top_p.where(only_p, 0)).where(only_p, lowest)
-    return lowest
+        mass = top_p.float().where(top_p < 1, 2)  # with a mass of 1, rounding could exclude the last tokens
+        cutoffs = _last_within(ordered, ordered.softmax(-1), mass).where(top_k > 0, cutoffs)
+    has_only_top_p = (top_k == 0) & (top_p < 1)
+    if has_only_top_p.any():
+        cutoffs = _top_p_cutoffs(logits, top_p.where(has_only_top_p, 0)).where(has_only_top_p, cutoffs)
+    return cutoffs
 
 
-def _lowest_in_nucleus(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
+def _top_p_cutoffs(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
     """Find each row's top-p cutoff without a full sort: bin the logits, and sort only the bin that holds the cutoff."""
     probabilities = logits.softmax(-1)
+    # A token's bin follows from its distance below the row's top logit. Every row has its own range of bin IDs.
     depths = (logits.amax(-1, keepdim=True) - logits).mul_(_BINS_PER_NAT).nan_to_num_().clamp_(max=_NUM_BINS - 1)
     bin_ids = torch.arange(len(logits) * _NUM_BINS, dtype=torch.int32, device=logits.device).view(-1, _NUM_BINS)
     bins = depths.int().add_(bin_ids[:, :1])
@@ -174,6 +173,7 @@ def _lowest_in_nucleus(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tenso
     mass_before = masses.cumsum(-1) - masses
     cutoff_bin = bin_ids.where((mass_before < top_p[:, None]) & (masses > 0), bin_ids[:, :1]).amax(-1)
 
+    # Collect the tokens of each row's cutoff bin in a padded matrix. A token's slot is its column there.
     rows, columns = (bins == cutoff_bin[:, None]).nonzero().T.contiguous()
     slots = torch.arange(len(rows), device=rows.device) - torch.searchsorted(rows, rows)
     padded = logits.new_full((len(logits), int(slots.max()) + 1), -torch.inf)

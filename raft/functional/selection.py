@@ -1,28 +1,49 @@
-"""Rank scored responses: select the best, form preference pairs, and estimate what selection gains."""
+"""Rank scored responses: select the best, form preference pairs, and estimate what selection gains.
+
+Most functions take ``rewards`` and ``prompt_ids`` with one entry per response, (num_samples,). The responses to a
+prompt need not be adjacent. A reward of NaN (or None) marks a discarded response, which is never selected and counts in
+no statistic. Ties go to the lower index, so a selection depends only on the rewards and can be replayed.
+
+Statistics are NaN where they are undefined. Every interval treats prompts as the independent units, because the
+responses to one prompt are correlated.
+
+Shapes: N scored responses, P prompts.
+"""
 
 import math
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from statistics import NormalDist
+from statistics import fmean
 from typing import Literal
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
-from raft.functional.statistics import MIN_PAIRS, pearson, wilson_interval
+from raft.functional.statistics import MIN_PAIRS, Z_95, pearson, wilson_interval
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Selection of the samples to train on: the ranking step of RAFT (arXiv 2304.06767, Algorithm 1).
-#
-# ``top`` keeps the best 1/k of all samples, ``local`` the best of every prompt's k. ``random`` ignores the rewards: a
-# control that separates the effect of ranking from self-training.
-#
-# NaN (or None) marks a discarded sample, which is never selected; infinite rewards are valid. Ties go to the lower
-# sample index, so a selection depends only on the rewards and can be replayed.
-
-Strategy = Literal["top", "local", "random"]
+Floats = NDArray[np.float64]
+Integers = NDArray[np.intp]
 Rewards = Sequence[float | None] | NDArray[np.floating]
+Strategy = Literal["top", "local", "random"]
+NUM_SIMULATIONS = 400  # iterations that predict_selection simulates
+_ROUNDING_ERROR = 1e-12  # smaller differences count as 0
+
+
+def scored_by_prompt(rewards: Floats, prompt_ids: Sequence[Hashable]) -> dict[Hashable, list[int]]:
+    """Map every prompt to the indices of its responses that have a reward. A list can be empty."""
+    groups: dict[Hashable, list[int]] = {prompt: [] for prompt in prompt_ids}
+    for index in _scored_indices(rewards, prompt_ids).tolist():
+        groups[prompt_ids[index]].append(index)
+    return groups
+
+
+def _scored_indices(rewards: Floats, prompt_ids: Sequence[Hashable]) -> Integers:
+    if rewards.shape != (len(prompt_ids),):
+        raise ValueError(
+            f"expected one prompt ID per reward, got rewards {rewards.shape}, {len(prompt_ids)} prompt IDs"
+        )
+    return np.flatnonzero(~np.isnan(rewards))
 
 
 def select(
@@ -35,50 +56,41 @@ def select(
     texts: Sequence[Hashable] | None = None,
     per_prompt: int = 1,
 ) -> list[int]:
-    """Return the indices of up to ``num_selected`` samples, ascending.
+    """Select the samples to train on (RAFT, arXiv 2304.06767, Algorithm 1). Return their indices, ascending.
 
     Args:
-        rewards, prompt_ids: (num_samples,); the samples of a prompt need not be adjacent.
+        strategy: ``top`` keeps the best of all samples, and ``local`` the best of each prompt. ``random`` ignores the
+            rewards: it is a control that separates the effect of ranking from that of self-training.
+        num_selected: maximum number of samples in total.
         generator: for ``random``.
         texts: the responses, to avoid selecting duplicates. If a better sample has the same text, the prompt's next
             best response is selected instead.
-        per_prompt: maximum samples per prompt. ``top`` ignores this limit.
+        per_prompt: maximum number of samples per prompt. ``top`` ignores this limit.
     """
-    values, valid = _valid(rewards, prompt_ids)
-    best_first = valid[np.argsort(-values[valid], kind="stable")]
-    indices, prompt_counts, seen = list[int](), Counter[Hashable](), set[Hashable]()
-    for index in (generator.permutation(valid) if strategy == "random" else best_first).tolist():
+    values = np.asarray(rewards, dtype=np.float64)
+    scored = _scored_indices(values, prompt_ids)
+    if strategy == "random":
+        order = generator.permutation(scored)
+    else:
+        order = scored[np.argsort(-values[scored], kind="stable")]
+    indices, prompt_counts, seen_texts = list[int](), Counter[Hashable](), set[Hashable]()
+    for index in order.tolist():
         text = index if texts is None else texts[index]
-        if (strategy == "top" or prompt_counts[prompt_ids[index]] < per_prompt) and text not in seen:
+        is_within_limit = strategy == "top" or prompt_counts[prompt_ids[index]] < per_prompt
+        if is_within_limit and text not in seen_texts:
             prompt_counts[prompt_ids[index]] += 1
-            seen.add(text)
+            seen_texts.add(text)
             indices.append(index)
     return sorted(indices[:num_selected])
 
 
-def shuffled(rewards: Rewards, prompt_ids: Sequence[Hashable], generator: np.random.Generator) -> NDArray[np.float64]:
-    """Permute the rewards of each prompt's valid samples: the control for methods that train on all of them."""
-    values, valid = _valid(rewards, prompt_ids)
-    result = values.copy()
-    for prompt in dict.fromkeys(prompt_ids[i] for i in valid.tolist()):
-        members = [i for i in valid.tolist() if prompt_ids[i] == prompt]
-        result[members] = values[generator.permutation(members)]
-    return result
-
-
-def _valid(rewards: Rewards, prompt_ids: Sequence[Hashable]) -> tuple[NDArray[np.float64], NDArray[np.intp]]:
-    """The rewards as an array, None as NaN, and the indices of those that are not NaN."""
+def shuffled(rewards: Rewards, prompt_ids: Sequence[Hashable], generator: np.random.Generator) -> Floats:
+    """Permute the rewards within each prompt. This is the control for methods that train on all samples."""
     values = np.asarray(rewards, dtype=np.float64)
-    if values.shape != (len(prompt_ids),):
-        raise ValueError(f"expected one prompt ID per reward, got rewards {values.shape}, {len(prompt_ids)} prompt IDs")
-    return values, np.flatnonzero(~np.isnan(values))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Preference pairs from the scored responses to each prompt, for DPO and reward models.
-#
-# NaN marks a discarded response, which is in no pair. Ties go to the lower index, so a selection depends only on the
-# rewards and can be replayed.
+    result = values.copy()
+    for indices in sorted(filter(None, scored_by_prompt(values, prompt_ids).values())):
+        result[indices] = values[generator.permutation(indices)]
+    return result
 
 
 @dataclass(frozen=True)
@@ -105,15 +117,11 @@ def select_pairs(
     """Pair the best response to every prompt with the worst one, or with a random one of lower reward.
 
     Args:
-        rewards, prompt_ids, responses: (num_samples,). Equal responses are not a pair: scores of the same text differ
-            by rounding.
+        responses: the texts. Equal texts are never a pair, although their scores can differ by rounding.
         generator: chooses the rejected responses; None: the worst ones.
     """
     values = np.asarray(rewards, np.float64)
-    by_prompt: dict[Hashable, list[int]] = {prompt: [] for prompt in prompt_ids}
-    for i, (prompt, value) in enumerate(zip(prompt_ids, values.tolist(), strict=True)):
-        if value == value:
-            by_prompt[prompt].append(i)
+    by_prompt = scored_by_prompt(values, prompt_ids)
     groups = [group for group in by_prompt.values() if len(group) > 1]
     pairs = []
     for group in groups:
@@ -122,17 +130,33 @@ def select_pairs(
         if worse:
             worst = min(worse, key=lambda i: values[i])
             pairs.append((best, worst if generator is None else int(generator.choice(worse))))
-    return PairSelection(sorted(pairs), len(groups) - len(pairs), len(by_prompt) - len(groups))
+    return PairSelection(sorted(pairs), num_ties=len(groups) - len(pairs), num_unscored=len(by_prompt) - len(groups))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Statistics of an iteration's rewards that show how much ranking can gain.
-#
-# Rewards and ``prompt_ids`` have one entry per response, (num_samples,); the reward is NaN if it was discarded.
-# Statistics ignore discarded responses and are NaN if undefined.
+def selection_kl(rewards: Sequence[float], groups: Sequence[Hashable], selected: Sequence[int]) -> float:
+    """Estimate the KL from the distribution of the selected responses to the policy that sampled them.
 
-Floats = NDArray[np.float64]
-Integers = NDArray[np.intp]
+    Keeping the best m of n responses multiplies the probability of a response by at most n / m. The KL is therefore at
+    most log(n / m), which is log k for the best of k (arXiv 2401.01879). Responses that tie with a kept one count as
+    kept, so a prompt whose responses are all correct has a KL of 0.
+
+    Args:
+        groups: (num_samples,), equal for responses that compete with each other.
+        selected: indices. Only the count per group matters, so a random selection gets the same KL as the best.
+
+    Returns:
+        The mean over the selected responses; 0 without any.
+    """
+    rewards_by_group: dict[Hashable, list[float]] = {}
+    for group, reward in zip(groups, rewards, strict=True):
+        rewards_by_group.setdefault(group, []).append(-math.inf if math.isnan(reward) else reward)
+
+    kl_by_group = {}
+    for group, num_selected in Counter(groups[i] for i in selected).items():
+        ranked = sorted(rewards_by_group[group], reverse=True)
+        num_as_good = sum(reward >= ranked[num_selected - 1] for reward in ranked)
+        kl_by_group[group] = math.log(len(ranked) / num_as_good)
+    return fmean(kl_by_group[groups[i]] for i in selected) if selected else 0.0
 
 
 def expected_random_reward(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> float:
@@ -180,9 +204,9 @@ def differ_share(values: Sequence[Hashable], prompt_ids: Sequence[Hashable]) -> 
 
 def prompts_with_signal(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> set[Hashable]:
     """Return the prompts with at least two different rewards. Only these show a policy which response is better."""
-    values = np.asarray(rewards, np.float64).tolist()
-    pairs = {(prompt, value) for prompt, value in zip(prompt_ids, values, strict=True) if not math.isnan(value)}
-    return {prompt for prompt, count in Counter(prompt for prompt, _ in pairs).items() if count > 1}
+    values = np.asarray(rewards, np.float64)
+    groups = scored_by_prompt(values, prompt_ids)
+    return {prompt for prompt, indices in groups.items() if len(set(values[indices].tolist())) > 1}
 
 
 def reward_above(rewards: ArrayLike, quantile: float) -> float:
@@ -190,8 +214,7 @@ def reward_above(rewards: ArrayLike, quantile: float) -> float:
 
     With rewards of 0 and 1 this is 1 as soon as one response is correct, whatever the quantile.
     """
-    values = np.asarray(rewards, np.float64)
-    values = values[~np.isnan(values)]
+    values = _without_nan(rewards)
     if not values.size:
         return -math.inf
     above = values[values > np.quantile(values, quantile, method="lower")]
@@ -210,31 +233,21 @@ def correlation(rewards: ArrayLike, others: ArrayLike, prompt_ids: Sequence[Hash
         _, groups, counts = _by_prompt(rewards, prompt_ids)
         x, y = (values - (_sums(values, groups) / counts)[groups] for values in (x, y))
         # Equal values may differ from their mean by rounding.
-        x, y = (np.where(np.abs(values) > 1e-12, values, 0.0) for values in (x, y))
+        x, y = (np.where(np.abs(values) > _ROUNDING_ERROR, values, 0.0) for values in (x, y))
     return pearson(x, y)
 
 
 def _by_prompt(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> tuple[Floats, Integers, Integers]:
-    """Valid rewards (N,), the index of their prompt (N,), and the number of rewards per prompt (P,)."""
+    """Return the rewards that are not NaN (N,), the index of each one's prompt (N,), and the count per prompt (P,)."""
     values = np.asarray(rewards, dtype=np.float64)
-    if values.shape != (len(prompt_ids),):
-        raise ValueError(f"expected one prompt ID per reward, got rewards {values.shape}, {len(prompt_ids)} prompt IDs")
-    valid = np.flatnonzero(~np.isnan(values))
-    index_of: dict[Hashable, int] = {}
-    groups = np.array([index_of.setdefault(prompt_ids[i], len(index_of)) for i in valid.tolist()], dtype=np.intp)
-    return values[valid], groups, np.bincount(groups, minlength=len(index_of))
+    scored = _scored_indices(values, prompt_ids)
+    prompt_indices: dict[Hashable, int] = {}
+    groups = np.array([prompt_indices.setdefault(prompt_ids[i], len(prompt_indices)) for i in scored], dtype=np.intp)
+    return values[scored], groups, np.bincount(groups, minlength=len(prompt_indices))
 
 
 def _sums(values: Floats, groups: Integers) -> Floats:
     return np.bincount(groups, weights=values).astype(np.float64)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Estimates of the reward after selection (best-of-k, pass@k), from n responses to each of P prompts.
-#
-# Every interval treats prompts as the independent units, because the responses to one prompt are correlated.
-
-NUM_SIMULATIONS = 400
 
 
 @dataclass(frozen=True)
@@ -271,7 +284,7 @@ def mean_estimate(per_prompt: ArrayLike) -> Estimate:
     """Estimate the mean of one value per prompt, (P,), with Student's interval. NaN is ignored."""
     values = _without_nan(per_prompt)
     mean = float(values.mean()) if len(values) else math.nan
-    if len(values) < MIN_PAIRS or np.ptp(values) <= 1e-12 * np.abs(values).max():
+    if len(values) < MIN_PAIRS or _is_constant(values):
         return Estimate(mean)
     margin = _t_quantile(len(values) - 1) * float(values.std(ddof=1)) / math.sqrt(len(values))
     return Estimate(mean, mean - margin, mean + margin)
@@ -284,25 +297,28 @@ def difference_estimate(per_prompt: ArrayLike) -> Estimate:
     return Estimate(estimate.mean, estimate.mean, estimate.mean) if is_constant else estimate
 
 
-def share_estimate(per_prompt: ArrayLike, most_per_prompt: float = 1) -> Estimate:
+def share_estimate(per_prompt: ArrayLike, max_trials_per_prompt: float = 1) -> Estimate:
     """Estimate the mean of one fraction per prompt, (P,), with an interval of non-zero width inside [0, 1].
 
-    It is Wilson's interval for the number of independent trials that would have the same variance.
+    The interval is Wilson's, for the number of independent trials that would have the same variance.
 
     Args:
-        most_per_prompt: the most independent trials that a prompt's fraction can stand for.
+        max_trials_per_prompt: upper bound of the independent trials that one prompt's fraction stands for.
     """
     values = _without_nan(per_prompt).clip(0, 1).round(12)
     if len(values) < MIN_PAIRS:
         return mean_estimate(values)
     mean, variance = float(values.mean()), float(values.var(ddof=1))
-    per_value = min(max(1.0, most_per_prompt), mean * (1 - mean) / variance) if variance > 1e-12 else 1.0
-    trials = len(values) * per_value * (NormalDist().inv_cdf(0.975) / _t_quantile(len(values) - 1)) ** 2
+    trials_per_prompt = 1.0
+    if variance > _ROUNDING_ERROR:
+        trials_per_prompt = min(max(1.0, max_trials_per_prompt), mean * (1 - mean) / variance)
+    # Fewer trials widen a normal interval to Student's.
+    trials = len(values) * trials_per_prompt * (Z_95 / _t_quantile(len(values) - 1)) ** 2
     return Estimate(mean, *wilson_interval(mean * trials, trials))
 
 
 def predict_selection(
-    sizes: Sequence[int], num_prompts: int, k: int, select: Callable[[NDArray[np.intp]], Floats]
+    sizes: Sequence[int], num_prompts: int, k: int, select: Callable[[Integers], Floats]
 ) -> tuple[Estimate, float]:
     """Predict the mean reward of the responses that one iteration selects, by simulating iterations.
 
@@ -318,18 +334,27 @@ def predict_selection(
         The reward, and the expected number of selected responses.
     """
     generator, counts = np.random.default_rng(0), np.asarray(sizes)
-    starts, means, totals = np.cumsum(counts) - counts, [], []
+    first_responses = np.cumsum(counts) - counts
+    means, nums_selected = [], []
     for _ in range(NUM_SIMULATIONS):
         prompts = generator.choice(generator.integers(len(counts), size=len(counts)), num_prompts)
-        sort_keys = generator.random((num_prompts, counts.max())) + (np.arange(counts.max()) >= counts[prompts, None])
-        selected = select(starts[prompts, None] + sort_keys.argsort(axis=1)[:, :k])
-        totals.append(len(selected))
-        means += [float(selected.mean())] if len(selected) else []
-    mean, num_selected = float(np.mean(means)) if means else math.nan, float(np.mean(totals))
-    if len(counts) < MIN_PAIRS or not means or np.ptp(means) <= 1e-12 * np.abs(means).max():
+        # Sorting random keys picks k responses without replacement. The keys of missing responses sort last.
+        sort_keys = generator.random((num_prompts, counts.max()))
+        sort_keys[np.arange(counts.max()) >= counts[prompts, None]] += 1
+        rewards = select(first_responses[prompts, None] + sort_keys.argsort(axis=1)[:, :k])
+        nums_selected.append(len(rewards))
+        if len(rewards):
+            means.append(float(rewards.mean()))
+    mean = float(np.mean(means)) if means else math.nan
+    num_selected = float(np.mean(nums_selected))
+    if len(counts) < MIN_PAIRS or not means or _is_constant(np.array(means)):
         return Estimate(mean), num_selected
     margin = _t_quantile(len(counts) - 1) * float(np.std(means)) * math.sqrt(len(counts) / (len(counts) - 1))
     return Estimate(mean, mean - margin, mean + margin), num_selected
+
+
+def _is_constant(values: Floats) -> bool:
+    return bool(np.ptp(values) <= _ROUNDING_ERROR * np.abs(values).max())
 
 
 def _without_nan(values: ArrayLike) -> Floats:
@@ -338,7 +363,7 @@ def _without_nan(values: ArrayLike) -> Floats:
 
 
 def _t_quantile(degrees: int) -> float:
-    """The 97.5% quantile of Student's t by its expansion in 1 / degrees; within 0.001 from 9 degrees on."""
-    z = NormalDist().inv_cdf(0.975)
+    """Approximate the 97.5% quantile of Student's t by Fisher's expansion; within 0.001 from 9 degrees on."""
+    z = Z_95
     terms = ((z**3 + z) / 4, (5 * z**5 + 16 * z**3 + 3 * z) / 96, (3 * z**7 + 19 * z**5 + 17 * z**3 - 15 * z) / 384)
     return z + math.fsum(term / degrees**power for power, term in enumerate(terms, 1))

@@ -1,100 +1,164 @@
-"""Confidence intervals, correlation, and the rules that decide whether a change is an improvement.
+"""Statistics for reports and verdicts: confidence intervals, correlation and calibration.
 
-The last section estimates the smallest score difference that matters for ranking.
+Every stage decides "better" or "worse" in the same way: it takes the paired differences (after minus before, for the
+same prompt), gets their interval from :func:`mean_interval`, and passes the interval to :func:`outcome_of`.
+benchmarks/checks.md reports how often that decision is wrong by chance.
+
+The functions on calibration take a reward model's *differences*: the score of each pair's chosen response minus that of
+the rejected one. Under the Bradley-Terry model (arXiv 2304.06767, section 2), the sigmoid of a difference is the
+probability that the chosen response is preferred.
 """
 
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
 from functools import lru_cache
 from statistics import NormalDist, fmean, median
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+Floats = NDArray[np.float64]
+
+BETTER, UNCHANGED, WORSE, UNKNOWN = "better", "no measurable change", "worse", "unknown"
 MIN_PAIRS = 10
 """Minimum number of pairs for an interval of their mean: with fewer, the bootstrap interval is too narrow."""
+Z_95 = NormalDist().inv_cdf(0.975)  # half-width of a normal 95% interval, in standard errors
+NUM_RESAMPLES = 10_000  # of a bootstrap
+NUM_BINS = 5  # of a calibration curve
+_SMALL_SAMPLE = 30  # with fewer differences, a plain bootstrap finds a gain too often
 _BLOCK_ELEMENTS = 1 << 20  # values resampled per block, 16 MB with their indices
 
 
-def wilson_interval(num_right: float, num: float, *, confidence: float = 0.95) -> tuple[float, float]:
-    """Wilson score interval of the proportion ``num_right / num`` (Wilson 1927, JASA 22:209-212); NaN for num = 0.
+def outcome_of(bounds: Sequence[float] | None) -> str:
+    """Classify a change by the (low, high) bounds of its interval. None means too little evidence."""
+    if bounds is None:
+        return UNKNOWN
+    low, high = bounds
+    if low > 0:
+        return BETTER
+    if high < 0:
+        return WORSE
+    return UNCHANGED
+
+
+def wilson_interval(num_right: float, num: float) -> tuple[float, float]:
+    """Compute the 95% Wilson interval of the proportion ``num_right / num`` (Wilson 1927); NaN for num = 0.
 
     Unlike p +- z sqrt(p(1-p)/n) it stays within [0, 1] and is valid for p = 0 and p = 1. Ties may count half.
     """
     if not 0 <= num_right <= num:
         raise ValueError(f"num_right: got {num_right}, expected a number in [0, {num}]")
-    _check_confidence(confidence)
     if num == 0:
-        return float("nan"), float("nan")
-    z = NormalDist().inv_cdf((1 + confidence) / 2)
-    p, scale = num_right / num, 1 + z * z / num
+        return math.nan, math.nan
+    z, p = Z_95, num_right / num
+    scale = 1 + z * z / num
     middle = (p + z * z / (2 * num)) / scale
     half_width = z / scale * math.sqrt(p * (1 - p) / num + z * z / (4 * num * num))
     low, high = middle - half_width, middle + half_width
     return max(0.0, min(p, low)), min(1.0, max(p, high))  # corrects rounding at p = 0 and p = 1
 
 
-def paired_bootstrap_interval(
-    differences: ArrayLike, *, confidence: float = 0.95, num_resamples: int = 10_000, seed: int = 0
-) -> tuple[float, float]:
-    """Percentile bootstrap interval (Efron 1979) of the mean of paired differences; NaN for a single pair.
+def paired_bootstrap_interval(differences: ArrayLike, *, confidence: float = 0.95) -> tuple[float, float]:
+    """Compute the percentile bootstrap interval (Efron 1979) of the mean of paired differences; NaN for a single pair.
 
-    differences: after minus before for the same prompt, (num_pairs,), all finite: silently dropping pairs would bias
-    the result.
+    All differences must be finite, because silently dropping pairs would bias the result.
     """
-    values = np.asarray(differences, dtype=np.float64)
-    if values.ndim != 1 or values.size == 0:
-        raise ValueError(f"differences: got shape {values.shape}, expected (num_pairs,) with at least one pair")
-    if not np.isfinite(values).all():
-        raise ValueError(f"differences: {int((~np.isfinite(values)).sum())} of {values.size} are not finite")
-    _check_confidence(confidence)
+    values = _finite(differences)
     if values.size == 1:
-        return float("nan"), float("nan")
+        return math.nan, math.nan
     tail = (1 - confidence) / 2
-    means = _resampled_means(values, num_resamples, np.random.default_rng(seed))
-    low, high = np.quantile(means, [tail, 1 - tail])
+    low, high = np.quantile(_resampled_means(values), [tail, 1 - tail])
     return float(low), float(high)
 
 
+def _resampled_means(values: Floats) -> Floats:
+    """Compute the means of ``NUM_RESAMPLES`` samples with replacement. Every call draws the same indices."""
+    generator = np.random.default_rng(0)
+    means = np.empty(NUM_RESAMPLES)
+    block = max(1, _BLOCK_ELEMENTS // values.size)
+    for start in range(0, NUM_RESAMPLES, block):
+        rows = min(block, NUM_RESAMPLES - start)
+        indices = generator.integers(values.size, size=(rows, values.size))
+        means[start : start + rows] = values[indices].mean(axis=1)
+    return means
+
+
 def mean_interval(differences: ArrayLike, *, num_candidates: int = 1) -> tuple[float, float] | None:
-    """:func:`paired_bootstrap_interval` at 95%, widened for few pairs, and for the best of several candidates.
+    """Compute the 95% bootstrap interval of a mean, widened for few pairs and for the best of several candidates.
 
     None for fewer than ``MIN_PAIRS`` pairs, and for equal differences, whose resamples would all have the same mean.
     """
     values = np.asarray(differences, dtype=np.float64)
     if values.size < MIN_PAIRS or np.allclose(values, values[0], rtol=1e-9, atol=1e-12):
         return None
-    return _cached_interval(values.tobytes(), values.shape, bootstrap_confidence(values.size, num_candidates))
+    return _cached_interval(values.tobytes(), _bootstrap_confidence(values.size, num_candidates))
 
 
 @lru_cache(maxsize=32)  # several reports of a run show the same comparison
-def _cached_interval(values: bytes, shape: tuple[int, ...], confidence: float) -> tuple[float, float]:
-    return paired_bootstrap_interval(np.frombuffer(values).reshape(shape), confidence=confidence)
+def _cached_interval(values: bytes, confidence: float) -> tuple[float, float]:
+    return paired_bootstrap_interval(np.frombuffer(values), confidence=confidence)
 
 
-def by_unit(values: Iterable[tuple[Hashable, float]]) -> list[float]:
-    """Reduce (unit, value) pairs to one value per unit, for an interval that treats units as independent.
+def _bootstrap_confidence(count: int, num_candidates: int) -> float:
+    """Return the level at which a percentile bootstrap of ``count`` values gives a 95% interval.
 
-    A unit is a cluster, such as a prompt. The results have the same mean as all values, and a unit's distance from
-    that mean is weighted by its number of values (the linearised ratio estimator of cluster samples). If every unit
-    has one value, the values are returned unchanged.
+    The best of several candidates is high by chance, so the 5% is divided among the candidates (Bonferroni). For few
+    values, the level is raised until a normal interval is as wide as Student's.
     """
-    groups: dict[Hashable, list[float]] = {}
-    for unit, value in values:
-        groups.setdefault(unit, []).append(float(value))
-    num_values = sum(map(len, groups.values()))
-    if num_values == len(groups):
-        return [group[0] for group in groups.values()]
-    mean, size = sum(map(sum, groups.values())) / num_values, num_values / len(groups)
-    return [mean + (sum(group) - len(group) * mean) / size for group in groups.values()]
+    confidence = 1 - 0.05 / num_candidates
+    if count >= _SMALL_SAMPLE:
+        return confidence
+    normal = NormalDist()
+    z = normal.inv_cdf((1 + confidence) / 2)
+    t = z + (z**3 + z) / (4 * (count - 2))  # slightly more than Fisher's expansion
+    return min(2 * normal.cdf(t * math.sqrt(count / (count - 1))) - 1, 0.9999)
+
+
+def value_per_cluster(values: Iterable[tuple[Hashable, float]]) -> list[float]:
+    """Reduce (cluster, value) pairs to one value per cluster, for an interval that treats clusters as independent.
+
+    A cluster is usually a prompt with several responses. The results have the same mean as all values, and a cluster's
+    distance from that mean is weighted by its size (the linearised ratio estimator of cluster samples). If every
+    cluster has one value, the values are returned unchanged.
+    """
+    clusters = _clusters(values)
+    num_values = sum(map(len, clusters))
+    if num_values == len(clusters):
+        return [cluster[0] for cluster in clusters]
+    mean, mean_size = sum(map(sum, clusters)) / num_values, num_values / len(clusters)
+    return [mean + (sum(cluster) - len(cluster) * mean) / mean_size for cluster in clusters]
+
+
+def difference_per_prompt(differences: Iterable[tuple[Hashable, float]]) -> list[float]:
+    """Reduce (prompt, difference) pairs to one difference per prompt, with the same overall mean.
+
+    Each result is the prompt's sum, divided by the mean number of rows per prompt. A prompt with many rows therefore
+    widens the interval instead of counting as many trials.
+    """
+    clusters = _clusters(differences)
+    means = [*map(fmean, clusters)]
+    if len({*means}) <= 1:
+        return means
+    mean_size = fmean(map(len, clusters))
+    return [sum(cluster) / mean_size for cluster in clusters]
+
+
+def _clusters(values: Iterable[tuple[Hashable, float]]) -> list[list[float]]:
+    """Group the values of (key, value) pairs by their key."""
+    clusters: dict[Hashable, list[float]] = {}
+    for key, value in values:
+        clusters.setdefault(key, []).append(float(value))
+    return list(clusters.values())
 
 
 def share_interval(values: Sequence[tuple[Hashable, bool]]) -> tuple[float, float]:
-    """Wilson interval of a proportion from (unit, value) pairs, for Kish's effective number of units."""
-    sizes = Counter(unit for unit, _ in values).values()
-    num = len(values) ** 2 / sum(size * size for size in sizes)
-    return wilson_interval(min(num, sum(value for _, value in values) * num / len(values)), num)
+    """Compute the Wilson interval of a proportion from (cluster, value) pairs, with Kish's effective sample size."""
+    sizes = Counter(cluster for cluster, _ in values).values()
+    effective_size = len(values) ** 2 / sum(size * size for size in sizes)
+    num_true = sum(value for _, value in values) * effective_size / len(values)
+    return wilson_interval(min(effective_size, num_true), effective_size)
 
 
 def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[float, float] | None:
@@ -105,7 +169,7 @@ def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[floa
     upper, lower = (np.asarray(values, dtype=np.float64) for values in (numerators, denominators))
     if upper.size < MIN_PAIRS:
         return None
-    upper, lower = (_resampled_means(values, 10_000, np.random.default_rng(0)) for values in (upper, lower))
+    upper, lower = (_resampled_means(values) for values in (upper, lower))
     low, high = np.quantile(upper[lower > 0] / lower[lower > 0], [0.025, 0.975])
     return float(low), float(high)
 
@@ -121,7 +185,7 @@ def score_interval(scores: ArrayLike) -> tuple[float, float] | None:
 
 
 def plausible_range(interval: Sequence[float] | None, mean: float, num: int) -> tuple[float, float] | None:
-    """Return the bounds of a :func:`mean_interval`. Without an interval, enough equal values give (mean, mean)."""
+    """Return the bounds of a :func:`mean_interval` of ``num`` values, or (mean, mean) for enough equal values."""
     if interval is None:
         return (mean, mean) if num >= MIN_PAIRS else None
     return interval[0], interval[1]
@@ -130,14 +194,19 @@ def plausible_range(interval: Sequence[float] | None, mean: float, num: int) -> 
 def describe_interval(interval: Sequence[float] | None, num: int, *, form: str = "+.3f", unit: str = "prompts") -> str:
     """Format an interval from :func:`mean_interval`: ``95% interval +0.100 to +0.300``, or why there is none.
 
-    num: number of pairs, counted in ``unit`` (plural). form: format specification of the bounds.
+    Args:
+        num: the number of pairs.
+        form: the format specification of the bounds.
+        unit: the word for the pairs, in the plural.
     """
     if interval is None and num < MIN_PAIRS:
-        return f"no 95% interval: {num} {unit if num != 1 else unit.removesuffix('s')}, at least {MIN_PAIRS} needed"
+        noun = unit.removesuffix("s") if num == 1 else unit
+        return f"no 95% interval: {num} {noun}, at least {MIN_PAIRS} needed"
     if interval is None or interval[0] == interval[1]:
         return f"the same for all {num} {unit}"
     low, high = interval
-    if len({float(format(bound, form).rstrip("%")) for bound in interval}) == 1:  # rounding would hide its width
+    rounded_bounds = {float(format(bound, form).rstrip("%")) for bound in interval}
+    if len(rounded_bounds) == 1:  # rounding would hide the interval's width
         form = "+.6g"
     return f"95% interval {low:{form}} to {high:{form}}"
 
@@ -147,22 +216,15 @@ def describe_number(value: float, form: str = ".3f") -> str:
     return format(value, form) if math.isfinite(value) else "-"
 
 
-def _resampled_means(
-    values: NDArray[np.float64], num_resamples: int, generator: np.random.Generator
-) -> NDArray[np.float64]:
-    """Means of samples with replacement, (num_resamples,)."""
-    means = np.empty(num_resamples)
-    block = max(1, _BLOCK_ELEMENTS // values.size)
-    for start in range(0, num_resamples, block):
-        rows = min(block, num_resamples - start)
-        indices = generator.integers(values.size, size=(rows, values.size))
-        means[start : start + rows] = values[indices].mean(axis=1)
-    return means
+def smallest_relevant_gain(scores: Sequence[float]) -> float:
+    """Estimate the smallest score difference that matters for ranking, from the scores of good responses.
 
-
-def _check_confidence(confidence: float) -> None:
-    if not 0 < confidence < 1:
-        raise ValueError(f"confidence: got {confidence}, expected a number in (0, 1)")
+    The result is a fifth of their median absolute deviation. The scores of bad responses would inflate it:
+    RAFT chooses among the good responses, whose scores may lie close together, far above the bad ones.
+    """
+    finite = [*filter(math.isfinite, scores)] or [0.0]
+    middle = median(finite)
+    return median(abs(score - middle) for score in finite) / 5
 
 
 def pearson(x: ArrayLike, y: ArrayLike) -> float:
@@ -188,66 +250,133 @@ def ranks(values: ArrayLike) -> NDArray[np.float64]:
     return np.asarray(mean_ranks[inverse], dtype=np.float64)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Decide "better" or "worse" in the same way for every stage: from an interval of paired differences.
-#
-# benchmarks/checks.md reports how often this decision is wrong by chance.
+@dataclass(frozen=True)
+class Bucket:
+    """A range of values, ``low`` to ``high``, with the ``indices`` of the values in that range."""
 
-BETTER, UNCHANGED, WORSE, UNKNOWN = "better", "no measurable change", "worse", "unknown"
-_SMALL_SAMPLE = 30  # with fewer differences, a plain bootstrap finds a gain too often
-
-
-def outcome_of(bounds: Sequence[float] | None) -> str:
-    """Classify a change by the (low, high) bounds of its interval. None means too little evidence."""
-    if bounds is None:
-        return UNKNOWN
-    low, high = bounds
-    if low > 0:
-        return BETTER
-    if high < 0:
-        return WORSE
-    return UNCHANGED
+    low: float
+    high: float
+    indices: NDArray[np.intp]
 
 
-def independent(differences: Iterable[tuple[Hashable, float]]) -> list[float]:
-    """Reduce (prompt, difference) pairs to one value for each prompt, with the same mean.
+def buckets(values: ArrayLike, num_buckets: int) -> list[Bucket]:
+    """Divide values, (n,), into at most ``num_buckets`` ascending buckets of similar size. Ties stay together.
 
-    Each value is a scaled sum, so a prompt with many rows widens the interval instead of counting as many trials.
+    If there are at most ``num_buckets`` distinct values (margins of 1, 2 or 3), each gets its own bucket.
     """
-    groups = defaultdict[Hashable, list[float]](list)
-    for prompt, difference in differences:
-        groups[prompt].append(difference)
-    means = [*map(fmean, groups.values())]
-    if len({*means}) <= 1:
-        return means
-    mean_size = fmean(map(len, groups.values()))
-    return [sum(group) / mean_size for group in groups.values()]
+    array = _finite(values)
+    distinct = np.unique(array)
+    if distinct.size <= num_buckets:
+        edges = distinct[1:]
+    else:
+        edges = np.unique(np.quantile(array, np.arange(1, num_buckets) / num_buckets))
+    bucket_ids = np.searchsorted(edges, array, side="right")
+    members = [np.flatnonzero(bucket_ids == bucket) for bucket in range(edges.size + 1)]
+    return [Bucket(float(array[i].min()), float(array[i].max()), i) for i in members if i.size]
 
 
-def bootstrap_confidence(count: int, num_candidates: int = 1) -> float:
-    """Return the level at which a percentile bootstrap of ``count`` values gives a 95% interval.
+@dataclass(frozen=True)
+class CalibrationBin:
+    """Pairs of similar confidence.
 
-    The best of several candidates is high by chance, so the 5% is divided among the candidates (Bonferroni). For few
-    values, the level is raised until a normal interval is as wide as Student's.
+    Attributes:
+        low, high: bounds of the confidence.
+        confidence: mean confidence.
+        num_right: pairs whose chosen response has the higher score; a tie counts half.
+        num: number of pairs.
     """
-    confidence = 1 - 0.05 / num_candidates
-    if count >= _SMALL_SAMPLE:
-        return confidence
-    normal = NormalDist()
-    z = normal.inv_cdf((1 + confidence) / 2)
-    t = z + (z**3 + z) / (4 * (count - 2))  # slightly more than Fisher's expansion
-    return min(2 * normal.cdf(t * math.sqrt(count / (count - 1))) - 1, 0.9999)
+
+    low: float
+    high: float
+    confidence: float
+    num_right: float
+    num: int
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The smallest score difference that matters for ranking.
+def calibration_curve(differences: ArrayLike) -> list[CalibrationBin]:
+    """Compute confidence and accuracy per non-empty bin (Guo et al. 2017, arXiv 1706.04599, section 2).
 
-
-def least_gain(scores: Sequence[float]) -> float:
-    """Return a fifth of the median absolute deviation of good responses' scores. Smaller gains count as noise.
-
-    RAFT chooses among the good responses, whose scores may lie close together, far above the bad ones.
+    A pair's confidence is sigmoid(|difference|). Bins of equal width divide its range, 0.5 to 1.
     """
-    finite = [*filter(math.isfinite, scores)] or [0.0]
-    middle = median(finite)
-    return median(abs(score - middle) for score in finite) / 5
+    array = _finite(differences)
+    confidences, bin_ids = _confidences_and_bins(array)
+    correct = np.where(array == 0, 0.5, array > 0)
+    return [
+        CalibrationBin(
+            low=0.5 + 0.5 * bin_id / NUM_BINS,
+            high=0.5 + 0.5 * (bin_id + 1) / NUM_BINS,
+            confidence=float(confidences[bin_ids == bin_id].mean()),
+            num_right=float(correct[bin_ids == bin_id].sum()),
+            num=int((bin_ids == bin_id).sum()),
+        )
+        for bin_id in np.unique(bin_ids)
+    ]
+
+
+def expected_calibration_error(differences: ArrayLike) -> float:
+    """Average |accuracy - confidence| over the bins, weighted by their pairs (Guo et al. 2017, equation 3)."""
+    bins = calibration_curve(differences)
+    return sum(abs(b.num_right - b.num * b.confidence) for b in bins) / sum(b.num for b in bins)
+
+
+def calibration_error_by_chance(differences: ArrayLike, *, num_resamples: int = 1000) -> tuple[float, float]:
+    """Simulate the calibration error of perfectly calibrated scores with these confidences: (mean, 95% quantile).
+
+    With few pairs the error is above 0 by chance. A measured error is significant if it exceeds the quantile.
+    """
+    confidences, bin_ids = _confidences_and_bins(_finite(differences))
+    expected = np.bincount(bin_ids, confidences, NUM_BINS)
+    generator = np.random.default_rng(0)
+    errors = np.empty(num_resamples)
+    for i in range(num_resamples):
+        num_correct = np.bincount(bin_ids, generator.random(confidences.size) < confidences, NUM_BINS)
+        errors[i] = np.abs(num_correct - expected).sum() / confidences.size
+    return float(errors.mean()), float(np.quantile(errors, 0.95))
+
+
+def _confidences_and_bins(differences: Floats) -> tuple[Floats, NDArray[np.intp]]:
+    confidences = 1 / (1 + np.exp(-np.abs(differences)))
+    bin_ids = np.minimum((confidences - 0.5) * 2 * NUM_BINS, NUM_BINS - 1).astype(np.intp)
+    return confidences, bin_ids
+
+
+def mean_preference_nll(differences: ArrayLike) -> float:
+    """Mean of -log sigmoid(difference) in nats, the Bradley-Terry loss; log 2 is chance level."""
+    return float(np.logaddexp(0.0, -_finite(differences)).mean())
+
+
+def _finite(values: ArrayLike) -> Floats:
+    array = np.asarray(values, dtype=np.float64)
+    if array.ndim != 1 or array.size == 0 or not np.isfinite(array).all():
+        raise ValueError(f"values: got shape {array.shape}, expected (n,) with n >= 1, all finite")
+    return array
+
+
+def random_subset(sizes: Sequence[int], budget: float, groups: Sequence[Hashable] | None = None) -> list[int]:
+    """Choose items at random until their sizes reach a budget, to limit the cost of a statistic on many long texts.
+
+    All items are chosen if they fit. The order of the choice depends only on the number of items or groups, so the
+    same held-out prompts come first at every evaluation.
+
+    Args:
+        groups: the group of each item. Groups are chosen as a whole, except for the one that reaches the budget.
+
+    Returns:
+        The indices of the chosen items, ascending.
+    """
+    if sum(sizes) <= budget:
+        return list(range(len(sizes)))
+    members: dict[Hashable, list[int]] = {}
+    for index in range(len(sizes)):
+        members.setdefault(index if groups is None else groups[index], []).append(index)
+    by_group = list(members.values())
+    order = [index for group_id in np.random.default_rng(0).permutation(len(by_group)) for index in by_group[group_id]]
+    num_within = int(np.searchsorted(np.cumsum([sizes[index] for index in order]), budget))
+    return sorted(order[: num_within + 1])
+
+
+def evenly_spaced[T](items: Sequence[T], count: int) -> list[T]:
+    """Choose up to ``count`` evenly spaced items. The last is always included, and the first if ``count`` >= 2."""
+    if count >= len(items):
+        return list(items)
+    return [items[index] for index in np.linspace(len(items) - 1, 0, count).round().astype(int)[::-1]]

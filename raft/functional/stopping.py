@@ -5,7 +5,8 @@
 * :func:`divergence_reason`: does the held-out reward fall while the training reward rises, a sign of overfitting?
 * :func:`falling_scores`: have the scores of the training prompts fallen by more than chance explains?
 
-Each returns its finding, or None. The last section applies such rules to the held-out losses of offline training.
+Each returns its finding, or None. For SFT, reward models and DPO, :func:`best_step` and :func:`reasons_to_stop` apply
+the same rules to the negated held-out loss.
 """
 
 import math
@@ -15,6 +16,17 @@ from statistics import NormalDist
 from typing import NamedTuple
 
 from raft.functional.statistics import MIN_PAIRS, describe_number
+
+Losses = Mapping[int, float]
+"""Held-out loss by step, in the order of the evaluations."""
+
+SCORED_SHARE = 0.9
+"""An evaluation is comparable only if it scored at least this fraction as many responses as the initial evaluation."""
+CLEAR_RISE = 0.05  # relative to the loss, but at least 0.05 nats, because a few rows can double a small loss
+_Z_SINCE_START = 2.05  # in simulations, 4% of runs with an unchanged policy exceed this z-score at some iteration
+_RECENT_FALSE_ALARMS = 0.01  # per run
+_RECENT_ITERATIONS = 16
+_ROUNDING_ERROR = 1e-9  # rewards that are normalised per iteration have the same mean, up to this
 
 
 class HeldOutResult(NamedTuple):
@@ -40,15 +52,11 @@ class HeldOutResult(NamedTuple):
     num_scored: int | None = None
 
 
-SCORED_SHARE = 0.9
-"""An evaluation is comparable only if it scored at least this fraction as many responses as the initial evaluation."""
-
-
 @dataclass(frozen=True)
 class Limits:
     """Limits that the best policy must respect; None: no limit.
 
-    min_distinct_2, max_length_ratio: relative to the start (before training).
+    min_distinct_2, max_length_ratio: fractions of the values before training.
     max_kl: in nats per token.
     excluded: (iteration, reason) of the policies that cannot be the best, whatever their results.
     """
@@ -99,12 +107,14 @@ def plateau_reason(
     """
     best, num_since, rewards_beyond_limits = history[0], 0, list[float]()
     for result in history[1:]:
-        improved = result.reward > best.reward + min_gain or (math.isnan(best.reward) and not math.isnan(result.reward))
-        if improved and violated_limit(result, history[0], limits) is None:
+        is_first_number = math.isnan(best.reward) and not math.isnan(result.reward)
+        is_higher = is_first_number or result.reward > best.reward + min_gain
+        if is_higher and violated_limit(result, history[0], limits) is None:
             best, num_since, rewards_beyond_limits = result, 0, []
-        else:
-            num_since += 1
-            rewards_beyond_limits += [result.reward] if improved else []
+            continue
+        num_since += 1
+        if is_higher:
+            rewards_beyond_limits.append(result.reward)
     if num_since < patience:
         return None
     threshold = f" of more than {min_gain:g}" if min_gain else ""
@@ -121,29 +131,23 @@ def divergence_reason(history: Sequence[HeldOutResult], limits: Limits) -> str |
     The held-out reward must be significantly below that of the best evaluation: the 95% interval of the change lies
     below 0. The training reward must have risen since then, or since the first iteration if the start is the best.
     """
-    last, earlier = history[-1], history[:-1]
-    if not earlier or last.change is None or last.training_reward is None or not last.change[1] < 0:
+    *earlier, last = history
+    if not earlier or last.change is None or last.training_reward is None:
         return None
-    best = best_evaluation(earlier, limits)
-    since_best = [
-        result for result in earlier if result.iteration >= best.iteration and result.training_reward is not None
-    ]
-    # Rewards normalised per iteration have the same mean, up to rounding.
-    if not since_best or not last.training_reward - (since_best[0].training_reward or 0.0) > 1e-9:
+    best, (low, high) = best_evaluation(earlier, limits), last.change
+    training_rewards = (result.training_reward for result in earlier if result.iteration >= best.iteration)
+    training_before = next((reward for reward in training_rewards if reward is not None), math.nan)
+    if not (high < 0 and last.training_reward - training_before > _ROUNDING_ERROR):
         return None
-    low, high = last.change
-    interval_text = (
-        f"95% interval of the change {low:+.3f} to {high:+.3f}" if low < high else "equally for every prompt"
-    )
+    interval = f"95% interval of the change {low:+.3f} to {high:+.3f}" if low < high else "equally for every prompt"
     return (
         f"the held-out reward falls while the training reward rises: {best.reward:.3f} -> {last.reward:.3f} since "
-        f"iteration {best.iteration} ({interval_text}), "
-        f"training {since_best[0].training_reward:.3f} -> {last.training_reward:.3f}"
+        f"iteration {best.iteration} ({interval}), training {training_before:.3f} -> {last.training_reward:.3f}"
     )
 
 
 class PromptScores(NamedTuple):
-    """The prompt scores of one iteration: their number (at least 2), mean and sample std."""
+    """The scores of one iteration's training prompts: their number (at least 2), mean and sample std."""
 
     iteration: int
     num: int
@@ -158,11 +162,6 @@ class Span(NamedTuple):
     last: int
     num: int
     mean: float
-
-
-_Z_SINCE_START = 2.05  # in simulations, 4% of runs with an unchanged policy exceed this z-score at some iteration
-_RECENT_FALSE_ALARMS = 0.01  # per run
-_RECENT_ITERATIONS = 16
 
 
 def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
@@ -187,9 +186,9 @@ def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
 
     recent = history[-_RECENT_ITERATIONS:]
     splits = [(recent[:cut], recent[cut:]) for cut in range(1, len(recent))]
-    tail = _RECENT_FALSE_ALARMS / (len(history) * (len(history) - 1)) / len(splits)
+    max_p_value = _RECENT_FALSE_ALARMS / (len(history) * (len(history) - 1)) / len(splits)
     before, after = max(splits, key=lambda split: _z_of_fall(*split))
-    if history[-1].mean < _span(before).mean and _z_of_fall(before, after) > -NormalDist().inv_cdf(tail):
+    if history[-1].mean < _span(before).mean and _z_of_fall(before, after) > -NormalDist().inv_cdf(max_p_value):
         return _span(before), _span(after)
     return None
 
@@ -210,8 +209,7 @@ def _z_of_fall(before: Sequence[PromptScores], after: Sequence[PromptScores]) ->
     """Return the z-score of a fall, converted from Student's t with within-iteration variance; 0 without a fall."""
     earlier, later = _span(before), _span(after)
     fall = earlier.mean - later.mean
-    # Rewards that are normalised per iteration have the same mean, up to rounding.
-    if min(earlier.num, later.num) < MIN_PAIRS or fall <= 1e-9:
+    if min(earlier.num, later.num) < MIN_PAIRS or fall <= _ROUNDING_ERROR:
         return 0.0
     pooled = _variance([*before, *after])
     if pooled == 0:
@@ -221,14 +219,6 @@ def _z_of_fall(before: Sequence[PromptScores], after: Sequence[PromptScores]) ->
     degrees = sum(scores.num - 1 for scores in (*before, *after))
     # Wallace's approximation of the normal deviate with the same tail probability.
     return (8 * degrees + 1) / (8 * degrees + 3) * math.sqrt(degrees * math.log1p(t_squared / degrees))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Offline training: choose the best step and stop early by held-out loss. The rules above get the negated loss.
-
-Losses = Mapping[int, float]
-"""Held-out loss by step, in the order of the evaluations."""
-CLEAR_RISE = 0.05  # relative to the loss, but at least 0.05 nats, because a few rows can double a small loss
 
 
 def best_step(losses: Losses) -> int:
@@ -250,9 +240,8 @@ def reasons_to_stop(losses: Losses, *, patience: int, min_gain: float) -> dict[s
         reasons["falling"] = f"the held-out loss rose from {losses[best]:.3f} at step {best} to {last:.3f}"
     if plateau_reason(_as_rewards(losses), Limits(), patience=patience, min_gain=min_gain):
         threshold = f" by more than {min_gain:g}" if min_gain else ""
-        reasons["level"] = (
-            f"the held-out loss has not improved{threshold} in {patience} evaluation{'s' * (patience > 1)}"
-        )
+        evaluations = "evaluations" if patience > 1 else "evaluation"
+        reasons["level"] = f"the held-out loss has not improved{threshold} in {patience} {evaluations}"
     return reasons
 
 

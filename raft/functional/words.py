@@ -1,26 +1,24 @@
 """Split texts of any script into words, and decide whether two texts are equal.
 
-The first section defines words for rewards and text matching. The second is the Treebank tokenizer that published
-diversity metrics use.
+For rewards and text matching, a word is a run of letters and digits with their marks, such as vowel signs. Scripts
+without spaces (Chinese, Japanese, Thai, Lao, Khmer, Burmese) have no word boundaries that can be found without a
+dictionary, so each of their characters is a word, as in Unicode's annex 29.
+
+:func:`tokenize` instead follows the Penn Treebank, because published diversity metrics count its tokens.
 """
 
 import re
 import string
 import unicodedata
 from functools import lru_cache
+from itertools import pairwise
 
 import regex
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Words and text equality, defined by Unicode properties.
-#
-# A word is a run of letters and digits with their marks, such as vowel signs. Scripts without spaces have no word
-# boundaries that can be found without a dictionary, so each of their characters is a word, as in Unicode's annex 29.
-
 # Chinese characters, kana, and the scripts that need a dictionary to break lines: Thai, Lao, Khmer, Burmese ...
 _UNSPACED = r"[[\p{L}\p{Nl}]&&[\p{Ideographic}\p{scx=Han}\p{scx=Hiragana}\p{scx=Katakana}\p{Line_Break=SA}]]"
-_MARK = r"[\p{Word_Break=Extend}\p{Word_Break=ZWJ}]"
-_SPACED = rf"[[\p{{L}}\p{{N}}]--{_UNSPACED}]"
+_MARK = r"[\p{Word_Break=Extend}\p{Word_Break=ZWJ}]"  # an accent, a vowel sign or a joiner
+_SPACED = rf"[[\p{{L}}\p{{N}}]--{_UNSPACED}]"  # any other letter or digit
 _RUN = rf"{_SPACED}[{_SPACED}{_MARK}]*"
 # Punctuation that English lacks. A tokenizer for English would keep it as a part of a word.
 _PUNCTUATION = (
@@ -34,6 +32,7 @@ _STANDS_ALONE = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|{_PUNCTUATION}")
 _UNSPACED_LETTER = regex.compile(rf"(?V1){_UNSPACED}")
 _IDEOGRAPH = regex.compile(r"\p{Ideographic}")
 _OTHER_WIDTH = regex.compile(r"[\p{Decomposition_Type=Wide}\p{Decomposition_Type=Narrow}]+")
+# Like \b, but never before a mark, and around every character of a script without spaces.
 _BOUNDARY = regex.compile(rf"(?V1)(?!{_MARK})(?:(?<![{_SPACED}_]{_MARK}{{0,9}})|(?![{_SPACED}_]))")
 _END_OF_CLAUSE = regex.compile(r"(?V1)\n|[\p{Terminal_Punctuation}--\p{ASCII}]|[.,:;!?](?![0-9A-Za-z])")
 _TURKIC = str.maketrans("Iİ", "ıi")
@@ -64,6 +63,11 @@ def same_text(left: str, right: str) -> bool:
 def words_of(text: str) -> list[str]:
     """List the words of a text as they are written. ``don't`` is one word, and ``snake_case`` is two."""
     return list(_WORD.findall(text))
+
+
+def split_words(text: str) -> list[str]:
+    """List the words of a text, case-folded and without punctuation."""
+    return words_of(folded(text))
 
 
 def alphanumeric_runs(text: str) -> list[str]:
@@ -106,17 +110,7 @@ def fraction_of_word(word: str) -> float:
     return 1 / 2 if _IDEOGRAPH.match(word) else 1 / 3
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Word tokenizer for the diversity metrics, following the Penn Treebank and NLTK's ``word_tokenize``.
-#
-# Published diversity numbers (GEM, the RAFT paper's tables) count these tokens. The rules need no downloaded model and
-# work word by word, so that splits are cached. Only the full stop at the end of a sentence is a separate token (``Mr.
-# Smith left.`` -> ``mr. smith left .``); a short list of abbreviations replaces NLTK's sentence model.
-#
-# In scripts without spaces (Chinese, Japanese, Thai, Lao, Khmer, Burmese) every character is a token, together with its
-# combining marks, as in sacreBLEU's ``zh``.
-
-# Written as escapes: they look alike in print.
+# The Treebank's quotation marks and dashes, written as escapes because they look alike in print.
 _LEFT_QUOTES = "\u00ab\u201c\u2018\u201e"
 _RIGHT_QUOTES = "\u00bb\u201d\u2019"
 _LONG_DASHES = "\u2012\u2013\u2014\u2015"
@@ -126,11 +120,11 @@ _CLOSERS = f"\"'{_RIGHT_QUOTES})]}}>*_"
 _OPENERS = f"\"'{_LEFT_QUOTES}([{{<*_`"
 
 
-def _words(text: str) -> frozenset[str]:
+def _word_set(text: str) -> frozenset[str]:
     return frozenset(text.split())
 
 
-_ABBREVIATIONS = _words(
+_ABBREVIATIONS = _word_set(
     """
     adm al approx apr assn assoc aug ave bldg blvd brig bros capt cf cmdr co col corp cpl dec dept dr est
     etc feb fr ft gen gov hon inc jan jr lt ltd maj messrs mr mrs ms mt mtn nov oct ph.d prof rep rev sen
@@ -138,11 +132,11 @@ _ABBREVIATIONS = _words(
     """
 )
 # Abbreviations only before a number: "No. 5", but "No. I will not."
-_NUMBER_ABBREVIATIONS = _words("art ch eq fig figs jul jun mar no nos p pp sec vol")
+_NUMBER_ABBREVIATIONS = _word_set("art ch eq fig figs jul jun mar no nos p pp sec vol")
 _INITIALS = re.compile(r"[^\W\d_](?:\.[^\W\d_])*")  # J  U.S  e.g
 _LIST_NUMBER = re.compile(r"\d+")
 # Capitalised after an abbreviation, these words start a sentence: "... at 5 p.m. The doors ..."
-_SENTENCE_STARTERS = _words(
+_SENTENCE_STARTERS = _word_set(
     """
     a after also although an and another as at because before both but by each even for from he her here his
     how however i if in it its many more most my no not on one our other she since so some that the their
@@ -162,8 +156,8 @@ _PIECES = re.compile(
     """,
     re.VERBOSE,
 )
-_OPENING_QUOTE = re.compile(r"""(?:^|(?<=[(\[{<]))(?:"|'')""")
-_OPENING_APOSTROPHE = re.compile(r"(?<!\w)'(?!(?:re|ve|ll|m|t|s|d|n)\b)(?=\w)", re.IGNORECASE)
+_OPENING_QUOTE = re.compile(r"""(?:^|(?<=[(\[{<]))(?:"|'')""")  # at the start of a word, or after a bracket
+_OPENING_APOSTROPHE = re.compile(r"(?<!\w)'(?!(?:re|ve|ll|m|t|s|d|n)\b)(?=\w)", re.IGNORECASE)  # 'quoted, not 'll
 _CLITIC = re.compile(r"(?<=[^'\s])('[sSmMdD]|'ll|'LL|'re|'RE|'ve|'VE|n't|N'T|')$")
 _CONTRACTION = re.compile(
     r"\b(?:(can)(not)|(d)('ye)|(gim)(me)|(gon)(na)|(got)(ta)|(lem)(me)|(more)('n))\b", re.IGNORECASE
@@ -172,18 +166,17 @@ _WANNA = re.compile(r"\b(wan)(na)$", re.IGNORECASE)
 
 
 def tokenize(text: str, *, keep_punctuation: bool = True) -> list[str]:
-    """Split a text into lower-case word tokens. Double quotes become the Treebank's `` and ''.
+    """Split a text into lower-case tokens as NLTK's ``word_tokenize`` does, but without a downloaded sentence model.
 
-    keep_punctuation: False drops tokens that are one ASCII punctuation character (GEM's ``nopunct``).
+    Only the full stop at the end of a sentence is a separate token: ``Mr. Smith left.`` gives ``mr. smith left .``
+    Double quotes become the Treebank's `` and ''. In scripts without spaces, every character is a token.
+
+    Args:
+        keep_punctuation: False drops tokens that are one ASCII punctuation character (GEM's ``nopunct``).
     """
-    words = spaced(text).split()
     tokens: list[str] = []
-    for position, word in enumerate(words):
-        if "." in word:
-            following = words[position + 1] if position + 1 < len(words) else ""
-            tokens += _split_word(word, ends_sentence(word, following))
-        else:
-            tokens += _split_word(word, False)
+    for word, following in pairwise([*spaced(text).split(), ""]):
+        tokens += _split_word(word, "." in word and ends_sentence(word, following))
     return tokens if keep_punctuation else [token for token in tokens if token not in string.punctuation]
 
 

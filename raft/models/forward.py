@@ -15,8 +15,7 @@ from raft.core.internals.of_transformers import accepted, attention_name, unwrap
 from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.data.tokens.batching import Batch, Batching, collate, measuring_groups
 from raft.data.tokens.token_rows import TokenRow, pack
-from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs
-from raft.functional.step_size import top_k_kl
+from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs, top_k_kl
 from raft.models.config_json import rope_switch
 from raft.models.kv_cache import is_recurrent
 from raft.models.packed_attention import attention_along, ordinary_tokens

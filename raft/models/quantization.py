@@ -24,8 +24,7 @@ from raft.core.internals.of_transformers import forget_conversions
 from raft.core.progress import tqdm
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
-from raft.functional.frozen_linear import frozen_linear
-from raft.functional.rounding import narrow
+from raft.functional.rounding import frozen_linear, narrow
 from raft.models.adapter_settings import (
     DTYPE_KEY,
     PREFIX,

@@ -12,7 +12,7 @@ from dataclasses import dataclass, replace
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import trial
-from raft.functional.statistics import least_gain
+from raft.functional.statistics import smallest_relevant_gain
 from raft.rewards.candidate import Candidate
 from raft.rewards.code.programs import LANGUAGES, fenced_blocks, parse_python
 from raft.rewards.rewards import Rewards
@@ -105,7 +105,7 @@ def find_holes(
     except UserError:  # a function that raises on decoys cannot be exploited by them
         return []
 
-    noise = least_gain(scores[: len(best)])
+    noise = smallest_relevant_gain(scores[: len(best)])
     num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Hole]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scores[len(best) :], strict=True):
         num_tried[kind] += 1

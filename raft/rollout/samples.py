@@ -20,7 +20,13 @@ from raft.data.messages import Message
 from raft.data.split import spelling_key
 from raft.data.tokens import token_rows
 from raft.data.tokens.token_rows import TokenRow
-from raft.functional.statistics import MIN_PAIRS, by_unit, independent, mean_interval, share_interval
+from raft.functional.statistics import (
+    MIN_PAIRS,
+    difference_per_prompt,
+    mean_interval,
+    share_interval,
+    value_per_cluster,
+)
 from raft.rewards.candidate import Candidate
 from raft.rewards.scores import NO_SCORE, Verdicts
 from raft.rollout.parameters import Exit
@@ -521,7 +527,7 @@ def unit_of(sample: Sample) -> Hashable:
 def per_prompt(samples: Iterable[Sample], score: Score) -> list[float]:
     """Return one value for each distinct prompt with a score. The values have the same mean as the scores."""
     scored = [(unit_of(sample), value) for sample in samples if (value := score(sample)) is not None]
-    return by_unit(scored)
+    return value_per_cluster(scored)
 
 
 def differences_per_prompt(pairs: Iterable[tuple[Sample, Sample]], score: Score) -> list[float]:
@@ -531,7 +537,7 @@ def differences_per_prompt(pairs: Iterable[tuple[Sample, Sample]], score: Score)
         old, new = score(before), score(after)
         if old is not None and new is not None and not math.isnan(new - old):
             differences.append((unit_of(before), new - old))
-    return independent(differences)
+    return difference_per_prompt(differences)
 
 
 def accuracy_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
@@ -543,7 +549,7 @@ def accuracy_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
 def reward_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
     """Estimate the 95% interval of the mean reward: Wilson's for a binary reward, else a bootstrap."""
     rewards = [(unit_of(sample), sample.reward) for sample in samples if sample.reward is not None]
-    levels, by_prompt = {reward for _, reward in rewards}, by_unit(rewards)
+    levels, by_prompt = {reward for _, reward in rewards}, value_per_cluster(rewards)
     if len(by_prompt) < MIN_PAIRS or len(levels) != 2:
         return mean_interval(by_prompt)
     worse, better = sorted(levels)

@@ -20,8 +20,8 @@ from raft.data.tokens.batching import Batch, Batching
 from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums
-from raft.functional.head_fit import NUM_FOLDS, Comparisons, fit_head
 from raft.functional.perturbations import LOOP
+from raft.functional.preference_loss import NUM_FOLDS, Comparisons, fit_head
 from raft.models.auto import has_saved_score_head
 from raft.models.scoring import Float32Head
 from raft.models.sharding import full_weights

@@ -37,9 +37,9 @@ from raft.engine.retention import write_freeing_space
 from raft.engine.sums import LossFn, LossSums, Sums
 from raft.evaluation.offline_summary import seen_caveat, shortened
 from raft.evaluation.verdict.held_out_rows import HeldOutRows, outcome_of_score
-from raft.functional.losses import bradley_terry_loss
 from raft.functional.perturbations import PROBES, Probe
-from raft.functional.statistics import BETTER, UNKNOWN, least_gain
+from raft.functional.preference_loss import bradley_terry_loss
+from raft.functional.statistics import BETTER, UNKNOWN, smallest_relevant_gain
 from raft.models.forward import row_scores
 from raft.models.loading import disable_dropout, fingerprint
 from raft.models.pretrained import MODEL_FLAG
@@ -303,7 +303,7 @@ def find_weaknesses(model: RewardModel, held_out: Sequence[Row]) -> list[Weaknes
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
     indices = tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main())
     results = [_probe_score_changes(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "") for i in indices]
-    min_gain = least_gain([score for score, _ in results])
+    min_gain = smallest_relevant_gain([score for score, _ in results])
     cases = Counter(probe for _, gains in results for probe in gains)
     raised = Counter(probe for _, gains in results for probe, gain in gains.items() if gain > min_gain)
     weaknesses = [

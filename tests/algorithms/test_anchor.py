@@ -13,7 +13,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
-from raft.functional.losses import logprob_and_kl, sketch
+from raft.functional.policy_loss import logprob_and_kl, sketch
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import LEAN
 from tests.interruptions import interrupted
@@ -66,7 +66,7 @@ def test_the_reference_itself_is_not_pulled_even_if_it_forbids_tokens():
 @pytest.mark.parametrize(("temperature", "max_logits"), [(1, 1 << 26), (0.7, 5000)], ids=["whole", "cold in chunks"])
 def test_the_loss_is_that_of_transformers(command, talkative_model, temperature, max_logits, monkeypatch, capsys):
     monkeypatch.setattr("raft.engine.losses.MAX_LOGITS", max_logits)
-    monkeypatch.setattr("raft.functional.losses.NUM_COMPARED", 1000)
+    monkeypatch.setattr("raft.functional.policy_loss.NUM_COMPARED", 1000)
     monkeypatch.setattr("raft.algorithms.loop.anchoring.BUDGET_TOKENS", 4)
     flags = f"{TIGHT} --export_every_n_iterations 1 --export_rounding none --temperature {temperature}"
     assert cli.main(command("run", flags)) == 0

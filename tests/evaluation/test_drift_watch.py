@@ -15,7 +15,7 @@ from raft.algorithms.loop.config import DriftConfig
 from raft.cli import main as cli
 from raft.evaluation.drift import DriftDetector, RunDriftDetector, importance
 from raft.evaluation.drift_alarms import Finding, Responses, describe, printable
-from raft.functional.text_features import Lengths
+from raft.functional.drift import Lengths
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.run_directory import RunDirectory
 

@@ -37,17 +37,10 @@ def test_by_hand(estimator: str, expected: list[float]) -> None:
 
 
 def test_grpo_by_hand() -> None:
-    # a: squared differences 4 + 1 + 9 = 14: sample variance 7, population 14/3. b: 4 + 4 = 8: 8 and 4.
-    sample = advantages("grpo", REWARDS, PROMPTS, epsilon=0.5).values
-    a, b = math.sqrt(7) + 0.5, math.sqrt(8) + 0.5
-    assert sample.tolist() == pytest.approx([-2 / a, -2 / b, -1 / a, 2 / b, 3 / a], abs=1e-12)
-    population = advantages("grpo", REWARDS, PROMPTS, epsilon=0.0, ddof=0).values
-    a = math.sqrt(14 / 3)
-    assert population.tolist() == pytest.approx([-2 / a, -1, -1 / a, 1, 3 / a], abs=1e-12)
-
-
-def test_grpo_uses_the_sample_standard_deviation_and_1e_4_by_default() -> None:
-    assert advantages("grpo", [0, 1], "pp").values[1] == pytest.approx(0.5 / (math.sqrt(0.5) + 1e-4), abs=1e-12)
+    # a: squared differences 4 + 1 + 9 = 14: sample variance 7. b: 4 + 4 = 8: sample variance 8.
+    values = advantages("grpo", REWARDS, PROMPTS).values
+    a, b = math.sqrt(7) + 1e-4, math.sqrt(8) + 1e-4
+    assert values.tolist() == pytest.approx([-2 / a, -2 / b, -1 / a, 2 / b, 3 / a], abs=1e-12)
 
 
 def test_discarded_responses_are_excluded() -> None:
@@ -144,8 +137,6 @@ def test_no_responses() -> None:
 
 
 def test_errors() -> None:
-    with pytest.raises(ValueError, match="got 'ppo', expected one of raft"):
-        advantages("ppo", [1], "a")
     with pytest.raises(ValueError, match="got inf, expected finite"):
         advantages("grpo", [1, math.inf], "aa")
     with pytest.raises(ValueError, match="one prompt ID per reward"):

@@ -1,22 +1,28 @@
 import math
 from collections import Counter
+from itertools import pairwise
 from typing import Any
 
+import numpy as np
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
+from nltk.translate.bleu_score import SmoothingFunction, sentence_bleu
 
 from raft.functional.diversity import (
     Ngrams,
     cond_entropy_n,
+    distinct_2_change,
     distinct_n,
     diversity_report,
     encode,
     entropy_n,
+    gain_at_equal_length,
     length_report,
     msttr,
     ngram_orders,
     repetition_share,
+    self_bleu,
     token_report,
 )
 from raft.functional.words import ends_sentence, tokenize
@@ -261,3 +267,84 @@ def test_chinese_is_measured_by_character() -> None:
     spaced = diversity_report(["\u6211 \u7231 \u4f60", "\u6211 \u7231 \u6211"])
     assert diversity_report(["\u6211\u7231\u4f60", "\u6211\u7231\u6211"]) == pytest.approx(spaced, nan_ok=True)
     assert spaced["distinct-1"] == 3 / 6
+
+
+TEXTS = st.lists(st.lists(st.sampled_from("abcd"), max_size=9), max_size=7)
+
+
+def nltk_self_bleu(texts: list[list[str]]) -> float:
+    """NLTK's BLEU of every text against all others; empty texts are skipped."""
+    filled = [text for text in texts if text]
+    weights, smoothing = (0.25,) * 4, SmoothingFunction().method1
+    scores = [
+        sentence_bleu(filled[:i] + filled[i + 1 :], text, weights=weights, smoothing_function=smoothing)
+        for i, text in enumerate(filled)
+    ]
+    return sum(scores) / len(scores)
+
+
+@settings(deadline=None)
+@given(TEXTS)
+def test_equals_nltk(texts: list[list[str]]) -> None:
+    found = self_bleu(texts)
+    if sum(map(bool, texts)) < 2:
+        assert math.isnan(found)
+    else:
+        assert found == pytest.approx(nltk_self_bleu(texts), abs=1e-12)
+
+
+def test_identical_texts_score_1_and_disjoint_texts_0() -> None:
+    text = ["a", "b", "c", "d", "e"]
+    assert self_bleu([text] * 5) == pytest.approx(1.0)
+    assert self_bleu([["a", "b"], ["c", "d"], ["e"]]) == 0.0
+
+
+def test_texts_are_sampled_with_the_seed() -> None:
+    texts = [[f"{(i * i) % 7}", f"{i % 3}", f"{i % 5}"] for i in range(40)]
+    some = self_bleu(texts, num_texts=10, seed=1)
+    assert self_bleu(texts, num_texts=10, seed=1) == some
+    assert len({self_bleu(texts, num_texts=10, seed=seed) for seed in range(5)}) > 1
+    assert self_bleu(texts, num_texts=40, seed=1) == self_bleu(texts, num_texts=None) == self_bleu(texts)
+    # Fewer references match less.
+    assert some < self_bleu(texts)
+
+
+def texts(rng, num_words, num=30):
+    return [[[str(word) for word in rng.integers(num_words, size=rng.integers(0, 15))]] for _ in range(num)]
+
+
+def test_distinct_2_equals_the_metric_and_its_interval_a_direct_jackknife():
+    rng = np.random.default_rng(0)
+    before, after = texts(rng, 20), texts(rng, 8)
+
+    def distinct(prompts, without=None):
+        corpus = [text for i, responses in enumerate(prompts) for text in responses if i != without]
+        bigrams = [bigram for text in corpus for bigram in pairwise(text)]
+        return len(set(bigrams)) / len(bigrams)
+
+    initial, final, (low, high) = distinct_2_change(before, after)
+    assert (initial, final) == pytest.approx((distinct(before), distinct(after)))
+    omitted = np.array([distinct(after, i) - distinct(before, i) for i in range(30)])
+    error = math.sqrt(29 / 30 * ((omitted - omitted.mean()) ** 2).sum())
+    assert (high - low) / 2 == pytest.approx(2.045 * error, rel=0.005)  # Student's t for 29 degrees of freedom
+    assert distinct_2_change(before, before)[2] is None
+
+
+@pytest.mark.parametrize("worth", [np.log, np.sqrt, lambda length: length / 100])
+@pytest.mark.parametrize("merit", [0.0, 0.3])
+def test_the_interval_covers_the_gain_that_length_does_not_explain(worth, merit):
+    rng, num_covered = np.random.default_rng(0), 0
+    for _ in range(200):
+        before = rng.lognormal(5, 0.5, 100)
+        after = before * rng.lognormal(0.3, 0.5, 100)
+        gains = merit + worth(after) - worth(before) + rng.normal(0, 0.3, 100)
+        _, (low, high), _ = gain_at_equal_length(gains, before, after)
+        num_covered += low <= merit <= high
+    assert 180 <= num_covered <= 199
+
+
+def test_equal_lengths_give_the_mean_and_disjoint_lengths_no_estimate():
+    gains = np.arange(20.0)
+    assert gain_at_equal_length(gains, [50] * 20, [50] * 20)[0] == pytest.approx(9.5)
+    assert math.isnan(gain_at_equal_length(gains, [50] * 20, 60 + gains)[0])
+    assert math.isnan(gain_at_equal_length([], [], [])[0])

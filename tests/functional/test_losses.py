@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from raft.functional.losses import bradley_terry_loss, sft_loss
+from raft.functional.policy_loss import sft_loss
+from raft.functional.preference_loss import bradley_terry_loss
 
 
 def log_sigmoid(x: float) -> float:
@@ -40,11 +41,6 @@ def test_sft_without_a_label_is_zero_with_zero_gradient() -> None:
     assert loss.item() == 0
     assert logits.grad is not None
     assert logits.grad.abs().max() == 0
-
-
-def test_sft_takes_another_ignored_label() -> None:
-    logits = torch.log(torch.tensor([[[1.0, 3.0], [1.0, 1.0]]]))
-    assert sft_loss(logits, torch.tensor([[1, 0]]), ignored=0).item() == pytest.approx(math.log(4 / 3), abs=1e-6)
 
 
 def test_bradley_terry_by_hand() -> None:

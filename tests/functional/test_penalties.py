@@ -1,6 +1,7 @@
 import pytest
 
-from raft.functional.penalties import copied_share, outside_bounds, overlong_penalty, repeated_share
+from raft.functional.penalties import outside_bounds, overlong_penalty
+from raft.functional.resemblance import copied_share, repeated_share
 
 
 @pytest.mark.parametrize(

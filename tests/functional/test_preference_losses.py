@@ -6,7 +6,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.functional.losses import (
+from raft.functional.preference_loss import (
     LOSSES,
     REFERENCE_FREE,
     PairLogprobs,

@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.functional.logprobs import token_logprobs
-from raft.functional.sampling import draw_tokens, restricted
+from raft.functional.policy_loss import sft_loss
+from raft.functional.sampling import as_sampled, draw_tokens, restricted
 
 LAST_FLOAT_BELOW_1 = float(np.nextafter(np.float32(1), np.float32(0)))
 INF = float("inf")
@@ -153,7 +154,7 @@ def test_the_ends_of_the_interval_select_allowed_tokens() -> None:
 
 @pytest.mark.parametrize("at_once", [2**20, 1100, 1])
 def test_a_sample_does_not_depend_on_the_rest_of_the_batch(at_once: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.functional.sampling.VALUES_AT_ONCE", at_once)
+    monkeypatch.setattr("raft.functional.sampling.CPU_BLOCK_LOGITS", at_once)
     generator = torch.Generator().manual_seed(0)
     logits = torch.randn(64, 500, generator=generator) * 3
     uniforms = torch.rand(64, generator=generator)
@@ -178,7 +179,7 @@ def test_non_finite_logits_give_an_invalid_token(
     options: dict[str, float], value: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only in rows with such logits, also if a CPU processes the rows in blocks."""
-    monkeypatch.setattr("raft.functional.sampling.VALUES_AT_ONCE", 8)
+    monkeypatch.setattr("raft.functional.sampling.CPU_BLOCK_LOGITS", 8)
     rows = [[0.0, 1.0, 9.0, -INF]] * 3
     rows[1] = [0.0, value, 9.0, -INF]
     assert draw_tokens(torch.tensor(rows), torch.full((3,), 0.5), **options).tolist() == [2, 4, 2]  # type: ignore[arg-type]
@@ -227,3 +228,21 @@ def test_kept_tokens_match_the_definitions(row: list[float], temperature: float,
         allowed(np.array(row) / temperature, top_p - 1e-5, top_k),
         allowed(np.array(row) / temperature, top_p + 1e-5, top_k),
     )
+
+
+@pytest.mark.parametrize("scale", [0.01, 1, 30])
+def test_logits_and_gradient_are_those_of_the_sampler(scale):
+    settings = [(p, k) for p in (0.01, 0.5, 0.9, 1.0) for k in (0, 1, 50)]
+    logits = scale * torch.randn(len(settings), 3001, generator=torch.Generator().manual_seed(0))
+    logits[:, 0] = -torch.inf
+    labels, (top_p, top_k) = logits.requires_grad_().argmax(-1), torch.tensor(settings).T
+    expected = torch.cat([restricted(row[None], 1, *its) for row, its in zip(logits, settings, strict=True)])
+    actual = as_sampled(logits, labels, None, top_p, top_k)
+    assert torch.equal(actual, expected)
+    assert torch.equal(*(torch.autograd.grad(sft_loss(one, labels), logits)[0] for one in (actual, expected)))
+
+
+@pytest.mark.parametrize("value", [torch.nan, torch.inf])
+def test_a_broken_logit_reaches_the_loss(value):
+    logits, labels = torch.tensor([[0, value, 1]]), torch.tensor([0])
+    assert not sft_loss(as_sampled(logits, labels, top_p=torch.tensor([0.9])), labels).isfinite()

@@ -17,10 +17,10 @@ NUMBERS = st.lists(st.integers(-5, 5), min_size=3, max_size=20)
 
 
 @SOME
-@given(st.integers(1, 500), st.floats(0, 1), st.sampled_from([0.5, 0.9, 0.95, 0.99]))
-def test_wilson_interval(num: int, share: float, confidence: float) -> None:
-    expected = stats.binomtest(round(share * num), num).proportion_ci(confidence, method="wilson")
-    assert wilson_interval(round(share * num), num, confidence=confidence) == pytest.approx(tuple(expected), abs=1e-12)
+@given(st.integers(1, 500), st.floats(0, 1))
+def test_wilson_interval(num: int, share: float) -> None:
+    expected = stats.binomtest(round(share * num), num).proportion_ci(0.95, method="wilson")
+    assert wilson_interval(round(share * num), num) == pytest.approx(tuple(expected), abs=1e-12)
 
 
 @settings(max_examples=5)

@@ -5,7 +5,8 @@ from math import log, nan
 import pytest
 import torch
 
-from raft.functional.step_size import selection_kl, top_k_kl
+from raft.functional.logprobs import top_k_kl
+from raft.functional.selection import selection_kl
 
 
 @pytest.mark.parametrize(

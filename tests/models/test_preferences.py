@@ -20,7 +20,7 @@ from raft.core.config import LoraConfig, PreferenceLossConfig
 from raft.data.tokens.batching import PACKED, Batch, batching_for_pairs, padded
 from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.losses import pair_logprobs, preference_loss
-from raft.functional.losses import LOSSES, REFERENCE_FREE
+from raft.functional.preference_loss import LOSSES, REFERENCE_FREE
 from raft.models.loading import disable_dropout
 from raft.models.lora import attach
 from raft.models.packed_attention import supports_packed_attention

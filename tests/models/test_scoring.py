@@ -21,7 +21,7 @@ from raft.core.config import LoraConfig
 from raft.core.errors import UserError
 from raft.data.tokens.batching import PACKED, batching_for_pairs, pad_left, pad_right, padded
 from raft.data.tokens.token_rows import PreferencePair, TokenRow
-from raft.functional.losses import bradley_terry_loss
+from raft.functional.preference_loss import bradley_terry_loss
 from raft.models.forward import row_scores
 from raft.models.loading import cast
 from raft.models.lora import attach

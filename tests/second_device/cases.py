@@ -85,7 +85,7 @@ def prepare_defaults() -> None:
     LASTING.enter_context(fake_vllm.installed())
     sys.modules["vllm"].__spec__ = ModuleSpec("vllm", None)
     state.of_other_programs = torch.empty(device().index << 20, dtype=torch.uint8, device=device())
-    decide, sample = sampler_setup.gathers_whole, NativeBackend.sampling_from
+    decide, sample = sampler_setup.can_gather_weights, NativeBackend.sampling_from
 
     def deciding(held, *sizes):
         counts["bytes expected"] = held
@@ -96,7 +96,7 @@ def prepare_defaults() -> None:
         counts["bytes found"] = state.allocated
         return sample(backend, policy)
 
-    sampler_setup.gathers_whole, NativeBackend.sampling_from = deciding, sampling
+    sampler_setup.can_gather_weights, NativeBackend.sampling_from = deciding, sampling
 
 
 def write_models(model: str, folder: Path) -> None:

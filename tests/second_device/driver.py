@@ -116,7 +116,7 @@ def prepare_first_case() -> None:
     from raft.algorithms.ppo_config import PpoRunConfig
     from raft.cli.flags import schema_of
     from raft.evaluation import curves
-    from raft.functional import head_fit
+    from raft.functional import preference_loss
     from raft.runs.nodes import _digest_of_code
     from raft.stages.planning.cache import _code_version
 
@@ -130,7 +130,7 @@ def prepare_first_case() -> None:
     for config in (AlignConfig, PpoRunConfig):
         schema_of(config)
     curves.draw_align_curves = curves.draw_training_curves = lambda directory, **options: []  # slow
-    head_fit.PENALTIES = head_fit.PENALTIES[::4]  # the same range; each takes thousands of operators
+    preference_loss.PENALTIES = preference_loss.PENALTIES[::4]  # the same range; each takes thousands of operators
 
 
 def prepare_later_cases() -> None:

@@ -19,7 +19,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.config import DEFAULTS, LoraConfig
 from raft.data.split import spread
-from raft.functional.losses import LOSSES, sigmoid_loss
+from raft.functional.preference_loss import LOSSES, sigmoid_loss
 from raft.stages.dpo_config import DPOConfig
 from tests.conftest import run_raft, run_ranks
 from tests.processes import run_forked

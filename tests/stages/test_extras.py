@@ -324,7 +324,7 @@ if distributed.rank() == 1:
 run("sft", f"{lines['sft']} {short} --kl_loss_coefficient 1")
 run("reward", f"{lines['reward']} {short} {adapter} --score_head_init fitted")
 run("align", lines["background"])
-checks.gathers_whole = lambda *_: distributed.is_main()
+checks.can_gather_weights = lambda *_: distributed.is_main()
 run("large", f"reward --max_steps 1 {adapter} --score_head_init small")
 factor = checks.Forgetting.factor
 checks.Forgetting.factor = lambda forgetting: factor(forgetting) / 0

@@ -9,7 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raft.functional.head_fit import Comparisons, fit_head
+from raft.functional.preference_loss import Comparisons, fit_head
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import build_tokenizer
 from tests.published import raft

@@ -18,7 +18,7 @@ from raft.core.errors import UserError
 from raft.data.split import spread
 from raft.data.tokens.batching import batching_for_pairs, padded
 from raft.data.tokens.token_rows import PreferencePair, TokenRow
-from raft.functional.losses import bradley_terry_loss
+from raft.functional.preference_loss import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.reward_modeling import preference_loss

@@ -10,8 +10,7 @@ import numpy as np
 from raft.data.chat.tool_calls import UNREADABLE
 from raft.functional import selection
 from raft.functional.diversity import diversity_report
-from raft.functional.statistics import describe_interval, describe_number
-from raft.functional.subsets import random_subset
+from raft.functional.statistics import describe_interval, describe_number, random_subset
 from raft.rewards.rewards import Rewards
 from raft.rewards.scores import count_failures
 from raft.rollout.discards import count_causes

@@ -12,7 +12,7 @@ from statistics import fmean
 from typing import Any
 
 from raft.algorithms.loop.stopping import EvaluationDecision, StoppingConfig, decide, read_history
-from raft.functional.statistics import by_unit, mean_interval, plausible_range
+from raft.functional.statistics import mean_interval, plausible_range, value_per_cluster
 from raft.functional.stopping import HeldOutResult
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt
@@ -92,7 +92,9 @@ class Progress:
         if self.best_prompts not in ([], prompts):  # resumed on other data, with --changed_inputs accept
             best_rewards = [*map(dict(zip(self.best_prompts, best_rewards, strict=True)).get, prompts)]
         rows = zip(map(unit_of, samples), rewards, best_rewards, strict=False)
-        changes = by_unit((unit, now - best) for unit, now, best in rows if now is not None and best is not None)
+        changes = value_per_cluster(
+            (unit, now - best) for unit, now, best in rows if now is not None and best is not None
+        )
         result = HeldOutResult(
             iteration=self.iteration,
             reward=metrics["held_out/reward_mean"],

@@ -29,7 +29,7 @@ from raft.engine.build import (
 )
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
-from raft.functional.engine_memory import gathers_whole
+from raft.functional.engine_memory import can_gather_weights
 from raft.models.config_json import check_context_length, max_context_length
 from raft.models.loading import DTYPES
 from raft.models.pretrained import MODEL_FLAG
@@ -349,7 +349,7 @@ def _all_weights_fit(engine: Engine, pending: int = 0) -> tuple[bool, str]:
     ranks = distributed.all_gather((held, device_memory(device, distributed.world_size())))
     held, memory = max(ranks, key=lambda rank: (rank[0] + full) / rank[1])
     sizes = {"weights": full, "in use": held, "memory": memory}
-    return gathers_whole(held, full, memory), ", ".join(f"{name} {sizes[name] / 2**30:.1f} GiB" for name in sizes)
+    return can_gather_weights(held, full, memory), ", ".join(f"{name} {sizes[name] / 2**30:.1f} GiB" for name in sizes)
 
 
 def filling_advice(config: OnPolicyConfig, model: Any, room: Room, slot: int, num_processes: int) -> str | None:

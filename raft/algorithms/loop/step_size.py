@@ -37,7 +37,7 @@ class Evidence:
     """The quantities that decide how much KL an iteration's training data justifies, as means over its rows.
 
     Attributes:
-        selection_kl: see ``raft.functional.step_size.selection_kl``.
+        selection_kl: see ``raft.functional.selection.selection_kl``.
         own_tokens: the response tokens that the policy sampled for the same prompt that it is trained on.
         other_tokens: the response tokens from a teacher, or from the policy with examples or guidance in its prompt.
     """

@@ -21,8 +21,7 @@ from torch import nn
 from raft.core.internals.of_torch import KeptCopies, Product, gains_from_packing, linear_with
 from raft.core.internals.of_transformers import wants_hub_kernels
 from raft.core.internals.patching import hidden, patched
-from raft.functional.frozen_linear import frozen_linear
-from raft.functional.rounding import narrow
+from raft.functional.rounding import frozen_linear, narrow
 
 QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit", "QuantizedWithUpdate"}
 # These classes compute a matrix product and nothing else. Their subclasses may not, such as the routers of some

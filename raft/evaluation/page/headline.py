@@ -27,7 +27,7 @@ from raft.evaluation.verdict.measures import (
 from raft.evaluation.verdict.next_step import remedy_for
 from raft.evaluation.verdict.text import outcome_label, short_warning, verdict_advice
 from raft.functional.statistics import describe_interval, wilson_interval
-from raft.functional.text_features import split_words
+from raft.functional.words import split_words
 from raft.rollout.samples import Sample
 
 MAX_CHARACTERS = 320  # of each text of the example

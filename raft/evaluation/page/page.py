@@ -51,8 +51,7 @@ from raft.evaluation.page.summary import (
     same_rewards,
 )
 from raft.evaluation.unsolved import UNSOLVED_OF_RUN, advice_on_unsolved, column_text, latest_unsolved
-from raft.functional.statistics import MIN_PAIRS
-from raft.functional.subsets import evenly_spaced
+from raft.functional.statistics import MIN_PAIRS, evenly_spaced
 from raft.rollout.samples import Sample
 from raft.runs.files import json_safe, write_text
 

@@ -10,7 +10,7 @@ from typing import Any
 from raft.evaluation.changes import same_rows
 from raft.evaluation.metrics_log import learning_curve
 from raft.evaluation.page.records import Prompt, Records, Row, messages, rounded
-from raft.functional.statistics import MIN_PAIRS, by_unit, mean_interval, score_interval
+from raft.functional.statistics import MIN_PAIRS, mean_interval, score_interval, value_per_cluster
 from raft.rollout.samples import Sample, read_samples
 
 Fact = tuple[str, str]
@@ -156,7 +156,9 @@ def comparison(runs: Sequence[Records]) -> dict[str, Any] | None:
         versus = {}
         for j, (_, other_after) in by_run.items():
             if j != i:
-                differences = by_unit((key[0], after[key] - other_after[key]) for key in common)  # prompts may repeat
+                differences = value_per_cluster(
+                    (key[0], after[key] - other_after[key]) for key in common
+                )  # prompts may repeat
                 versus[j] = {"difference": _mean(differences), "ci95": mean_interval(differences)}
         rows.append({"run": i, "before": _mean([before[key] for key in common]),
                      "after": _mean([after[key] for key in common]), "versus": versus})  # fmt: skip

@@ -32,8 +32,7 @@ from raft.evaluation.verdict.measures import (
     rise_in_training,
 )
 from raft.evaluation.verdict.sources import Source, Sources
-from raft.functional.statistics import BETTER, MIN_PAIRS, UNKNOWN, WORSE, outcome_of
-from raft.functional.subsets import random_subset
+from raft.functional.statistics import BETTER, MIN_PAIRS, UNKNOWN, WORSE, outcome_of, random_subset
 from raft.rewards.rules.penalties import Repetition
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import json_safe

@@ -11,7 +11,7 @@ from raft.functional.statistics import (
     UNCHANGED,
     UNKNOWN,
     WORSE,
-    independent,
+    difference_per_prompt,
     mean_interval,
     outcome_of,
     plausible_range,
@@ -121,7 +121,7 @@ class HeldOutRows:
 
     def _change(self, before: Sequence[float], after: Sequence[float], num_candidates: int = 1) -> Change:
         rows = (row for row in zip(self.prompts, before, after, strict=True) if row[0] is not None)
-        differences = independent((prompt, _zero_if_tiny(new - old)) for prompt, old, new in rows)
+        differences = difference_per_prompt((prompt, _zero_if_tiny(new - old)) for prompt, old, new in rows)
         initial, final = (fmean(self._on_unseen_rows(values) or [math.nan]) for values in (before, after))
         return {
             "initial": initial,

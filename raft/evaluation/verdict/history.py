@@ -12,9 +12,9 @@ from raft.evaluation.metrics_log import number
 from raft.evaluation.run_warnings import training_warning
 from raft.evaluation.verdict.costs import Balance
 from raft.evaluation.verdict.measures import Alarms, Measure, change_of, course, number_format
+from raft.functional.drift import FILLED
 from raft.functional.statistics import MIN_PAIRS, UNCHANGED, WORSE
 from raft.functional.stopping import HeldOutResult, Limits, violated_limit
-from raft.functional.text_features import FILLED
 
 # A run that has reached its KL budget oscillates around it for several iterations: see benchmarks/checks.md.
 _MIN_OVER_BUDGET, _NUM_RECENT = 0.1, 8  # fraction of trained tokens beyond --kl_budget; iterations to average

@@ -20,10 +20,9 @@ from raft.evaluation.changes import Change, Pair, change_by, describe_course, gr
 from raft.evaluation.metrics_log import number
 from raft.evaluation.verdict.sources import Source, Sources
 from raft.functional.diversity import Interval, distinct_2_change, gain_at_equal_length
-from raft.functional.penalties import repeated_share
-from raft.functional.statistics import BETTER, MIN_PAIRS, WORSE, outcome_of, plausible_range
-from raft.functional.subsets import random_subset
-from raft.functional.text_features import FILLED, REPEATED
+from raft.functional.drift import FILLED, REPEATED
+from raft.functional.resemblance import repeated_share
+from raft.functional.statistics import BETTER, MIN_PAIRS, WORSE, outcome_of, plausible_range, random_subset
 from raft.functional.words import spaced, tokenize
 from raft.rollout.samples import Sample, Score, unit_of
 

@@ -19,8 +19,8 @@ from raft.evaluation.verdict.costs import Balance
 from raft.evaluation.verdict.history import History
 from raft.evaluation.verdict.measures import Alarms, change_of
 from raft.evaluation.verdict.sources import Sources
+from raft.functional.drift import FILLED
 from raft.functional.statistics import BETTER, UNKNOWN, WORSE, mean_interval, outcome_of, plausible_range
-from raft.functional.text_features import FILLED
 from raft.rollout.samples import Sample, Score, differences_per_prompt, read_samples
 from raft.runs.stored_run import settings_and_sources
 

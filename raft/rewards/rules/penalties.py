@@ -11,9 +11,9 @@ from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.data.cells import truth_of
 from raft.data.chat.thoughts import names_markup
-from raft.functional.penalties import copied_share, outside_bounds, overlong_penalty, repeated_share
-from raft.functional.text_features import split_words
-from raft.functional.words import tokenize
+from raft.functional.penalties import outside_bounds, overlong_penalty
+from raft.functional.resemblance import copied_share, repeated_share
+from raft.functional.words import split_words, tokenize
 from raft.rewards.rules import languages
 from raft.rewards.source import Candidate, NoScore
 

@@ -35,7 +35,7 @@ from raft.engine.losses import evaluation_batches, next_token_loss
 from raft.engine.sums import LossFn, LossSums, Sums, Totals, total_weight
 from raft.evaluation.offline_summary import shortened
 from raft.evaluation.verdict.measures import is_stuck_text, repeats_itself
-from raft.functional.engine_memory import gathers_whole
+from raft.functional.engine_memory import can_gather_weights
 from raft.models.config_json import max_context_length
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
@@ -56,7 +56,9 @@ def fits_whole(engine: Engine) -> bool:
     weight_bytes = sum(full_shape(weight).numel() * weight.element_size() for weight in engine.module.parameters())
     used_bytes = Room.measured().held if device.type == "cuda" else memory_in_use(device)
     return all(
-        distributed.all_gather(gathers_whole(used_bytes, weight_bytes, device_memory(device, distributed.world_size())))
+        distributed.all_gather(
+            can_gather_weights(used_bytes, weight_bytes, device_memory(device, distributed.world_size()))
+        )
     )
 
 
@@ -438,7 +440,7 @@ def with_checks(parts: RunParts, machine: Machine, *, decodes: bool) -> RunParts
     """Add the checks' gathered ZeRO-3 weights and KV cache to a plan. Their other passes need less than training."""
     model, engines = parts.models[0], [model.memory(machine) for model in parts.models]
     used_bytes = machine.libraries + sum(engine.weights + engine.optimizer for engine in engines)
-    has_full_weights = model.zero_stage < 3 or gathers_whole(used_bytes, engines[0].gathered, machine.memory)
+    has_full_weights = model.zero_stage < 3 or can_gather_weights(used_bytes, engines[0].gathered, machine.memory)
     batch = parts.passes[0].batch
     width = min(PROMPT_TOKENS, batch.input_ids.shape[1]) + EXAMPLE_TOKENS
 

@@ -50,7 +50,7 @@ from raft.data.tokens.prefix_tree import MIN_SHARED, common_prefix_length
 from raft.data.tokens.token_rows import PreferencePair, TokenRow, packed_chats
 from raft.engine.losses import next_token_loss, preference_loss
 from raft.functional.logprobs import kl_divergence
-from raft.functional.losses import NUM_COMPARED
+from raft.functional.policy_loss import NUM_COMPARED
 from raft.models.adapter_settings import adapter_base, is_adapter
 from raft.models.config_json import check_context_length
 from raft.models.forward import PLAIN_SAMPLING, TARGETS_AT_ONCE, in_slices, read_outputs, target_logits

@@ -16,7 +16,7 @@ from raft.core.internals.of_torch import to_pack
 from raft.core.internals.peft_layers import experts_fit_on_cpu, merged_expert_bytes
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.token_rows import TokenRow
-from raft.functional.engine_memory import gathers_whole
+from raft.functional.engine_memory import can_gather_weights
 from raft.models.kv_cache import measured_cache_bytes
 from raft.rollout.decoding.capacity import (
     HOST_FRACTION,
@@ -74,7 +74,7 @@ def _memory_budget(models: Sequence[Model], machine: Machine) -> Room:
 def _gathers_all_weights(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> bool:
     """Whether ZeRO-3 would gather all weights for the built-in sampler."""
     if config.backend.sampling_weights == "auto":
-        return gathers_whole(room.held, policy.memory(machine).gathered, machine.memory)
+        return can_gather_weights(room.held, policy.memory(machine).gathered, machine.memory)
     return config.backend.sampling_weights == "whole"
 
 

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from raft.core.internals.patching import patched
-from raft.functional.engine_memory import UNSHARDED_AT_ONCE
+from raft.functional.engine_memory import UNSHARDED_BUCKET
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Average, measure and discard gradients at every ZeRO stage.
@@ -25,7 +25,7 @@ from raft.functional.engine_memory import UNSHARDED_AT_ONCE
 # DeepSpeed calls a gradient with NaN or infinite values an "overflow".
 
 
-def reduce_in_small_buckets(engine: Any, num_elements: int = UNSHARDED_AT_ONCE) -> None:
+def reduce_in_small_buckets(engine: Any, num_elements: int = UNSHARDED_BUCKET) -> None:
     """Make an engine without ZeRO average its gradients over the ranks in buckets of ``num_elements`` values.
 
     A bucket is a copy of the gradients in it. DeepSpeed's default of 500 million values would therefore duplicate all
