@@ -57,23 +57,32 @@ def main(config: ChatConfig) -> None:
     """Load the models and answer until the input ends."""
     require(distributed.world_size() == 1, "raft chat: got several processes, expected one. Start it without --nproc.")
     silence_libraries()
-    models = config.models
-    paths = [("--model_name_or_path", models.model_name_or_path), *(("--compare", path) for path in models.compare)]
-    offered = offered_tools(config.acting)
-    agent, responders = load_agent(replace(config.acting, tools=[]) if offered else config.acting), []
-    require(not models.adapter or names_model(paths[0][1]), f"--adapter: got {paths[0][1]}, expected a model for it.")
-    sources = find_sources([(flag, text) for flag, text in paths if names_model(text)], models.adapter)
-    for (flag, text), name in zip(paths, sampler_names([text for _, text in paths], sources), strict=True):
-        if names_model(text):
+    Chat(config, _load_responders(config)).run()
+
+
+def _load_responders(config: ChatConfig) -> list[Responder]:
+    """Load each model or endpoint, and give it the tools of ``--tools``."""
+    first, adapter = config.models.model_name_or_path, config.models.adapter
+    flags_and_models = [("--model_name_or_path", first), *(("--compare", model) for model in config.models.compare)]
+    schemas = offered_tools(config.acting)
+    agent = load_agent(replace(config.acting, tools=[]) if schemas else config.acting)  # runs the model's tool calls
+    require(not adapter or names_model(first), f"--adapter: got {first}, expected a model for it.")
+    sources = find_sources([(flag, model) for flag, model in flags_and_models if names_model(model)], adapter)
+    names = sampler_names([model for _, model in flags_and_models], sources)
+    responders = []
+    for (flag, model), name in zip(flags_and_models, names, strict=True):
+        if names_model(model):
             responder = load_responder(next(source for source in sources if source.name == name), config.loading)
-        else:
-            responder = Responder(name, load_sampler(text, flag, SamplerOptions(config.loading)))
+        else:  # an endpoint, or the user's class
+            responder = Responder(name, load_sampler(model, flag, SamplerOptions(config.loading)))
         if agent:
-            responder.sampler, responder.equip = acting(responder.sampler, agent), partial(agent.equipped, columns={})
-        if offered:
-            responder.equip, responder.streams = partial(with_tools, schemas=offered), False
+            responder.sampler = acting(responder.sampler, agent)
+            responder.equip = partial(agent.equipped, columns={})
+        if schemas:
+            responder.equip = partial(with_tools, schemas=schemas)
+            responder.streams = False
         responders.append(responder)
-    Chat(config, responders).run()
+    return responders
 
 
 class Chat:
@@ -82,22 +91,22 @@ class Chat:
     def __init__(self, config: ChatConfig, responders: list[Responder]) -> None:
         self.config, self.responders = config, responders
         self.sampling, self.system = sampling_of(config.answers), config.answers.system
-        self.turns: list[list[Message]] = [[] for _ in responders]
+        self.turns: list[list[Message]] = [[] for _ in responders]  # each model's history, without a system message
         self._tasks = [ChatTask(responder, config.answers) for responder in responders]
         self._message = ""  # the user's last message, as entered
         self.attempt = 0  # how often /again has regenerated the last answer; part of the seed
         self.is_terminal = sys.stdout.isatty()
         self.is_interactive = sys.stdin.isatty() and self.is_terminal
-        self.saved: set[Path] = set()
+        self.saved_files: set[Path] = set()
 
     def run(self) -> None:
         """Handle messages and commands until the input ends."""
         if self.is_interactive:
             names = ", ".join(responder.name for responder in self.responders)
-            self.say(f"chatting with {names}; /help lists the commands")
+            self.print_status(f"chatting with {names}; /help lists the commands")
         for task in self._tasks:
             for line in task.describe():
-                self.say(visible(line))
+                self.print_status(visible(line))
         self.warn_system_ignored()
         for line in read_lines(self.is_interactive):
             before = [list(turns) for turns in self.turns], self.attempt, self._message
@@ -111,9 +120,7 @@ class Chat:
                 if not self.is_interactive:
                     raise
                 self.turns, self.attempt, self._message = before  # as if the line had not been entered
-                self.say(str(error))
-
-    # ---------------------------------------------------------------- messages
+                self.print_status(str(error))
 
     def handle_message(self, message: str) -> None:
         """Answer a user message."""
@@ -129,42 +136,35 @@ class Chat:
         for number, responder in enumerate(self.responders):
             if is_buffered and self.is_interactive:
                 print(f"{visible(responder.name)} ...", end="", flush=True)
-            answers.append(self.answer_of(number, silently=is_buffered))
+            answers.append(self.generate(number, silently=is_buffered))
             if is_buffered and self.is_interactive:
                 print("\r\x1b[K", end="", flush=True)
         for turns, task, answer in zip(self.turns, self._tasks, answers, strict=True):
-            turns += answer.turns or [{"role": "assistant", "content": task.completed(answer) or remembered(answer)}]
+            turns += answer.turns or [{"role": "assistant", "content": task.text_for_history(answer)}]
         names = [responder.name for responder in self.responders]
         if self.config.models.json:
-            by_name = {
-                name: {"text": answer.text, "finish_reason": answer.finish_reason, "num_tokens": len(answer.tokens)}
-                | (
-                    vars(answer.reading)
-                    if answer.reading and (answer.reading.thoughts or answer.reading.answer is None)
-                    else {}
-                )
-                for name, answer in zip(names, answers, strict=True)
-            }
+            by_name = dict(zip(names, map(_answer_as_json, answers), strict=True))
             print(json.dumps({"message": message, "answers": by_name}, ensure_ascii=self.is_terminal), flush=True)
         elif is_buffered:
             texts = [answer.text for answer in answers]
             print(side_by_side(names, texts, shutil.get_terminal_size().columns), flush=True)
 
-    def answer_of(self, number: int, *, silently: bool) -> Answer:
+    def generate(self, number: int, *, silently: bool) -> Answer:
         """Generate one model's answer, streamed unless ``silently``. In a terminal, Ctrl-C ends it."""
         responder, task, pieces = self.responders[number], self._tasks[number], list[str]()
 
         def show(piece: str) -> None:
             pieces.append(piece)
             if not silently:
-                print(self.clean(piece), end="", flush=True)
+                print(self.escaped(piece), end="", flush=True)
 
         if not silently and len(self.responders) > 1:
-            print(f"{self.clean(responder.name)}:")
-        turn = sum(message["role"] == "user" for message in self.turns[number])
-        seed = (self.config.answers.seed, turn, self.attempt)
+            print(f"{self.escaped(responder.name)}:")
+        num_user_turns = sum(message["role"] == "user" for message in self.turns[number])
+        seed = (self.config.answers.seed, num_user_turns, self.attempt)
+        messages = task.with_prefill(self.conversation(number))
         try:
-            answer = responder.answer(task.started(self.conversation(number)), task.sampling(self.sampling), seed, show)
+            answer = responder.answer(messages, task.sampling(self.sampling), seed, show)
         except KeyboardInterrupt:
             if not self.is_interactive:
                 raise
@@ -173,7 +173,7 @@ class Chat:
             print(flush=True)
         return answer
 
-    def clean(self, text: str) -> str:
+    def escaped(self, text: str) -> str:
         """Escape control characters if stdout is a terminal."""
         return visible(text) if self.is_terminal else text
 
@@ -182,8 +182,6 @@ class Chat:
         text = self.system or self._tasks[number].system
         system = [{"role": "system", "content": text}] if text else []
         return system + self.turns[number]
-
-    # ---------------------------------------------------------------- commands
 
     def run_command(self, line: str) -> bool:
         """Run a command; return False to end the conversation.
@@ -222,7 +220,7 @@ class Chat:
         """Clear the conversation, but not the system message."""
         for turns in self.turns:
             turns.clear()
-        self.say("conversation cleared")
+        self.print_status("conversation cleared")
 
     def set_system(self, text: str) -> None:
         """Set or show the system message."""
@@ -232,46 +230,48 @@ class Chat:
                 task.system = None
         systems = dict.fromkeys(self.system or task.system for task in self._tasks)
         for system in systems:
-            self.say(f"system message: {visible(system)}" if system else "no system message")
+            self.print_status(f"system message: {visible(system)}" if system else "no system message")
         self.warn_system_ignored()
 
     def warn_system_ignored(self) -> None:
         """Name the models whose chat template ignores system messages."""
         names = [responder.name for responder in self.responders if not responder.reads_system]
         if self.system and names:
-            self.say(f"the chat template ignores the system message: {', '.join(names)}")
+            self.print_status(f"the chat template ignores the system message: {', '.join(names)}")
 
     def save(self, name: str) -> None:
         """Write one line per model: its name and conversation. Only files that this chat wrote are replaced."""
         if not name:
             raise UserError("/save: expected a file name, such as /save talk.jsonl")
         path = Path(name).expanduser()
-        if path.exists() and path.resolve() not in self.saved:
+        if path.exists() and path.resolve() not in self.saved_files:
             raise UserError(f"/save: {path} already exists. Choose another file name.")
         rows = []
         for number, responder in enumerate(self.responders):
-            messages, equip = self.conversation(number), getattr(responder, "equip", list)  # a user's class may lack it
-            rows.append({"model": responder.name, "messages": [*equip(messages)] if messages else []})
+            messages = self.conversation(number)
+            rows.append({"model": responder.name, "messages": [*responder.equip(messages)] if messages else []})
         try:
             write_jsonl(path, rows)
         except OSError as error:
             raise UserError(f"/save: {path}: {error.strerror}") from error
-        self.saved.add(path.resolve())
-        self.say(f"saved to {path.resolve()}")
+        self.saved_files.add(path.resolve())
+        self.print_status(f"saved to {path.resolve()}")
 
     def help(self) -> None:
         """List the commands."""
-        self.say("\n".join(f"  {name:<16}{text}" for name, text in COMMANDS.items()))
+        self.print_status("\n".join(f"  {name:<16}{text}" for name, text in COMMANDS.items()))
 
-    def say(self, text: str) -> None:
+    def print_status(self, text: str) -> None:
         """Print a status line: to stderr if a program reads stdout."""
         print(text, file=sys.stdout if self.is_interactive else sys.stderr, flush=True)
 
 
-def remembered(answer: Answer) -> str:
-    """Return an answer for the chat history, with its reasoning in tags for the chat template to format or drop."""
-    reading = getattr(answer, "reading", None)
-    return with_thoughts(reading.thoughts, reading.answer or "") if reading and reading.thoughts else answer.text
+def _answer_as_json(answer: Answer) -> dict[str, Any]:
+    """Describe an answer for ``--json``. Thoughts and the final answer get their own keys if the model has thought."""
+    fields = {"text": answer.text, "finish_reason": answer.finish_reason, "num_tokens": len(answer.tokens)}
+    reading = answer.reading
+    has_thoughts = reading is not None and (reading.thoughts or reading.answer is None)
+    return fields | vars(reading) if has_thoughts else fields
 
 
 def read_lines(interactive: bool) -> Iterator[str]:
@@ -293,12 +293,10 @@ def read_lines(interactive: bool) -> Iterator[str]:
             yield line.strip()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The system message, prompt template, start of the answer and sampling settings that a model saved from its run.
-
-
 class ChatTask:
-    """A model's saved task, applied where the user's flags do not override it. Without a task, nothing changes.
+    """The way in which a model's run prompted it: system message, prompt template, prefill and sampling settings.
+
+    A run saves these with the model. The chat applies them unless the user's flags override them.
 
     Attributes:
         system: the system message of training, until the user replaces or removes it.
@@ -306,7 +304,7 @@ class ChatTask:
     """
 
     def __init__(self, responder: Responder, flags: AnswerConfig) -> None:
-        tokenizer: Any = getattr(getattr(responder, "template", None), "tokenizer", None)
+        tokenizer: Any = responder.template.tokenizer if responder.template else None
         task = ModelTask.of_tokenizer(tokenizer)
         self.name, self.task, self.tokenizer = responder.name, task or ModelTask(), tokenizer
         self.system: str | None = tokenizer.init_kwargs.get(SYSTEM) if task and not is_given(flags, "system") else None
@@ -343,12 +341,13 @@ class ChatTask:
             return message
         columns = [path for path in dict.fromkeys(template.paths) if path != "schema"] if template else ["prompt"]
         row = _as_row(message, columns)
-        if row is None and (len(columns) != 1 or self._is_filled(message)):
+        if row is None:  # plain text can fill only a template with one column
             if len(columns) > 1:
                 example = json.dumps(dict.fromkeys(columns, "..."), ensure_ascii=False)
                 warn_once(f"{self.name} gets this text without its prompt template. To fill that, send {example}")
-            return message
-        row = row or {columns[0]: message}
+            if len(columns) != 1 or self._is_filled(message):
+                return message
+            row = {columns[0]: message}
         if task.sql_schema and "schema" not in row:
             row["schema"] = self._schema(row, columns)
         text = template.filled(row, self.name) if template else str(row["prompt"])
@@ -371,17 +370,19 @@ class ChatTask:
             warn_once(f"{error}. The prompt has no schema. To give one, send {example}")
             return ""
 
-    def started(self, messages: list[Message]) -> list[Message]:
+    def with_prefill(self, messages: list[Message]) -> list[Message]:
         """Attach the task's prefill, the fixed start of every answer, to the last message."""
         return [*messages[:-1], messages[-1] | {PREFILL: self.task.prefill}] if self.task.prefill else messages
 
-    def completed(self, answer: Answer) -> str | None:
-        """Return the prefill plus the answer, for the chat history. Return None if the task has no prefill."""
-        if not self.task.prefill:
-            return None
-        sampled = self.tokenizer.decode(answer.tokens)
-        space = sampled.removesuffix(sampled.lstrip())  # the answer's text is stripped
-        return f"{self.task.prefill}{space}{answer.text}"
+    def text_for_history(self, answer: Answer) -> str:
+        """Return an answer as later prompts contain it: after the prefill, or with its thoughts in tags."""
+        if self.task.prefill:
+            sampled = self.tokenizer.decode(answer.tokens)
+            space = sampled.removesuffix(sampled.lstrip())  # the answer's text is stripped
+            return f"{self.task.prefill}{space}{answer.text}"
+        if answer.reading and answer.reading.thoughts:  # the chat template formats or drops them
+            return with_thoughts(answer.reading.thoughts, answer.reading.answer or "")
+        return answer.text
 
 
 def _as_row(message: str, columns: list[str]) -> dict[str, Any] | None:
@@ -393,14 +394,11 @@ def _as_row(message: str, columns: list[str]) -> dict[str, Any] | None:
     return None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tools that `raft chat` offers to a model, and does not run.
-
-
 def offered_tools(config: ActingConfig) -> list[Schema]:
     """Read tool schemas from the files of ``--tools``: lists of schemas, or data whose first row has tools.
 
-    Return [] if the flag names code to run instead.
+    The chat offers these tools to the model, and shows its calls without running them. Return [] if the flag names
+    code to run instead.
     """
     files = [*filter(names_data, config.tools)]
     has_only_schemas = len(files) == len(config.tools) and not (config.environment or config.reply)

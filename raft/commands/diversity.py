@@ -1,10 +1,11 @@
-"""`raft diversity`: diversity metrics of responses in files, with the names of GEM-metrics.
+"""`raft diversity`: measure how varied the responses in files are, with the metrics of the GEM-metrics package.
 
 Rows (jsonl, json, parquet) are read from their ``response`` or ``text`` column; other files have one response per line.
 For the samples of a run, the selected ones are also reported separately. Needs no model.
 """
 
 import json
+import math
 import shlex
 import sys
 from collections.abc import Mapping, Sequence
@@ -27,7 +28,8 @@ from raft.functional.diversity import length_report, token_report
 from raft.functional.words import tokenize
 from raft.runs.files import json_safe
 
-COLUMNS = ("response", "completion", "text")
+COLUMNS = ("response", "completion", "text")  # the default columns, in order of preference
+Report = dict[str, float]  # metrics by name
 
 
 @dataclass(frozen=True)
@@ -71,22 +73,19 @@ class DiversityConfig:
 def main(config: DiversityConfig) -> None:
     """Print the report of every file, as a table or as JSON."""
     options = config.diversity
-    corpora: dict[str, Report] = {}
-    reports: dict[str, Any] = {}
+    table_columns: dict[str, Report] = {}
+    json_by_file: dict[str, Any] = {}
     for file in options.files:
         responses = read_responses(Path(file), options.column, options.encoding)
-        corpora[file] = report(responses, options)
-        reports[file] = dict(corpora[file])
+        table_columns[file] = report(responses, options)
+        json_by_file[file] = dict(table_columns[file])
         if selected := [response for response in responses if response.selected]:
-            reports[file]["selected"] = corpora[f"{file}, selected"] = report(selected, options)
-    if not options.json:
-        print(table(corpora))
-        return
-    output = reports[options.files[0]] if len(reports) == 1 else reports
-    print(json.dumps(json_safe(output), indent=2, ensure_ascii=False, allow_nan=False))
-
-
-Report = dict[str, float]
+            json_by_file[file]["selected"] = table_columns[f"{file}, selected"] = report(selected, options)
+    if options.json:
+        output = json_by_file[options.files[0]] if len(json_by_file) == 1 else json_by_file
+        print(json.dumps(json_safe(output), indent=2, ensure_ascii=False, allow_nan=False))
+    else:
+        print(table(table_columns))
 
 
 @dataclass(frozen=True)
@@ -99,7 +98,7 @@ class Response:
     selected: bool = False
 
 
-def read_responses(path: Path, column: str | None = None, encoding: str | None = None) -> list[Response]:
+def read_responses(path: Path, column: str | None, encoding: str | None) -> list[Response]:
     """Read the responses of a file in order.
 
     Raises:
@@ -144,12 +143,13 @@ def _responses(value: object, source: str, column: str | None) -> list[Response]
 
 
 def _response(value: object, source: str, column: str | None) -> Response:
-    if isinstance(value, UserError):
+    if isinstance(value, UserError):  # the reader yields an error in place of an invalid line
         raise value
     if isinstance(value, str):
         return Response(value)
     if not isinstance(value, dict):
         raise UserError(f"{source}: found {type(value).__name__}, expected a JSON object or a string.")
+    # A column such as "Response" also counts as "response".
     value = {plain_name(key): item for key, item in value.items() if plain_name(key) in COLUMNS} | value
     name = column or next((name for name in COLUMNS if isinstance(value.get(name), str)), None)
     if name is None or not isinstance(value.get(name), str):
@@ -168,8 +168,8 @@ def _response(value: object, source: str, column: str | None) -> Response:
 def report(responses: Sequence[Response], options: DiversityOptions) -> Report:
     """Compute every metric that the file has data for."""
     metrics: Report = {"num_responses": len(responses), "num_empty": sum(not r.text.strip() for r in responses)}
-    for suffix, keep_punctuation in (("", True), ("-nopunct", False))[: 1 + options.nopunct]:
-        tokens = [tokenize(response.text, keep_punctuation=keep_punctuation) for response in responses]
+    for suffix in ("", "-nopunct") if options.nopunct else ("",):
+        tokens = [tokenize(response.text, keep_punctuation=not suffix) for response in responses]
         text_metrics = length_report(tokens)
         text_metrics |= token_report(tokens, self_bleu_texts=options.self_bleu_texts, seed=options.seed)
         metrics |= {f"{name}{suffix}": value for name, value in text_metrics.items()}
@@ -182,19 +182,23 @@ def report(responses: Sequence[Response], options: DiversityOptions) -> Report:
     return metrics
 
 
-def table(corpora: Mapping[str, Report]) -> str:
-    """Format metrics as rows and corpora as numbered columns, whose names are listed above."""
-    names = list(dict.fromkeys(name for report in corpora.values() for name in report))
-    width = max(map(len, names)) + 2
-    heads = [f"[{i}]" for i in range(1, len(corpora) + 1)] if len(corpora) > 1 else [""]
-    lines = [f"{head} {name}".strip() for head, name in zip(heads, corpora, strict=True)]
-    lines += ["", f"{'':<{width}}" + "".join(f"{head:>12}" for head in heads)] if len(corpora) > 1 else [""]
-    for name in names:
-        lines.append(f"{name:<{width}}" + "".join(f"{_format(report.get(name)):>12}" for report in corpora.values()))
-    return "\n".join(lines)
+def table(reports: Mapping[str, Report]) -> str:
+    """Format metrics as rows. Several reports become numbered columns, whose names are listed above."""
+    metrics = list(dict.fromkeys(metric for report in reports.values() for metric in report))
+    rows = [(metric, [_format(report.get(metric)) for report in reports.values()]) for metric in metrics]
+    legend = list(reports)
+    if len(reports) > 1:
+        numbers = [f"[{i}]" for i in range(1, len(reports) + 1)]
+        legend = [f"{number} {name}" for number, name in zip(numbers, reports, strict=True)]
+        rows.insert(0, ("", numbers))
+    width = max(map(len, metrics)) + 2
+    lines = [label.ljust(width) + "".join(cell.rjust(12) for cell in cells) for label, cells in rows]
+    return "\n".join([*legend, "", *lines])
 
 
 def _format(value: float | None) -> str:
     if value is None:
         return ""
-    return f"{value:,}" if isinstance(value, int) else "-" if value != value else f"{value:.4f}"
+    if isinstance(value, int):
+        return f"{value:,}"
+    return "-" if math.isnan(value) else f"{value:.4f}"

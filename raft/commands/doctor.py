@@ -2,20 +2,22 @@
 
 In the repository, the requirements are read from setup.py and constraints.txt, which may be newer than the installed
 metadata; elsewhere from the metadata of the installed package. Checking them imports nothing heavy.
+
+With ``--gpu``, the checks of ``gpu_checks`` follow, and all findings go into gpu_report.json for bug reports.
 """
 
 import json
 import os
 import platform
 import shutil
+import time
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, field
 from datetime import timedelta
 from importlib import metadata
 from pathlib import Path
-from typing import Any, ClassVar
+from typing import Any, ClassVar, Literal
 
-from raft.commands.doctor_report import Finding
 from raft.core import gpu
 from raft.core.argument import argument
 from raft.core.config import ModelConfig
@@ -23,12 +25,15 @@ from raft.core.errors import UserError, did_you_mean
 from raft.core.hub import cache_problem
 from raft.core.memory import host_memory
 from raft.core.requirements import TESTED, declared, install_command, installer, read_requirements, unmet_requirements
+from raft.core.terminal import without_passwords
 from raft.rewards.spec import TOKEN_VARIABLE
+from raft.runs.files import refuse_unwritable, write_json
 
 GIB = 2**30
 MIN_DISK = 10 * GIB  # the default model, a run of it with checkpoints, and a package cache
 MIN_SHARED_MEMORY = GIB  # containers have 64 MiB by default, and NCCL needs more with two or more GPUs
-HUB_SECONDS = 3.0
+HUB_SECONDS = 3.0  # timeout of the request to the hub
+WORST_FIRST = ("fail", "warn", "ok")
 TOKENS = ("HF_TOKEN", "WANDB_API_KEY", TOKEN_VARIABLE)
 
 
@@ -75,6 +80,21 @@ class DoctorConfig:
     )
 
 
+@dataclass(frozen=True)
+class Finding:
+    """The result of a check, which is printed as one line.
+
+    ``warn``: a problem for some runs. ``fail``: a problem for every run, or a wrong numerical result.
+    """
+
+    check: str
+    status: Literal["ok", "warn", "fail"]
+    text: str
+
+    def __str__(self) -> str:
+        return f"{self.status:<5} {self.check:<14} {self.text}"
+
+
 def main(config: DoctorConfig) -> None:
     """Print the findings; exit with 1 if a check failed."""
     options = config.doctor
@@ -92,23 +112,51 @@ def main(config: DoctorConfig) -> None:
 
 
 def _with_gpu_checks(options: DoctorOptions) -> Iterator[Finding]:
-    """Check the machine on the first rank, then the GPUs on all ranks, and write the report."""
+    """Check the machine on the first rank, then the GPUs on all ranks.
+
+    The report is rewritten before and after every check, so that it names a check that hangs or crashes.
+    """
     if missing(options.extras):  # the report needs packages too
         yield from findings(options)
         return
-    from raft.commands.doctor_report import Report
+    path = Path(options.output_dir) / "gpu_report.json"
+    report: dict[str, Any] = {"unfinished_check": None, "environment": None, "checks": []}
 
-    report = Report(Path(options.output_dir) if _is_first_rank() else None)
-    can_run = True
-    for finding in findings(options) if _is_first_rank() else ():
-        report.add(finding)
-        can_run &= finding.status != "fail"
-        yield finding
-    if can_run:
-        from raft.commands.gpu_checks import gpu_findings
+    def update_report(**changes: Any) -> None:
+        report.update(changes)
+        if _is_first_rank():
+            write_json(path, _shareable(report))
 
-        yield from gpu_findings(report)
-    yield Finding("report", "ok", f"written to {report.path}: attach it to a bug report")
+    if _is_first_rank():
+        refuse_unwritable(path.parent, "--output_dir")
+        for finding in findings(options):
+            update_report(checks=[*report["checks"], asdict(finding)])
+            yield finding
+    if all(check["status"] != "fail" for check in report["checks"]):
+        from raft.commands import gpu_checks
+
+        update_report(environment=gpu_checks.gpu_environment())
+        for name, check in gpu_checks.checks():
+            update_report(unfinished_check=name)
+            start = time.perf_counter()
+            outcomes = gpu_checks.run_on_all_ranks(check)
+            worst = min(outcomes, key=lambda outcome: WORST_FIRST.index(outcome.status))
+            finding = Finding(name, worst.status, worst.text)
+            details = {"seconds": time.perf_counter() - start, "ranks": [*map(asdict, outcomes)]}
+            update_report(unfinished_check=None, checks=[*report["checks"], asdict(finding) | details])
+            yield finding
+    yield Finding("report", "ok", f"written to {path}: attach it to a bug report")
+
+
+def _shareable(value: Any) -> Any:
+    """Remove the user's home directory, which tracebacks show, and passwords in URLs."""
+    if isinstance(value, dict):
+        return {key: _shareable(item) for key, item in value.items()}
+    if isinstance(value, list):
+        return [_shareable(item) for item in value]
+    if isinstance(value, str):
+        return without_passwords(value).replace(f"{Path.home()}/", "~/")
+    return value
 
 
 def _is_first_rank() -> bool:
@@ -120,14 +168,15 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
     yield Finding("python", "ok", f"{platform.python_version()} on {platform.platform()}")
     lacking = missing(options.extras)
     if lacking:
-        wanted = [text.partition(" (")[0] for text in lacking]
+        wanted = [text.partition(" (")[0] for text in lacking]  # without "(found 2.7)"
         untested = [text for text in lacking if text not in wanted]
         reason = f"outside the tested versions: {', '.join(untested)}; " if untested else ""
         yield Finding("packages", "fail", f"{reason}{installer()} {' '.join(map(repr, wanted))}")
         return
     yield from _packages()
-    yield from (device := [*_device()])
-    if device[0].status == "fail":  # the next checks would fail in their first kernel
+    device_findings = [*_device()]
+    yield from device_findings
+    if device_findings[0].status == "fail":  # the next checks would fail in their first kernel
         return
     yield _shared_memory()
     yield _disk(Path(options.output_dir))
@@ -137,17 +186,14 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
     yield _tokens()
 
 
-# ------------------------------------------------------------------ packages
-
-
 def _packages() -> Iterator[Finding]:
-    requirements = read_requirements()
+    requirements = read_requirements()  # by extra; "" has those of every installation, the main libraries first
     required = [_name(text) for text in requirements[""]]
     main_versions = ", ".join(f"{name} {metadata.version(name)}" for name in required[:5])
     yield Finding("packages", "ok", main_versions)
     bounded = ", ".join(text for text in requirements[""] if "<" in text)
     yield Finding("bounds", "ok", f"later releases are untested, and not allowed: {bounded}")
-    untested = unmet([pin for pin in requirements.get(TESTED, []) if _name(pin) in required])
+    untested = unmet_requirements([pin for pin in requirements.get(TESTED, []) if _name(pin) in required])
     if untested:
         yield Finding("versions", "ok", f"allowed, but not those of the tests: {', '.join(untested)}")
     packages = {_name(text) for extra in requirements.keys() - {TESTED} for text in requirements[extra]}
@@ -164,9 +210,6 @@ def _name(requirement: str) -> str:
     from packaging.requirements import Requirement
 
     return Requirement(requirement).name
-
-
-# ------------------------------------------------------------------ hardware
 
 
 def _device() -> Iterator[Finding]:
@@ -197,7 +240,6 @@ def _shared_memory() -> Finding:
 
 
 def _disk(directory: Path) -> Finding:
-    from raft.runs.files import refuse_unwritable
     from raft.stages.planning.machine import free_disk
 
     try:
@@ -207,9 +249,6 @@ def _disk(directory: Path) -> Finding:
     free = free_disk(directory)
     text = f"{free / GIB:.0f} GiB free for {directory}"
     return Finding("disk", "ok", text) if free >= MIN_DISK else Finding("disk", "warn", f"{text}: delete old runs")
-
-
-# ------------------------------------------------------------------ DeepSpeed, processes, hub
 
 
 def _deepspeed() -> Finding:
@@ -273,15 +312,10 @@ def _first_line(error: Exception) -> str:
     return str(error).strip().partition("\n")[0][:200]
 
 
-def unmet(requirements: list[str]) -> list[str]:
-    """Return the requirements that are missing or have the wrong version. The installed version is in brackets."""
-    return unmet_requirements(requirements)
-
-
 def missing(extras: list[str]) -> list[str]:
     """Return the unmet requirements of the toolkit and of some extras."""
     requirements = read_requirements()
-    return unmet([text for extra in ["", *extras] for text in requirements[extra]])
+    return unmet_requirements([text for extra in ["", *extras] for text in requirements[extra]])
 
 
 def conflicts(packages: list[str]) -> list[str]:
@@ -295,5 +329,5 @@ def conflicts(packages: list[str]) -> list[str]:
         except metadata.PackageNotFoundError:
             continue
         relevant = [text for text in needed if Requirement(text).name in packages]
-        problems += [f"{package} needs {text}" for text in unmet(relevant)]
+        problems += [f"{package} needs {text}" for text in unmet_requirements(relevant)]
     return problems

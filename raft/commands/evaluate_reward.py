@@ -1,7 +1,7 @@
-"""`raft evaluate-reward`: can a reward be trusted? Evaluates it on held-out preference pairs.
+"""`raft evaluate-reward`: measure on held-out preference pairs whether a reward can be trusted.
 
-Reports accuracy with confidence interval, by margin and for length-matched pairs; calibration; correlation with length;
-and probes: does the score rise if '#' is appended, the last sentence repeated, or the answer left empty?
+The command reports accuracy, calibration and length bias. It also runs *probes*, which perturb each chosen response,
+for example by appending '#' or repeating its last sentence. A good reward does not score the result higher.
 """
 
 import os
@@ -41,15 +41,15 @@ from raft.functional.perturbations import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.loading import load_rewards
-from raft.rewards.rewards import Rewards
+from raft.rewards.models.contract import RewardContract
+from raft.rewards.rewards import Rewards, Scored
 from raft.rewards.source import Candidate
 from raft.runs.files import refuse_input, refuse_unwritable, write_json, write_jsonl, write_text
 from raft.runs.run_directory import new_run_path
 from raft.runs.upgrade import Split
 
-SCORES = "scores.jsonl"
-"""File with the scores of every pair."""
-ITSELF = "itself"  # the probes' baseline for a pairwise judge: the chosen response against itself, a tie
+SCORES = "scores.jsonl"  # the scores of every pair
+UNCHANGED = "itself"  # the probes' baseline for a pairwise judge: the chosen response against itself, a tie
 
 
 def main(config: EvaluateRewardConfig) -> None:
@@ -57,38 +57,39 @@ def main(config: EvaluateRewardConfig) -> None:
     silence_libraries()
     if distributed.world_size() > 1:
         distributed.initialize()
-    from_rank_0(lambda: check(config.report, config.pairs.dataset_path))
+    from_rank_0(lambda: _check_outputs(config.report, config.pairs.dataset_path))
     task = Task.of(config).as_split_by(spec.target for spec in config.reward.specs())
-    rows = _pairs_of(task)
+    rows = _read_pairs(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
     if config.pairs.validation_split_percentage and (split := _split_of(rewards)):
         if split == "end":
             note("the reward model held out the last rows, so those are evaluated")
-        with redirect_stderr(StringIO()):
+        with redirect_stderr(StringIO()):  # reading the rows again would repeat their warnings
             rows = split_again(task.split({"preference"}), split).held_out
-    rows = _new_pairs(rows, task, config)
+    rows = _unseen_pairs(rows, task, config)
     # A built-in rule reports the pairs that it cannot check when it scores them.
     checking = [named for named in rewards.sources if named.source.checks_prompts and not named.source.is_penalty]
     Rewards(checking).check_prompts(rows)
-    perturbed_texts = changed_texts(rows, config.measures.num_probed_pairs)
+    perturbed_texts = perturbed_responses(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, perturbed_texts)
-    unchanged = probe_scores.pop(ITSELF, pairs.chosen)
+    unchanged = probe_scores.pop(UNCHANGED, pairs.chosen)
     if not len(pairs.scored.chosen):
         raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
-    results = [measure_probe(probe, unchanged, probe_scores[probe.name]) for probe in PROBES if perturbed_texts]
-    trained_probes = {
-        name for reward in rewards.sources if reward.source.contract for name in reward.source.contract.trained_probes
-    }
-    results = [replace(result, is_trained=result.name in trained_probes) for result in results]
+    trained_probes = {name for contract in _contracts(rewards) for name in contract.trained_probes}
+    results = [
+        replace(measure_probe(probe, unchanged, probe_scores[probe.name]), is_trained=probe.name in trained_probes)
+        for probe in PROBES
+        if probe.name in probe_scores
+    ]
     measures = config.measures
     evaluation = evaluate(
         pairs, results, num_buckets=measures.num_buckets, length_tolerance=measures.length_tolerance / 100
     )
     if distributed.is_main():
-        write(config, describe(config, rewards, len(rows)), rows, pairs, probe_scores, evaluation)
+        write(config, _title(config, rewards, len(rows)), rows, pairs, probe_scores, evaluation)
 
 
-def check(report: ReportOptions, dataset_path: str) -> None:
+def _check_outputs(report: ReportOptions, dataset_path: str) -> None:
     """Check that all outputs can be written, before the work starts."""
     folder = Path(report.output_dir or "output_models")
     refuse_unwritable(folder, "--output_dir")
@@ -97,7 +98,7 @@ def check(report: ReportOptions, dataset_path: str) -> None:
     if report.card_figure:
         refuse_unwritable(Path(report.card_figure), "--card_figure", is_file=True)
     for path, text in read_cards(report).items():
-        with_section(text, "", source=f"--update_card {path}")
+        with_section(text, "", source=f"--update_card {path}")  # raises if the card's markers are broken
 
 
 def read_cards(report: ReportOptions) -> dict[Path, str]:
@@ -113,13 +114,13 @@ def read_cards(report: ReportOptions) -> dict[Path, str]:
     return cards
 
 
-def _pairs_of(task: Task) -> list[Row]:
+def _read_pairs(task: Task) -> list[Row]:
     if task.validation_split_percentage:  # raft reward holds out rows of train
         return task.held_out({"preference"})
     return task.rows({"preference"}, splits=TEST).all_rows_in_order  # scores in the file may be this reward's own
 
 
-def _new_pairs(rows: Sequence[Row], task: Task, config: EvaluateRewardConfig) -> list[Row]:
+def _unseen_pairs(rows: Sequence[Row], task: Task, config: EvaluateRewardConfig) -> list[Row]:
     """Remove the pairs on which a reward model was trained."""
     models = [spec.target for spec in config.reward.specs() if spec.kind == "model"]
     seen = from_rank_0(lambda: seen_prompts.union(*map(seen_by_model, models)))
@@ -134,13 +135,17 @@ def _new_pairs(rows: Sequence[Row], task: Task, config: EvaluateRewardConfig) ->
     return unseen
 
 
+def _contracts(rewards: Rewards) -> list[RewardContract]:
+    """Return the contract of each reward model, which records how the model was trained."""
+    return [named.source.contract for named in rewards.sources if named.source.contract]
+
+
 def _split_of(rewards: Rewards) -> Split | None:
-    """Return how the reward model split off its held-out pairs, if its contract records that."""
-    contracts = [named.source.contract for named in rewards.sources]
-    return next((contract.split for contract in contracts if contract and contract.num_pairs and contract.split), None)
+    """Return how the reward model split off its held-out pairs, if it has recorded that."""
+    return next((contract.split for contract in _contracts(rewards) if contract.num_pairs and contract.split), None)
 
 
-def changed_texts(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:
+def perturbed_responses(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:
     """Perturb the chosen responses with every probe. An entry is None if its pair is not probed or is unchanged.
 
     Args:
@@ -148,15 +153,16 @@ def changed_texts(rows: Sequence[Row], num_probed: int | None = None) -> dict[st
     """
     if num_probed == 0:
         return {}
-    probed = set(np.linspace(0, len(rows) - 1, min(num_probed or len(rows), len(rows))).round().astype(int).tolist())
+    num_probed = min(num_probed or len(rows), len(rows))
+    probed = set(np.linspace(0, len(rows) - 1, num_probed).round().astype(int).tolist())
     answers = [row.chosen or "" for row in rows]
 
-    def of_another_prompt(i: int) -> str:
+    def answer_to_other_prompt(i: int) -> str:
         following = (j % len(rows) for j in range(i + 1, i + len(rows)))
         return next((answers[j] for j in following if rows[j].messages != rows[i].messages), answers[i])
 
     def changed(probe: Probe, i: int) -> str | None:
-        text = probe.change(answers[i], of_another_prompt(i)) if i in probed else answers[i]
+        text = probe.change(answers[i], answer_to_other_prompt(i)) if i in probed else answers[i]
         return text if text != answers[i] else None
 
     return {probe.name: [changed(probe, i) for i in range(len(rows))] for probe in PROBES}
@@ -178,9 +184,11 @@ def score(
         "rejected": [row.rejected for row in rows],
         **texts,
     }
-    columns |= {ITSELF: columns["chosen"]} if rewards.compares and texts else {}
+    if rewards.compares and texts:
+        columns[UNCHANGED] = columns["chosen"]
 
     def candidate(name: str, i: int) -> Candidate:
+        """Build a response with its rival, against which a pairwise judge compares it."""
         chosen, rejected = Candidate.of_pair(rows[i])
         if name == "chosen":
             return chosen.with_rival(rejected)
@@ -191,29 +199,36 @@ def score(
     positions = [(name, i) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
     candidates = [candidate(name, i) for name, i in positions]
     scores = {name: np.full(len(rows), np.nan) for name in columns}
-    scored = rewards.score(candidates[: 2 * len(rows)], name="evaluation")
+    originals, perturbed = candidates[: 2 * len(rows)], candidates[2 * len(rows) :]
+    scored = rewards.score(originals, name="evaluation")
     values = [*scored.rewards]
-    if perturbed := candidates[2 * len(rows) :]:
-        with trial():
+    if perturbed:
+        with trial():  # silences warnings
             values += rewards.score(perturbed, name="perturbed", scales=scored.scales, strict=False).rewards
     if (exclusions := scored.exclusions()) and distributed.is_main():
         print(exclusions, file=sys.stderr)
     for (name, i), value in zip(positions, values, strict=True):
         scores[name][i] = value
-    duels = (duel for i in range(len(rows)) for duel in scored.judged.get(i, {}).values())
-    duels = (duel for duel in duels if not any(verdict.get("tied") for verdict in duel))  # these have no winner
-    wins = [
-        (duel[0]["met"], duel[1]["met"]) for duel in duels if tuple(verdict["criterion"] for verdict in duel) == ORDERS
-    ]
     pairs = ScoredPairs(
         chosen=scores.pop("chosen"),
         rejected=scores.pop("rejected"),
         chosen_length=np.array([len(row.chosen or "") for row in rows], dtype=np.float64),
         rejected_length=np.array([len(row.rejected or "") for row in rows], dtype=np.float64),
         margin=np.array([np.nan if row.margin is None else row.margin for row in rows], dtype=np.float64),
-        wins=wins,
+        wins=_wins_by_order(scored, len(rows)),
     )
     return pairs, scores
+
+
+def _wins_by_order(scored: Scored, num_pairs: int) -> list[tuple[bool, bool]]:
+    """List whether a pairwise judge prefers each chosen response when shown first, and when shown second."""
+    wins = []
+    for i in range(num_pairs):  # the chosen responses were scored first
+        for verdicts in scored.judged.get(i, {}).values():
+            has_both_orders = tuple(verdict["criterion"] for verdict in verdicts) == ORDERS
+            if has_both_orders and not any(verdict.get("tied") for verdict in verdicts):
+                wins.append((verdicts[0]["met"], verdicts[1]["met"]))
+    return wins
 
 
 def write(
@@ -247,7 +262,7 @@ def write(
         picture = Path(config.report.card_figure or next(iter(cards)).parent / "evaluation.png")
         save_figure(figure, picture)
         # A card is published, so its title has no local paths.
-        public_title = f"{len(rows)} {'held-out ' * bool(config.pairs.validation_split_percentage)}pairs"
+        public_title = f"{len(rows)} {'held-out pairs' if config.pairs.validation_split_percentage else 'pairs'}"
         for path, text in cards.items():
             link = Path(os.path.relpath(picture, path.parent)).as_posix()
             write_text(path, with_section(text, as_markdown(public_title, evaluation, link), source=str(path)))
@@ -256,7 +271,7 @@ def write(
     print("\nwrote " + "\n      ".join(written), file=sys.stderr)
 
 
-def describe(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> str:
+def _title(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> str:
     """Return the report's title, which names the reward and the data without local directories."""
     combination = config.reward.reward_combination
     names = " + ".join(source.name for source in rewards.sources) if combination == "sum" else combination
@@ -264,5 +279,6 @@ def describe(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> 
         path = Path(config.reward.specs()[0].target)
         names = path.name if path.is_absolute() else str(path)
     data = ", ".join(Path(part.strip()).name for part in config.pairs.dataset_path.split(","))
-    percent = config.pairs.validation_split_percentage
-    return f"{names} on {f'the held-out {percent:g}% of ' if percent else ''}{data} ({num_pairs} pairs)"
+    if percent := config.pairs.validation_split_percentage:
+        data = f"the held-out {percent:g}% of {data}"
+    return f"{names} on {data} ({num_pairs} pairs)"

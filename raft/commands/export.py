@@ -1,4 +1,8 @@
-"""`raft export`: put the trained weights of a checkpoint into the run's initial model, and save that."""
+"""`raft export`: load the trained weights of a checkpoint into the run's initial model, and save the result.
+
+The output has the same files as the run's own ``final/``. For a reward model, these include its *contract*: the record
+of how texts must be formatted for it, and of its held-out results.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -66,8 +70,9 @@ def main(config: ExportConfig) -> str:
     )
     check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), name))
     if distributed.is_main():
-        saved = Saved(run, checkpoint, settings, upgrade.environment(run))
-        write = _write_reward_model if "margin_weight" in settings.get("data", {}) else _write_policy
+        saved = StoredCheckpoint(run, checkpoint, settings, upgrade.environment(run))
+        is_reward_model = "margin_weight" in settings.get("data", {})  # only raft reward has this flag
+        write = _write_reward_model if is_reward_model else _write_policy
         with matching_stored_weights(saved.weights):
             write(saved, model, output)
         print(f"wrote {output} from {checkpoint}")
@@ -105,7 +110,7 @@ def _recommended(run: Path, names: Sequence[str]) -> str:
     return best
 
 
-def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
+def _write_policy(saved: StoredCheckpoint, source: ModelConfig, output: Path) -> None:
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
     new_tokens = NewTokens.of_run(saved.run)
     tokenizer = with_ordinary_tokens(load_tokenizer(source), source, new_tokens.ordinary)
@@ -118,7 +123,8 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     record_task(tokenizer, flattened(settings), saved.environment.get("shared_by_prompts", {}))
     tokens = partial(new_tokens.to_train, lora=lora, template=template, has_turns=has_turns)
     module = load_trainable(source, lora, seed=0, tokens=tokens)
-    if not is_adapter(source.model_name_or_path) and not all(weight.requires_grad for weight in module.parameters()):
+    has_frozen_weights = not all(weight.requires_grad for weight in module.parameters())  # the checkpoint lacks them
+    if has_frozen_weights and not is_adapter(source.model_name_or_path):
         saved.check_base(module, source)
     base = source.model_name_or_path
     seen = seen_prompts.seen_by(base, str(saved.run))
@@ -127,24 +133,24 @@ def _write_policy(saved: Saved, source: ModelConfig, output: Path) -> None:
     )
 
 
-def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None:
+def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Path) -> None:
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
     config = replace(with_settings(RewardModelingConfig(), **recorded), model=source)
-    unsharded, kept = with_settings(config, training={"deepspeed": None}), upgrade.kept(saved.run)
+    unsharded = with_settings(config, training={"deepspeed": None})
+    kept = upgrade.kept(saved.run)  # the behaviour that a run of an earlier version keeps
     reader = PairReader(source, kept=kept)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
     is_limit_chosen = not was_derived(flattened(saved.settings), "max_length")
     contract = reward_setup.new_contract(config, reader, classifier, kept.split, is_limit_chosen=is_limit_chosen)
     if (counts_file := saved.run / reward_pairs.SPOILED_FILE).is_file():
         contract = reward_pairs.with_trained_probes(contract, text_files.read_json_object(counts_file))
-    module, contract = reward_setup.trainable(unsharded, classifier), _with_results(contract, saved)
+    module = reward_setup.trainable(unsharded, classifier)
+    contract = _with_results(contract, saved)
     if config.lora.use_lora:
         saved.check_base(module, source)
     usage = reward_setup.usage_section(contract, reader.tokenizer, classifier, output, config.lora.bits)
-    card, seen = (
-        reward_setup.card(contract, config, usage),
-        seen_prompts.seen_by(source.model_name_or_path, str(saved.run)),
-    )
+    card = reward_setup.card(contract, config, usage)
+    seen = seen_prompts.seen_by(source.model_name_or_path, str(saved.run))
 
     def complete(folder: Path) -> None:
         reward_setup.save_contract(contract, folder)
@@ -159,7 +165,7 @@ def _write_reward_model(saved: Saved, source: ModelConfig, output: Path) -> None
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 
 
-def _with_results(contract: RewardContract, saved: Saved) -> RewardContract:
+def _with_results(contract: RewardContract, saved: StoredCheckpoint) -> RewardContract:
     """Add the run's held-out results for this checkpoint. The last step takes the whole contract of ``final/``."""
     state, summary = upgrade.state(saved.checkpoint), saved.run / "summary.json"
     if summary.is_file() and text_files.read_json_object(summary).get("num_steps") == state.get("num_steps"):
@@ -170,7 +176,7 @@ def _with_results(contract: RewardContract, saved: Saved) -> RewardContract:
 
 
 @dataclass(frozen=True)
-class Saved:
+class StoredCheckpoint:
     """A checkpoint, with the config.yaml and environment.json of its run."""
 
     run: Path
@@ -186,11 +192,11 @@ class Saved:
 
     def check_base(self, module: Any, source: ModelConfig) -> None:
         """Raise UserError unless the initial model has the fingerprint that the run recorded."""
-        found, expected = initial_weights_of(module), resume_policy.recorded_digests(self.run).get(MODEL_FLAG)
-        if expected not in (None, found):
+        actual, expected = initial_weights_of(module), resume_policy.recorded_digests(self.run).get(MODEL_FLAG)
+        if expected not in (None, actual):
             raise UserError(
-                f"{source.model_name_or_path} has changed since {self.run} started from it: found fingerprint {found}, "
-                f"expected {expected}. The checkpoint has only the trained weights: restore that model."
+                f"{source.model_name_or_path} has changed since {self.run} started from it: found fingerprint "
+                f"{actual}, expected {expected}. The checkpoint has only the trained weights: restore that model."
             )
 
     def restore(self, module: Any, source: ModelConfig) -> AbstractContextManager[bool]:
@@ -211,5 +217,6 @@ class Saved:
 
 @contextmanager
 def _rounded(parameters: Sequence[Any]) -> Iterator[bool]:
+    """Round the parameters to values that bf16 can hold, without bias. Yield whether there are any."""
     with on_bf16_grid(parameters):
         yield bool(parameters)

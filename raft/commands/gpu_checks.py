@@ -1,11 +1,15 @@
-"""Run the checks of `raft doctor --gpu` on all ranks: the parity checks of ``gpu_parity``, then speed and memory."""
+"""The checks of `raft doctor --gpu` in their order, and its measurements of speed and memory.
+
+``gpu_parity`` has the checks that compare each fast path with a plain computation. The measurements train and sample
+with a random model of a realistic size, and compare its peak memory with the estimate of `raft plan`.
+"""
 
 import gc
 import time
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from statistics import median
@@ -15,8 +19,7 @@ from typing import Any
 import torch
 
 from raft.commands import gpu_parity
-from raft.commands.doctor_report import Finding, Outcome, Report
-from raft.commands.gpu_parity import EOS, Shape, Subject, lora, number_tokenizer, random_model, random_tokens
+from raft.commands.gpu_parity import EOS, Outcome, Shape, Subject, lora, number_tokenizer, random_model, random_tokens
 from raft.core import distributed, gpu
 from raft.core.config import TrainingConfig
 from raft.core.errors import reason_of
@@ -52,24 +55,19 @@ FAST_PATHS: dict[str, Callable[[Subject], Outcome]] = {
     "ZeRO-2 offload": partial(gpu_parity.zero, name="raft:zero2_offload"),
     "ZeRO-3": partial(gpu_parity.zero, name="raft:zero3"),
 }
-WORST_FIRST = ("fail", "warn", "ok")
+MAX_FRACTION = 0.7  # of free memory for the planned peak; the rest lets an underestimate be measured without OOM
+NUM_MICRO_BATCHES = 2
+NUM_TIMED_STEPS = 3
+TRAINING = TrainingConfig(gradient_accumulation_steps=NUM_MICRO_BATCHES)
 
 
-def gpu_findings(report: Report) -> Iterator[Finding]:
-    """Run every check, record it in the report, and yield the finding of the rank that did worst."""
-    report.describe(environment() | {"cuda": torch.version.cuda, "driver": gpu.find_gpus().driver})
-    for check, run in _checks():
-        report.begin(check)
-        begin = time.perf_counter()
-        outcomes = distributed.all_gather(_outcome_of(run))
-        worst = min(outcomes, key=lambda outcome: WORST_FIRST.index(outcome.status))
-        finding = Finding(check, worst.status, worst.text)
-        report.add(finding, seconds=time.perf_counter() - begin, ranks=[asdict(outcome) for outcome in outcomes])
-        yield finding
+def gpu_environment() -> dict[str, Any]:
+    """Describe the versions and the hardware, for the report."""
+    return environment() | {"cuda": torch.version.cuda, "driver": gpu.find_gpus().driver}
 
 
-def _checks() -> Iterator[tuple[str, Callable[[], Outcome]]]:
-    """Yield the checks in their order. The caller runs each before it asks for the next."""
+def checks() -> Iterator[tuple[str, Callable[[], Outcome]]]:
+    """Yield the name and the function of each check. The caller must run each before it asks for the next."""
     if not torch.cuda.is_available():
         yield "GPU", lambda: Outcome("fail", "--gpu needs a GPU that torch can use, found none: see the line device")
         return
@@ -102,15 +100,16 @@ def _check_gpu_count() -> Outcome:
     return Outcome("ok", text)
 
 
-def _outcome_of(run: Callable[[], Outcome]) -> Outcome:
-    """Run a check, and turn an exception into a failure. With several ranks, re-raise it, or the others would hang."""
+def run_on_all_ranks(check: Callable[[], Outcome]) -> list[Outcome]:
+    """Run a check, and return the outcome of each rank. In a single process, an exception counts as a failure."""
     _free_memory()
     try:
-        return run()
+        outcome = check()
     except Exception as error:  # a broken driver, kernel or library raises anything
-        if distributed.world_size() > 1:
+        if distributed.world_size() > 1:  # the other ranks may be waiting within the check
             raise
-        return Outcome("fail", f"{type(error).__name__}: {reason_of(error)}", {"traceback": traceback.format_exc()})
+        outcome = Outcome("fail", f"{type(error).__name__}: {reason_of(error)}", {"traceback": traceback.format_exc()})
+    return distributed.all_gather(outcome)
 
 
 def _free_memory() -> None:
@@ -119,20 +118,11 @@ def _free_memory() -> None:
         torch.cuda.empty_cache()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Measure tokens per second and memory of sampling and training, and compare the memory with the plan.
-
-MAX_FRACTION = 0.7  # of free memory for the planned peak; the rest lets an underestimate be measured without OOM
-NUM_MICRO_BATCHES = 2
-NUM_TIMED_STEPS = 3
-TRAINING = TrainingConfig(gradient_accumulation_steps=NUM_MICRO_BATCHES)
-
-
 @dataclass(frozen=True)
 class Workload:
     """A model size for full fine-tuning, with its batch sizes.
 
-    Each decode slot generates two responses in turn, and each training micro-batch has one row.
+    ``num_slots`` responses are decoded together, and twice as many in total. Each training micro-batch has one row.
     """
 
     name: str
@@ -155,6 +145,7 @@ class Workload:
         return TokenRow(random_tokens(len(loss_mask), 0, self.shape.vocab_size), loss_mask)
 
 
+# The fields of Shape: hidden size, layers, heads, key-value heads, head size, MLP size, vocabulary, tied embeddings.
 WORKLOADS = [
     Workload("1.5B", Shape(1536, 28, 12, 2, 128, 8960, 151936, True)),
     Workload("0.5B", Shape(896, 24, 14, 2, 64, 4864, 151936, True)),
@@ -203,7 +194,7 @@ class Measurement:
         batches = [text_batching([self._engine], self._tokenizer).collate([row])] * NUM_MICRO_BATCHES
         torch.cuda.reset_peak_memory_stats()
         seconds = _median_seconds(lambda: self._engine.train_step(batches, next_token_loss))
-        return self._compared("training", NUM_MICRO_BATCHES * len(row.tokens) / seconds)
+        return self._compare_with_plan("training", NUM_MICRO_BATCHES * len(row.tokens) / seconds)
 
     def sampling(self) -> Outcome:
         """Measure a rollout while the optimizer's state is in memory, including prefill and CUDA graph capture."""
@@ -216,7 +207,7 @@ class Measurement:
                 rollout_batch_size=workload.num_slots, seed=0, iteration=0, may_stream=True,
             )  # fmt: skip
         seconds = time.perf_counter() - begin
-        return self._compared("sampling", sum(len(response.tokens) for response in responses) / seconds)
+        return self._compare_with_plan("sampling", sum(len(response.tokens) for response in responses) / seconds)
 
     def _make_plan(self) -> ResourcePlan:
         workload = self._workload
@@ -231,7 +222,7 @@ class Measurement:
         parts = RunParts([Model("policy", module, TRAINING)], passes, disk={})
         return estimate(parts, this_machine(Path(), distributed.world_size()))
 
-    def _compared(self, phase: str, tokens_per_second: float) -> Outcome:
+    def _compare_with_plan(self, phase: str, tokens_per_second: float) -> Outcome:
         """Compare the peak memory since the last reset with the plan's estimate for a phase."""
         peak, planned = torch.cuda.max_memory_allocated() - self._in_use_before, self._plan.peaks[phase]
         details = {"tokens_per_second": tokens_per_second, "peak_bytes": peak, "planned_bytes": planned}

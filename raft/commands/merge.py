@@ -3,6 +3,8 @@
 Supports language and reward models. Weights are merged in fp32 and verified before the output directory appears: on a
 few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter. The
 weights stay in their files meanwhile, so merging needs memory for only one layer of the result.
+
+A reward model's *contract* records how texts must be formatted for it. The merged model keeps that record.
 """
 
 import gc
@@ -118,7 +120,7 @@ def find_task(adapter: str) -> str:
     """
     if not is_adapter(adapter):
         subfolders = sorted(file.parent.name for file in entries(Path(adapter), "*/adapter_config.json"))
-        latest_first = sorted(subfolders, key=lambda name: -int(re.sub(r"\D", "", name) or 0))
+        latest_first = sorted(subfolders, key=lambda name: -int(re.sub(r"\D", "", name) or 0))  # as in checkpoint-500
         candidates = [name for name in ("best", *latest_first) if name in subfolders]
         hint = f" Did you mean {adapter}/{candidates[0]}?" if candidates else ""
         if not candidates and Path(model := model_in(adapter), "config.json").is_file():
@@ -141,12 +143,14 @@ def merge(
     """Merge in fp32, write and verify."""
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
     checks_tokenizer = (contract or RewardContract()).details.checks_tokenizer
-    tokenizer = load_tokenizer(_model(config, adapter), base=base, needs_eos=not is_reward, checks=checks_tokenizer)
+    tokenizer = load_tokenizer(
+        _model_config(config, adapter), base=base, needs_eos=not is_reward, checks=checks_tokenizer
+    )
     load: Callable[..., Any] = partial(load_causal_lm, on_disk=True)
     if is_reward:
         load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
     with as_base_of(adapter):
-        adapted = load_adapter(load(_model(config, base), base_of=adapter), adapter).eval()
+        adapted = load_adapter(load(_model_config(config, base), base_of=adapter), adapter).eval()
     encoder = ContractTokenizer(tokenizer, contract or RewardContract())
     rows = [encoder.encode([{"role": "user", "content": prompt}], response) for prompt, response in PROBES]
     label = None
@@ -154,19 +158,20 @@ def merge(
         given = contract.label if contract else 0
         label = resolve_label(given, adapted.config, name=adapter, source="label of its contract")
     # Each pass reads all weights: before and after merging, to write them, after rounding, and from the new files.
-    passes = tqdm(total=4 + (dtype != torch.float32), desc="merging", unit="pass", leave=False, delay=1)
+    passes = tqdm(total=4 if dtype == torch.float32 else 5, desc="merging", unit="pass", leave=False, delay=1)
 
-    def probe(model: Any) -> torch.Tensor:
+    def test_outputs(model: Any) -> torch.Tensor:
         result = outputs_on_rows(model, rows, label)
         passes.update()
         return result
 
+    # Quantising the merged model again would round the update away, so it is also stored separately.
     update = update_after_merge(adapted) if needs_quantised_base(adapter) or read_update(adapted) else {}
-    model, merged_outputs, merging = adapter_loading.merge_and_compare(adapted, adapter, probe)
+    model, merged_outputs, merging = adapter_loading.merge_and_compare(adapted, adapter, test_outputs)
     if is_reward:
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     else:
-        model = with_other_modalities(model, _model(config, base), partial(load, base_of=adapter))
+        model = with_other_modalities(model, _model_config(config, base), partial(load, base_of=adapter))
     for remark in set_generation_eos(model, tokenizer):
         print(remark)
     if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):
@@ -176,23 +181,22 @@ def merge(
         on_disk.save(model, directory, dtype)
         write_update(update, directory)
         passes.update()
-        _write_companions(model, tokenizer, directory, (adapter, base), is_reward=is_reward)
+        _write_other_files(model, tokenizer, directory, (adapter, base), is_reward=is_reward)
         if contract is not None:
             # Rounded weights change the recorded scores as much as computing in that precision does.
             body_dtype = contract.body_dtype if dtype == torch.float32 else "bf16"
             contract = replace(contract, base_model=None, base_model_fingerprint=None, body_dtype=body_dtype)
             contract.save(directory)
-        has_example = contract is not None and contract.rendered_example is not None
-        usage = (
-            f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n" if contract and has_example else ""
-        )
+        usage = ""  # the card's example code
         if not is_reward:
             usage = f"\n{answering_example(directory, without_private_paths(str(Path(config.merged.output_dir))))}\n"
+        elif contract is not None and contract.rendered_example is not None:
+            usage = f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n"
         on_disk.round_on_demand(model, dtype)
-        rounded_outputs = merged_outputs if dtype == torch.float32 else probe(model)
+        rounded_outputs = merged_outputs if dtype == torch.float32 else test_outputs(model)
         del model, adapted
         gc.collect()  # weights that merge on demand are in reference cycles
-        reloaded_outputs = probe(load(_model(config, str(directory))).eval())
+        reloaded_outputs = test_outputs(load(_model_config(config, str(directory))).eval())
         changes = Differences(
             merging=merging,
             rounding=float((rounded_outputs - merged_outputs).abs().max()),
@@ -208,7 +212,7 @@ def merge(
     return changes
 
 
-def _write_companions(model: Any, tokenizer: Any, directory: Path, sources: Sequence[str], *, is_reward: bool) -> None:
+def _write_other_files(model: Any, tokenizer: Any, directory: Path, sources: Sequence[str], *, is_reward: bool) -> None:
     """Write the files that accompany the weights; ``sources`` are the adapter and its base."""
     complete_config(model, directory)
     copy_unloaded_tensors(model, directory)
@@ -227,12 +231,12 @@ def _copy_value_head(adapter: str, directory: Path, *, is_reward: bool) -> None:
             replace(contract, base_model=None, base_model_fingerprint=None).save(directory)
 
 
-def _model(config: MergeConfig, name: str) -> ModelConfig:
+def _model_config(config: MergeConfig, name: str) -> ModelConfig:
     return ModelConfig(model_name_or_path=name, trust_remote_code=config.adapter.trust_remote_code)
 
 
 def card(config: MergeConfig, base: str, contract: RewardContract | None, changes: Differences, is_reward: bool) -> str:
-    """README.md of the merged model: its origin and verification."""
+    """Write the text of the merged model's README.md: its origin and verification."""
     unit = "scores" if is_reward else "logits"
     dtype = config.merged.dtype
     lines = [
@@ -247,7 +251,8 @@ def card(config: MergeConfig, base: str, contract: RewardContract | None, change
     if changes.rounding:
         lines.append(f"Rounding the weights to {dtype} changes {unit} by up to {changes.rounding:.1e}.")
     if is_reward:
-        lines.append(f"Reward model: higher is better{f'; {score_place(contract)}' if contract else ''}.")
+        where_to_read = f"; {score_place(contract)}" if contract else ""
+        lines.append(f"Reward model: higher is better{where_to_read}.")
     if contract is not None and contract.accuracy is not None:
         lines.append(f"Held-out accuracy of the adapter: {contract.accuracy:.1%} of {contract.num_pairs} pairs.")
     tags, task = (["reward-model"], "text-classification") if is_reward else ([], "text-generation")

@@ -37,7 +37,6 @@ from raft.data.tokens.encoding import (
     NO_LIMIT,
     encode_preferences,
     encode_rows,
-    encode_scored_pairs,
     needed_length,
     rows_to_measure,
     without_lost_prompts,
@@ -57,6 +56,7 @@ if TYPE_CHECKING:
     from raft.rewards.models.pair_reader import PairReader
 
 
+# The kinds of rows that each stage trains on.
 KINDS = {
     "sft": {"conversation", "text"},
     "reward": {"preference"},
@@ -80,8 +80,8 @@ class Tokens:
 
 
 @dataclass(frozen=True)
-class Shown:
-    """A row with its encoded sequences: ``chosen`` and ``rejected`` for a preference, else one."""
+class EncodedRow:
+    """A row with its token sequences: "chosen" and "rejected" for a preference, else one with an empty name."""
 
     row: Row
     sequences: dict[str, Tokens]
@@ -106,9 +106,12 @@ def main(config: PreviewConfig) -> None:
 
     silence_libraries()
     options = config.preview
-    model = ModelConfig(model_name_or_path=options.model_name_or_path, trust_remote_code=options.trust_remote_code)
-    model = replace(model, chat_template_kwargs=options.chat_template_kwargs)
-    reader = None
+    model = ModelConfig(
+        model_name_or_path=options.model_name_or_path,
+        trust_remote_code=options.trust_remote_code,
+        chat_template_kwargs=options.chat_template_kwargs,
+    )
+    reader = None  # formats pairs as the reward model expects them
     if options.stage == "reward":
         from raft.rewards.models.pair_reader import PairReader  # imports torch
 
@@ -117,23 +120,23 @@ def main(config: PreviewConfig) -> None:
             options = replace(options, max_length=options.max_length or reader.reading.max_length)
             config = replace(config, preview=options)
     template = reader.template if reader else ConversationTemplate(load_tokenizer(model), options.template)
-    shown, counts = read(config, template, reader)
+    encoded_rows, counts = encode_data(config, template, reader)
     if options.json:
-        for index, row in enumerate(shown):
+        for index, row in enumerate(encoded_rows):
             print(json_line(json_safe(row.as_json(index, template.tokenizer))))
-        print(json_line({"num_rows": len(shown), "left_out": counts.left_out, "remarks": counts.remarks}))
+        print(json_line({"num_rows": len(encoded_rows), "left_out": counts.left_out, "remarks": counts.remarks}))
     else:
         console = Console(highlight=False, markup=False, emoji=False)
         uses_colour = bool(console.color_system) and not console.no_color
-        for line in page(shown, counts, options, template, uses_colour=uses_colour):
+        for line in text_lines(encoded_rows, counts, options, template, uses_colour=uses_colour):
             with console.capture() as text:
                 console.print(line, soft_wrap=True)
             print(text.get(), end="")  # unlike the console's own output, this reports a closed pipe
 
 
-def read(
-    config: PreviewConfig, template: ConversationTemplate, reader: PairReader | None = None
-) -> tuple[list[Shown], Tally]:
+def encode_data(
+    config: PreviewConfig, template: ConversationTemplate, reader: PairReader | None
+) -> tuple[list[EncodedRow], Tally]:
     """Encode the rows as the stage would; also return the counts of skipped and changed rows."""
     options = config.preview
     kinds, limit = KINDS[options.stage], max_length(options)
@@ -158,16 +161,19 @@ def read(
         )
         if special := special_in_messages(template.tokenizer, model, data.rows):
             template = ConversationTemplate(with_ordinary_tokens(template.tokenizer, model, special), options.template)
-    encoders: dict[str, Any] = {"sft": _conversations, "reward": partial(_pairs, reader=reader), "dpo": _preferences}
-    encode = encoders.get(options.stage, _prompts)
+    encoders: dict[str, Any] = {"sft": _encode_conversations, "dpo": _encode_dpo_pairs}
+    if reader:
+        encoders["reward"] = partial(_encode_reward_pairs, reader=reader)
+    encode = encoders.get(options.stage, _encode_prompts)
+    # As in training, the default limit rises to what the longest rows need.
     is_limit_automatic = "prompt" not in kinds and not options.max_length and options.overlong != "drop"
     if is_limit_automatic and (longest := rows_to_measure(data.rows, limit)):
         with suppress(UserError):  # all long rows may be skipped. Any other error comes again below
             measured = encode(longest, template, NO_LIMIT, options)[0]
             lengths = (len(sequence.token_ids) for row in measured for sequence in row.sequences.values())
-            limit = max(limit, needed_length(lengths, _context(options) or template.tokenizer.model_max_length))
-    shown, counts = encode(data.rows, template, limit, options)
-    return shown, data.skipped.merged(counts)
+            limit = max(limit, needed_length(lengths, _context_length(options) or template.tokenizer.model_max_length))
+    encoded_rows, counts = encode(data.rows, template, limit, options)
+    return encoded_rows, data.skipped.merged(counts)
 
 
 def max_length(options: PreviewOptions) -> int:
@@ -175,86 +181,92 @@ def max_length(options: PreviewOptions) -> int:
     limit = options.max_length or MAX_LENGTH[options.stage]
     if options.max_length or options.stage in ("align", "ppo"):
         return limit
-    return min(limit, _context(options) or limit)
+    return min(limit, _context_length(options) or limit)
 
 
-def _context(options: PreviewOptions) -> int | None:
+def _context_length(options: PreviewOptions) -> int | None:
     settings = Path(options.model_name_or_path) / "config.json"
     return context_in(text_files.read_json_object(settings)) if settings.is_file() else None
 
 
-def _conversations(
+def _encode_conversations(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
-) -> tuple[list[Shown], Tally]:
+) -> tuple[list[EncodedRow], Tally]:
     encoded = encode_rows(rows, template, max_length=limit, overlong=options.overlong, train_on=options.train_on)
     by_source = {row.source: row for row in rows}
-    return [
-        Shown(by_source[row.source or ""], {"": Tokens(row.tokens, row.loss_mask)}) for row in encoded.rows
-    ], encoded.counts
+    encoded_rows = [
+        EncodedRow(by_source[row.source or ""], {"": Tokens(row.tokens, row.loss_mask)}) for row in encoded.rows
+    ]
+    return encoded_rows, encoded.counts
 
 
-def _pairs(
-    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions, reader: PairReader | None
-) -> tuple[list[Shown], Tally]:
-    encode = reader.encode if reader else partial(encode_scored_pairs, template=template)
-    pairs, counts = encode(rows, max_length=limit, overlong=options.overlong)
-    if not (reader and reader.pools):
+def _encode_reward_pairs(
+    rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions, reader: PairReader
+) -> tuple[list[EncodedRow], Tally]:
+    pairs, counts = reader.encode(rows, max_length=limit, overlong=options.overlong)
+    if not reader.pools:
         pairs = without_lost_prompts(pairs, counts, limit)
-    shown = []
+    encoded_rows = []
     for pair in pairs:
         assert pair.row is not None, "encoding keeps each pair's row"
         sides = zip(("chosen", "rejected"), pair.rows, pair.starts, strict=True)
         sequences = {
             name: Tokens(row.tokens, [i >= start for i in range(len(row.tokens))]) for name, row, start in sides
         }
-        shown.append(Shown(pair.row, sequences))
-    return shown, counts
+        encoded_rows.append(EncodedRow(pair.row, sequences))
+    return encoded_rows, counts
 
 
-def _preferences(
+def _encode_dpo_pairs(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
-) -> tuple[list[Shown], Tally]:
+) -> tuple[list[EncodedRow], Tally]:
     pairs, counts = encode_preferences(rows, template, max_length=limit, overlong=options.overlong)
-    shown = []
+    encoded_rows = []
     for pair in pairs:
         assert pair.row is not None, "encode_preferences keeps each pair's row"
         sides = {"chosen": pair.chosen, "rejected": pair.rejected}
-        shown.append(Shown(pair.row, {name: Tokens(row.tokens, row.loss_mask) for name, row in sides.items()}))
-    return shown, counts
+        encoded_rows.append(
+            EncodedRow(pair.row, {name: Tokens(row.tokens, row.loss_mask) for name, row in sides.items()})
+        )
+    return encoded_rows, counts
 
 
-def _prompts(
+def _encode_prompts(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions
-) -> tuple[list[Shown], Tally]:
+) -> tuple[list[EncodedRow], Tally]:
     prompts, counts = encode_prompts(rows, template, max_length=limit, flag="--dataset_path")
     by_source = {row.source: row for row in rows}
-    shown = [
-        Shown(
+    encoded_rows = [
+        EncodedRow(
             by_source[prompt.source],
             {"": Tokens(prompt.tokens, [False] * len(prompt.tokens))},
             {"columns": prompt.extra},
         )
         for prompt in prompts
     ]
-    return shown, counts
+    return encoded_rows, counts
 
 
-# ------------------------------------------------------------------ text output
-
-
-def page(
-    shown: Sequence[Shown], counts: Tally, options: PreviewOptions, template: ConversationTemplate, *, uses_colour: bool
+def text_lines(
+    encoded_rows: Sequence[EncodedRow],
+    counts: Tally,
+    options: PreviewOptions,
+    template: ConversationTemplate,
+    *,
+    uses_colour: bool,
 ) -> Iterator[str | Text]:
     """Yield the lines of the text output."""
     width = min(shutil.get_terminal_size().columns, 100)
     mask_name = "of the response" if options.stage == "reward" else "trained"
-    yield from _summary(shown, options, template)
+    yield from _summary(encoded_rows, options, template)
     yield _legend(options.stage, uses_colour)
-    for index, row in enumerate(shown[: options.num_shown]):
+    for index, row in enumerate(encoded_rows[: options.num_shown]):
         for name, sequence in row.sequences.items():
-            masked = sum(sequence.loss_mask)
-            title = f"row {index}{name and ', ' + name}: {row.row.source}, {len(sequence.token_ids)} tokens"
-            yield "\n" + f"── {title}{f', {masked} {mask_name}' if masked else ''} ".ljust(width, "─")
+            title = f"row {index}, {name}" if name else f"row {index}"
+            title += f": {row.row.source}, {len(sequence.token_ids)} tokens"
+            if num_targets := sum(sequence.loss_mask):
+                title += f", {num_targets} {mask_name}"
+            yield "\n" + f"── {title} ".ljust(width, "─")
             yield painted(pieces_of(sequence, template), uses_colour=uses_colour)
         for name, value in row.extra.get("columns", {}).items():
             yield visible(f"   column {name}: {value!r}"[:width])
@@ -265,19 +277,23 @@ def page(
             yield f"  {count} x {reason} (first: {counts.first.get(reason, 'unknown')})"
 
 
-def _summary(shown: Sequence[Shown], options: PreviewOptions, template: ConversationTemplate) -> Iterator[str]:
+def _summary(
+    encoded_rows: Sequence[EncodedRow], options: PreviewOptions, template: ConversationTemplate
+) -> Iterator[str]:
     """Yield the detected kinds of rows, the settings, and the token lengths."""
-    kinds = Counter((row.row.kind, row.row.columns) for row in shown)
+    kinds = Counter((row.row.kind, row.row.columns) for row in encoded_rows)
     for (kind, columns), count in kinds.most_common():
-        yield f"{count} x {kind}, identified by {'columns ' if columns[1:] else 'column '}{', '.join(columns)}"
+        yield f"{count} x {kind}, identified by {'columns' if len(columns) > 1 else 'column'} {', '.join(columns)}"
     limits = f"--template {template.template}, --max_length {max_length(options)}"
-    if not options.max_length and (options.stage in ("align", "ppo") or max_length(options) != _context(options)):
+    can_rise = options.stage in ("align", "ppo") or max_length(options) != _context_length(options)
+    if can_rise and not options.max_length:
         limits += " or as the data needs"
     yield f"{limits}, tokenizer of {options.model_name_or_path}"
-    for name in shown[0].sequences:
-        lengths = [len(row.sequences[name].token_ids) for row in shown]
+    for name in encoded_rows[0].sequences:
+        lengths = [len(row.sequences[name].token_ids) for row in encoded_rows]
         median, p95 = np.percentile(lengths, [50, 95])
-        yield f"tokens{name and ' of ' + name}: median {median:.0f}, 95% {p95:.0f}, longest {max(lengths)}"
+        label = f"tokens of {name}" if name else "tokens"
+        yield f"{label}: median {median:.0f}, 95% {p95:.0f}, longest {max(lengths)}"
 
 
 def _legend(stage: str, uses_colour: bool) -> Text:
@@ -285,9 +301,8 @@ def _legend(stage: str, uses_colour: bool) -> Text:
 
     kinds = [Piece("context"), Piece("control token", is_control=True)]
     if KINDS[stage] != {"prompt"}:
-        kinds.insert(
-            1, Piece("response, scored at its last token" if stage == "reward" else "trained", is_trained=True)
-        )
+        label = "response, scored at its last token" if stage == "reward" else "trained"
+        kinds.insert(1, Piece(label, is_trained=True))
     return Text("legend: ") + Text("   ").join(painted([kind], uses_colour=uses_colour) for kind in kinds)
 
 
@@ -304,13 +319,14 @@ def pieces_of(sequence: Tokens, template: ConversationTemplate) -> list[Piece]:
     """Split the text of a sequence where the loss mask changes and at each control token."""
     tokenizer = template.tokenizer
     control = {tokenizer.convert_tokens_to_ids(token) for token in template.texts.control_tokens}
-    kinds = [
+    kinds = [  # a control token also gets its position, so that two in a row stay separate
         (is_trained, token in control, i if token in control else -1)
         for i, (token, is_trained) in enumerate(zip(sequence.token_ids, sequence.loss_mask, strict=True))
     ]
     pieces, end, decoded_so_far = [], 0, ""
     for (is_trained, is_control, _), group in groupby(kinds):
         end += len(list(group))
+        # Decode from the start, because a token's text can depend on the tokens before it.
         text = tokenizer.decode(sequence.token_ids[:end], skip_special_tokens=False)
         pieces.append(Piece(text[len(decoded_so_far) :], is_trained, is_control))
         decoded_so_far = text
@@ -328,15 +344,13 @@ def painted(pieces: Sequence[Piece], *, uses_colour: bool) -> Text:
         for piece in group:
             text = visible(piece.text)
             if uses_colour:
-                painted.append(text, ("green" if is_trained else "cyan") + " reverse" * piece.is_control)
+                colour = "green" if is_trained else "cyan"
+                painted.append(text, f"{colour} reverse" if piece.is_control else colour)
             else:
                 painted.append(f"‹{text}›" if piece.is_control else text)
         painted.append(after)
     return painted
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Flags of ``raft preview``.
 
 Stage = Literal["sft", "reward", "dpo", "align", "ppo"]
 MAX_LENGTH: dict[str, int] = {

@@ -32,30 +32,32 @@ def main(config: SampleConfig) -> str:
     """Sample on all ranks and write the file. A journal next to the file keeps completed chunks for a restart."""
     silence_libraries()
     distributed.initialize()
-    step, output, agent = config.step, Path(config.step.output_file), load_agent(config.acting)
+    step, output = config.step, Path(config.step.output_file)
+    agent = load_agent(config.acting)  # runs tools or an environment, if there are any
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_input(output, "--output_file", step.dataset_path)
     source = config.model.model_name_or_path
-    task = _task(config, agent).as_split_by([source])
-    data = _read(task)
+    task = _task(config, agent).as_split_by([source])  # a trained model's held-out prompts stay held out
+    data = _read_prompts(task)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
-    sampler = load_sampler(source, MODEL_FLAG, _options(config))
-    prompts, k = _iteration_prompts(_prompts(task, data, sampler, config), step)
+    sampler = load_sampler(source, MODEL_FLAG, _sampler_options(config))
+    prompts, k = _iteration_prompts(_encode_prompts(task, data, sampler, config), step)
     k = sampler.responses_per_prompt(prompts, k)
+    # The guide adds a system message or examples that only sampling sees.
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
-    limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
-    limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+    prompt_limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
+    prompt_limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)  # the tokens of the guide
     journal = output.with_name(f"{output.name}.journal")
     with use_journal(Journal(journal)):
         draw = Draw(step.seed, iteration=step.iteration)
-        samples = acting(sampler, agent, limit).sample(prompts, k, config.sampling.for_training(), draw)
+        samples = acting(sampler, agent, prompt_limit).sample(prompts, k, config.sampling.for_training(), draw)
         check_calls(samples, draw)
     if not samples:
         shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again
         raise UserError(f"{MODEL_FLAG}: {source} gave no response.")
     if distributed.is_main():
         samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
-        if sampler.template is not None:  # a model that raft sft could train
+        if sampler.template is not None:  # a local model; raft sft needs to know how it was sampled
             if record := config.sampling.sampled_with(source):
                 record = replace(record, weights=digest_of_origin(Path(model_in(source))))
             samples = [replace(sample, sampled_with=record) for sample in samples]
@@ -66,7 +68,7 @@ def main(config: SampleConfig) -> str:
     return str(output)
 
 
-def _options(config: SampleConfig) -> SamplerOptions:
+def _sampler_options(config: SampleConfig) -> SamplerOptions:
     options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_limits(config))
     remote = RemoteSettings(options.remote.timeout, requests=config.step.endpoint_requests)
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
@@ -81,7 +83,7 @@ def _task(config: SampleConfig, agent: Agent | None) -> Task:
     return replace(task, eval_dataset_path=None, validation_split_percentage=percentage, is_split_open=is_default_split)
 
 
-def _read(task: Task) -> Dataset:
+def _read_prompts(task: Task) -> Dataset:
     data = task.prompts()
     if data.skipped.left_out:
         warn_once(f"skipped: {format_counts(data.skipped.left_out)}")
@@ -90,7 +92,7 @@ def _read(task: Task) -> Dataset:
     return data
 
 
-def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) -> list[Prompt]:
+def _encode_prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) -> list[Prompt]:
     """Encode the prompts, and drop any that are too long. A sampler without a tokenizer gets all prompts."""
     if sampler.template is None:
         return [*map(prompt_of, data.rows)]
@@ -105,6 +107,7 @@ def _prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleConfig) 
 def _iteration_prompts(prompts: Sequence[Prompt], step: SampleOptions) -> tuple[list[Prompt], int]:
     """Return the iteration's prompts, and the number of responses per prompt."""
     k = step.num_samples_per_prompt
+    # With "top", an iteration has the same number of samples, but each answers a different prompt.
     per_prompt = 1 if step.collection_strategy == "top" else k
     if step.raft_batch_size is None:
         return [*prompts], per_prompt

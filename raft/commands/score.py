@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import replace
-from itertools import accumulate, compress, count
+from itertools import compress
 from pathlib import Path
 from typing import Any
 
@@ -39,7 +39,8 @@ from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritabl
 # The output keys that hold results.
 RESULTS = {"score", "scores", "is_penalty", "verdict", "failures", "judged", "judge_reasons"}
 RESULTS |= {f"{side}_{key}" for side in ("chosen", "rejected") for key in ("score", "scores", "episode")}
-_FILE_AND_ROW = re.compile(r".+(\.(jsonl?|[ct]sv|txt)(\.\w+)?:\d+|\[\d+\])")  # a "source" that raft score wrote
+# The "source" that raft score writes, such as data.jsonl:12, data.csv.gz:3 or data.parquet[11].
+_FILE_AND_ROW = re.compile(r".+(\.(jsonl?|[ct]sv|txt)(\.\w+)?:\d+|\[\d+\])")
 
 
 def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]:
@@ -52,10 +53,11 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.world_size() > 1:
         distributed.initialize()
     with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
-        rows = _read(config.files, task := Task.of(config))
+        task = Task.of(config)
+        rows = _read(config.files, task)
         by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
-        if all(map(_replies_with_reference, rows)):
+        if all(map(_uses_answer_as_response, rows)):
             require(
                 not (rewards.checkers and task.reads("answer")),
                 f"--dataset_path {config.files.dataset_path}: found no column with responses, so the checker would "
@@ -71,14 +73,12 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
         accuracy = describe_accuracy(rewards, responses, scored)
     if exclusions := scored.exclusions():
         _log(exclusions)
-    values = iter(scored.rewards)
-    output = [output_row(row, [next(values) for _ in parts]) for row, parts in zip(rows, by_row, strict=True)]
-    if len(rewards.sources) > 1:
-        add_sources(output, rows, scored)
-    if all(named.source.is_penalty for named in rewards.sources):  # raft select must know that 0 is the best score
-        output = [written | {"is_penalty": True} if "score" in written else written for written in output]
-    add_verdicts(output, rows, scored)
-    output = [with_columns(written, row) for written, row in zip(output, rows, strict=True)]
+    output, index = [], 0  # the index of each row's first response
+    for row, row_responses in zip(rows, by_row, strict=True):
+        results = _pair_results if row.kind == "preference" else _response_results
+        texts_and_scores = output_row(row, scored.rewards[index : index + len(row_responses)])
+        output.append(with_columns(texts_and_scores | results(rewards, scored, index), row))
+        index += len(row_responses)
     if accuracy:
         _log(accuracy)
     if distributed.is_main() and (config.files.output_file or to_stdout):
@@ -92,7 +92,9 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
         refuse_input(Path(files.output_file), "--output_file", files.dataset_path)
     data = task.rows({"conversation", "preference", "text", "prompt"})
     takes_lists = any(spec.kind == "rule" and spec.target in ("json", "calls") for spec in task.sources)
-    rows = [_as_edited(row) for row in with_responses(data.rows, takes_lists=takes_lists) if row.kind != "prompt"]
+    rows = [
+        _without_stored_calls(row) for row in with_responses(data.rows, takes_lists=takes_lists) if row.kind != "prompt"
+    ]
     skipped = Counter(data.skipped)
     if len(rows) < len(data.rows):
         skipped["prompt without a response"] = len(data.rows) - len(rows)
@@ -103,7 +105,7 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
     return rows
 
 
-def _as_edited(row: Row) -> Row:
+def _without_stored_calls(row: Row) -> Row:
     """Drop the stored tool calls of a sample without tokens. The user may have edited its text, so that is parsed."""
     if row.response_tokens or "sample_id" not in row.extra or not Called.of_stored(row.extra):
         return row
@@ -120,22 +122,20 @@ def with_responses(rows: list[Row], *, takes_lists: bool = False) -> list[Row]:
     """
 
     def has_response(row: Row) -> bool:
-        is_answered = row.kind == "conversation" and not _replies_with_reference(row)
+        is_answered = row.kind == "conversation" and not _uses_answer_as_response(row)
         return is_answered or any(name in row.extra for name in RESPONSE_COLUMNS)
 
     def completed(row: Row) -> Row:
-        if row.kind != "prompt" and not _replies_with_reference(row):
+        if row.kind != "prompt" and not _uses_answer_as_response(row):
             return row
         prompt = row.as_prompt()
         name = next((name for name in RESPONSE_COLUMNS if row.extra.get(name) is not None), "response")
         cell = row.extra.get(name)
-        if (
-            isinstance(cell, list)
-            and len(cell) > 1
-            and (not takes_lists or any(isinstance(item, str) for item in cell))
-        ):
+        items = cell if isinstance(cell, list) else []
+        is_one_json_value = takes_lists and not any(isinstance(item, str) for item in items)
+        if len(items) > 1 and not is_one_json_value:
             raise UserError(
-                f"{row.source}: found a list of {len(cell)} responses, expected one text. Write a row for each."
+                f"{row.source}: found a list of {len(items)} responses, expected one text. Write a row for each."
             )
         response = assistant("" if cell is None else _as_calls(cell, prompt) or as_text(name, cell))
         return replace(prompt, messages=(*prompt.messages, response), columns=(row.columns[0], name))
@@ -151,7 +151,8 @@ def _as_calls(cell: object, prompt: Row) -> str:
     return ""
 
 
-def _replies_with_reference(row: Row) -> bool:
+def _uses_answer_as_response(row: Row) -> bool:
+    """Whether the row was read as a conversation whose response is the column "answer", usually a reference."""
     return row.kind == "conversation" and row.columns[-1:] == ("answer",)
 
 
@@ -169,15 +170,16 @@ def candidates(row: Row) -> list[Candidate]:
         "response_tokens": [*(row.response_tokens or ())],
     }
     stored["columns"] = {**row.extra, **columns} if isinstance(columns, dict) else row.extra
+    # In a file that raft did not write, a column "episode" is the user's, and not the turns of a sample.
     extra = row.extra if "sample_id" in row.extra else {**row.extra, "episode": None}
     return [Sample.from_json({**extra, **stored}, row.source).as_candidate()]
 
 
-def as_rivals(of_row: list[Candidate]) -> list[Candidate]:
+def as_rivals(responses: list[Candidate]) -> list[Candidate]:
     """Make the two sides of a pair each other's rival, for a pairwise judge. A single response stays as it is."""
-    if len(of_row) == 1:
-        return of_row
-    chosen, rejected = of_row
+    if len(responses) == 1:
+        return responses
+    chosen, rejected = responses
     return [chosen.with_rival(rejected), rejected.with_rival(chosen)]
 
 
@@ -188,7 +190,8 @@ def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
         output |= {"text": row.text, "score": scores[0]}
     elif row.kind == "preference":
         output |= {"prompt": list(row.messages), "chosen": row.chosen, "rejected": row.rejected}
-        output |= {"margin": row.margin} if row.margin is not None else {}
+        if row.margin is not None:
+            output["margin"] = row.margin
         for name, (before, reply) in zip(("chosen", "rejected"), row.sides(), strict=True):
             if len(before) > len(row.messages):  # a side of several turns, such as with tool calls
                 turns = structured([*before, {"role": "assistant", "content": reply}])
@@ -196,7 +199,7 @@ def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
         output |= {"chosen_score": scores[0], "rejected_score": scores[1]}
     else:
         output |= {"prompt": list(row.messages[:-1]), "response": row.messages[-1]["content"], "score": scores[0]}
-    if "sample_id" in row.extra and "finish_reason" in row.extra:  # raft select and raft sft need the rest
+    if "sample_id" in row.extra and "finish_reason" in row.extra:  # a stored sample, for raft select and raft sft
         passed_on = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")
         output |= {key: row.extra[key] for key in passed_on if key in row.extra}
         output |= {"response_tokens": row.response_tokens and [*row.response_tokens]}
@@ -215,30 +218,33 @@ def with_columns(written: dict[str, Any], row: Row) -> dict[str, Any]:
         columns = {name: cell for name, cell in plain.items() if name not in RESULTS}
     elif "score" in columns and columns.get("verdict") in ("correct", "wrong", "unscored"):
         reserved |= {"verdict", "failures"}  # they would seem to belong to the new score
-    if row.extra.keys() & {"score", "chosen_score"} and _FILE_AND_ROW.fullmatch(str(columns.get("source"))):
+    has_score = "score" in row.extra or "chosen_score" in row.extra
+    if has_score and _FILE_AND_ROW.fullmatch(str(columns.get("source"))):  # the output of an earlier raft score
         columns = {name: cell for name, cell in columns.items() if name not in (*RESULTS, "source")}
     return with_free_names(columns, reserved) | written
 
 
-def add_sources(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: Scored) -> None:
-    """Add the scores of every reward, by name, next to each weighted sum."""
-    candidates = count()
-    for scores, row in zip(output, rows, strict=True):
-        for key in ("chosen_score", "rejected_score") if row.kind == "preference" else ("score",):
-            scores[f"{key}s"] = scored.of(next(candidates))
+def _response_results(rewards: Rewards, scored: Scored, index: int) -> dict[str, Any]:
+    """Collect the details of one response's score: each reward's score, the checkers' verdict, the judges' reasons."""
+    results: dict[str, Any] = {"scores": scored.of(index)} if len(rewards.sources) > 1 else {}
+    if all(named.source.is_penalty for named in rewards.sources):  # raft select must know that 0 is the best score
+        results["is_penalty"] = True
+    results |= verdict_as_json(scored.correct.get(index), scored.failures.get(index, {}))
+    for key, by_index in (("judged", scored.judged), ("judge_reasons", scored.reasons)):
+        if index in by_index:
+            results[key] = by_index[index]
+    return results
 
 
-def add_verdicts(output: Sequence[dict[str, Any]], rows: Sequence[Row], scored: Scored) -> None:
-    """Add the checkers' verdicts to rows with one response, and the judges' results and reasons to all rows."""
-    offsets = accumulate((2 if row.kind == "preference" else 1 for row in rows), initial=0)
-    for written, row, i in zip(output, rows, offsets, strict=False):
-        if row.kind != "preference":
-            written |= verdict_as_json(scored.correct.get(i), scored.failures.get(i, {}))
-        for key, results in (("judged", scored.judged), ("judge_reasons", scored.reasons)):
-            if i in results and row.kind != "preference":
-                written[key] = results[i]
-            elif i in results and i + 1 in results:
-                written[key] = {"chosen": results[i], "rejected": results[i + 1]}
+def _pair_results(rewards: Rewards, scored: Scored, index: int) -> dict[str, Any]:
+    """Collect the details of a pair's scores. The rejected response follows the chosen one, which has ``index``."""
+    results: dict[str, Any] = {}
+    if len(rewards.sources) > 1:
+        results = {"chosen_scores": scored.of(index), "rejected_scores": scored.of(index + 1)}
+    for key, by_index in (("judged", scored.judged), ("judge_reasons", scored.reasons)):
+        if index in by_index and index + 1 in by_index:
+            results[key] = {"chosen": by_index[index], "rejected": by_index[index + 1]}
+    return results
 
 
 def describe_accuracy(rewards: Rewards, responses: Sequence[Candidate], scored: Scored) -> str | None:
@@ -268,9 +274,9 @@ def write(output: Sequence[dict[str, Any]], is_pair: Sequence[bool], output_file
 
 
 def pair_accuracy(pairs: Sequence[dict[str, Any]]) -> dict[str, float | int]:
-    """Fraction of pairs whose chosen response scores strictly higher. Ties and pairs without a score count as wrong.
+    """Compute the fraction of pairs whose chosen response scores strictly higher.
 
-    ``mean_margin`` covers the pairs with both scores.
+    Ties and pairs without a score count as wrong. ``mean_margin`` covers the pairs with both scores.
     """
     margins = [pair["chosen_score"] - pair["rejected_score"] for pair in pairs]
     finite = [margin for margin in margins if math.isfinite(margin)]

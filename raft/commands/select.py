@@ -1,68 +1,129 @@
-"""`raft select`: run only the selection step of one iteration, which keeps the best of the scored samples."""
+"""Choose training data from scored responses.
+
+- `raft select` keeps the best responses, as one iteration of RAFT does, for `raft sft`.
+- `raft pairs` pairs a better with a worse response to each prompt, for `raft dpo` and `raft reward`.
+
+Both read the output of `raft score`, whose rows have a ``score``, or a run's samples.jsonl, whose rows do not.
+"""
 
 import json
 import math
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import chain
 from pathlib import Path
-from typing import Any
+from typing import Any, ClassVar, Literal
 
 import numpy as np
 
 from raft.algorithms.loop.config_groups import num_kept
-from raft.commands.scored_rows import contradicted, with_free_names
+from raft.commands.scored_rows import contradicted, samples_by_iteration, scored_samples, with_free_names
 from raft.commands.steps_config import SelectConfig
 from raft.core import text_files
+from raft.core.argument import argument
+from raft.core.config import check_at_least, require
 from raft.core.errors import UserError
+from raft.data.messages import assistant
 from raft.data.rows import format_counts
-from raft.functional.selection import select
+from raft.functional.selection import select, select_pairs
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rewards.references import CONTRADICTION
-from raft.rollout.discards import LOW_TIE, OUTDONE, discard_low_ties, is_cut_off, set_aside, settle
+from raft.rollout.discards import LOW_TIE, OUTDONE, discard_low_ties, is_cut_off, rewards_for_pairs, set_aside, settle
 from raft.rollout.length_limits import ends_responses
-from raft.rollout.samples import Sample, rewards_of
+from raft.rollout.samples import Sample, rewards_of, turns_as_json
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 
 
-def main(config: SelectConfig) -> str:
+@dataclass(frozen=True)
+class PairsOptions:
+    """Pairs"""
+
+    run_dir: str = argument(
+        "",
+        "Run directory of raft align or raft ppo, or a file that raft score wrote.",
+        metavar="RUN|FILE",
+        required=True,
+        positional=True,
+    )
+    output_file: str = argument(
+        "", "File to write: one pair per line, as raft dpo and raft reward read it.", metavar="FILE", required=True
+    )
+    pairing: Literal["best-worst", "best-random"] = argument(
+        "best-worst",
+        "Pair the best response to a prompt in an iteration with the worst one, or with a random one of lower reward.",
+    )
+    seed: int = argument(0, "Seed of best-random.")
+    min_margin: float = argument(0.0, "Skip pairs whose rewards differ by less than this.")
+
+    def __post_init__(self) -> None:
+        check_at_least(0, self, "seed", "min_margin")
+
+
+@dataclass(frozen=True)
+class PairsConfig:
+    """Write preference pairs from a run's samples or from scored responses, so that they can train other models."""
+
+    pairs: PairsOptions = field(default_factory=PairsOptions)
+
+    examples: ClassVar[tuple[str, ...]] = (
+        "raft pairs output_models/first_run --output_file pairs.jsonl",
+        "raft pairs output_models/first_run --output_file pairs.jsonl --pairing best-random",
+        "raft pairs scored.jsonl --output_file pairs.jsonl --min_margin 0.5",
+    )
+
+
+def main(config: SelectConfig | PairsConfig) -> str:
+    """Run the command that the config belongs to, and return its output file."""
+    return _select(config) if isinstance(config, SelectConfig) else _pairs(config)
+
+
+def _select(config: SelectConfig) -> str:
     """Write the selected rows, and print how many were discarded."""
     step, output = config.step, Path(config.step.output_file)
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_input(output, "--output_file", step.dataset_path)
     files = [Path(name.strip()) for name in step.dataset_path.split(",")]
     lines = [line for file in files for line in text_files.read_json_lines(file)]
+    rows = [row for _, row in lines]
     samples = [_read_scored_sample(row, where, config) for where, row in lines]
     for i in chain.from_iterable(contradicted(samples)):
         samples[i] = replace(samples[i], reward=None, low_reward=None, discarded=CONTRADICTION)
-    # A run may draw a prompt twice in an iteration; several files number their prompts differently.
-    # An environment may add another text to each episode of a prompt.
-    prompt_keys = [(sample.episode and sample.prompt.prompt_id) or sample.prompt.messages for sample in samples]
-    prompts = [
-        json.dumps([prompt, len(files) == 1 and sample.prompt_index])
-        for prompt, sample in zip(prompt_keys, samples, strict=True)
-    ]
-    texts, per_prompt = [sample.text for sample in samples], num_kept(step.keep_per_prompt, step.collection_strategy)
-    _discard_cut_off(samples, [row for _, row in lines], prompts, config)
-    if config.discard.discards_wrong(step.collection_strategy):
-        _discard_ties(samples, [row for _, row in lines], prompts, config)
-    kept = select(
-        step.collection_strategy,
+    prompts = [_prompt_key(sample, is_single_file=len(files) == 1) for sample in samples]
+    strategy, batch_size = step.collection_strategy, step.raft_batch_size or len(samples)
+    per_prompt = num_kept(step.keep_per_prompt, strategy)
+    if config.discard.discard_unfinished is None:
+        _discard_cut_off(samples, rows)
+        if any("score" in row for row in rows):
+            settle(samples, prompts, strategy, batch_size, per_prompt)
+    if config.discard.discards_wrong(strategy):
+        if strategy == "top":  # all responses compete with each other
+            _discard_ties(samples, rows, [None] * len(samples), batch_size)
+        else:
+            _discard_ties(samples, rows, prompts, per_prompt)
+    texts = [sample.text for sample in samples]
+    selected = select(
+        strategy,
         rewards_of(samples),
         prompts,
-        (step.raft_batch_size or len(samples)) * per_prompt,
+        batch_size * per_prompt,
         np.random.default_rng([step.seed, step.iteration]),
         texts=texts if step.deduplicate_responses else [*zip(prompts, texts, strict=True)],
         per_prompt=per_prompt,
     )
-    write_jsonl(output, (_as_selected(lines[i][1], samples[i]) for i in kept))
+    write_jsonl(output, (_as_selected(rows[i], samples[i]) for i in selected))
     reasons = Counter(sample.discarded for sample in samples if sample.discarded)
-    print(
-        f"wrote {len(kept)} of {len(samples)} samples to {output}"
-        + (f"; discarded: {format_counts(reasons)}" if reasons else "")
-    )
+    discards = f"; discarded: {format_counts(reasons)}" if reasons else ""
+    print(f"wrote {len(selected)} of {len(samples)} samples to {output}{discards}")
     return str(output)
+
+
+def _prompt_key(sample: Sample, *, is_single_file: bool) -> str:
+    """Return a key that is equal for the samples that compete for selection."""
+    # An environment may add another text to each episode of a prompt, so an episode's ID counts instead.
+    prompt = sample.prompt.prompt_id if sample.episode and sample.prompt.prompt_id else sample.prompt.messages
+    # A run may draw a prompt twice in an iteration. But several files number their prompts differently.
+    return json.dumps([prompt, sample.prompt_index if is_single_file else None])
 
 
 def _as_selected(row: dict[str, Any], sample: Sample) -> dict[str, Any]:
@@ -72,39 +133,31 @@ def _as_selected(row: dict[str, Any], sample: Sample) -> dict[str, Any]:
     return (row if is_raft_row else with_free_names(row, result)) | result
 
 
-def _discard_cut_off(
-    samples: Sequence[Sample], rows: Sequence[dict[str, Any]], prompts: Sequence[str], config: SelectConfig
-) -> None:
+def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) -> None:
     """Apply the default of ``--discard_unfinished``. Rows from a run's samples.jsonl keep that run's decision."""
-    if config.discard.discard_unfinished is not None:
-        return
-    model_ends_responses = ends_responses(sum(not is_cut_off(sample) for sample in samples), len(samples), is_raw=False)
+    num_finished = sum(not is_cut_off(sample) for sample in samples)
+    model_ends_responses = ends_responses(num_finished, len(samples), is_raw=False)
     for sample, row in zip(samples, rows, strict=True):
-        is_of_a_run = "score" not in row
-        if is_of_a_run and row.get("discarded") in (NO_EOS, OUTDONE):
-            sample.discarded, sample.reward, sample.low_reward = sample.discarded or row["discarded"], None, None
-        elif model_ends_responses and not is_of_a_run:
+        is_from_run = "score" not in row
+        if is_from_run and row.get("discarded") in (NO_EOS, OUTDONE):
+            sample.discarded = sample.discarded or row["discarded"]
+            sample.reward = sample.low_reward = None
+        elif model_ends_responses and not is_from_run:
             set_aside([sample])
-    step = config.step
-    per_prompt = num_kept(step.keep_per_prompt, step.collection_strategy)
-    if any("score" in row for row in rows):
-        settle(samples, prompts, step.collection_strategy, step.raft_batch_size or len(samples), per_prompt)
 
 
 def _discard_ties(
-    samples: Sequence[Sample], rows: Sequence[dict[str, Any]], prompts: Sequence[str], config: SelectConfig
+    samples: Sequence[Sample], rows: Sequence[dict[str, Any]], groups: Sequence[str | None], kept_per_group: int
 ) -> None:
     """Discard the responses that tie at a low score. Rows from a run's samples.jsonl keep that run's decision."""
+    scores = []
     for sample, row in zip(samples, rows, strict=True):
         if "score" not in row and row.get("discarded") == LOW_TIE and not sample.discarded:
             sample.discarded, sample.low_reward, sample.reward = LOW_TIE, sample.reward, None
-    step, is_top = config.step, config.step.collection_strategy == "top"
-    # A penalty's best score is 0. Adding 1 keeps that score from counting as low, as in a run.
-    scores = [math.nan if row.get("score") is None else row["score"] + (row.get("is_penalty") is True) for row in rows]
-    count = num_kept(step.keep_per_prompt, step.collection_strategy)
-    if is_top:
-        count = step.raft_batch_size or len(samples)
-    discard_low_ties(samples, scores, [None] * len(samples) if is_top else prompts, count)
+        score = math.nan if row.get("score") is None else row["score"]
+        # A penalty's best score is 0. Adding 1 keeps that score from counting as low, as in a run.
+        scores.append(score + 1 if row.get("is_penalty") is True else score)
+    discard_low_ties(samples, scores, groups, kept_per_group)
 
 
 def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -> Sample:
@@ -121,8 +174,60 @@ def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -
     is_cut = sample.finish_reason == "length"
     if is_cut and not sample.response_tokens:  # training would end its text with EOS
         reason = reason or NO_EOS
-    reward = score - config.step.missing_eos_penalty * is_cut
+    reward = score - (config.step.missing_eos_penalty if is_cut else 0.0)
     if reason:  # as in a run, a low reward still counts in the mean
         low_reward = reward if reason.startswith((BELOW, WRONG)) else None
         return replace(sample, reward=None, low_reward=low_reward, discarded=reason)
     return replace(sample, reward=reward, low_reward=None, discarded=None)
+
+
+def _pairs(config: PairsConfig) -> str:
+    """Write the pairs of all iterations, and print how many prompts had none."""
+    options = config.pairs
+    refuse_unwritable(Path(options.output_file), "--output_file", is_file=True)
+    source = Path(options.run_dir)
+    require(source.exists(), f"--run_dir: {source} does not exist, expected a run or a file of raft score.")
+    refuse_input(Path(options.output_file), "--output_file", str(source if source.is_file() else source / "iterations"))
+    generator = np.random.default_rng(options.seed) if options.pairing == "best-random" else None
+    pairs, num_ties, num_unscored, num_contradicted = [], 0, 0, 0
+    for scored in scored_samples(source) if source.is_file() else samples_by_iteration(source):
+        contradictions = contradicted(scored)
+        skipped = {*chain.from_iterable(contradictions)}
+        samples = [sample for i, sample in enumerate(scored) if i not in skipped]
+        num_contradicted += len(contradictions)
+        # A file of pairs cannot hold an empty response, unless it calls a tool.
+        rewards = [sample.known_reward if sample.response.strip() or sample._called else None for sample in samples]
+        prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
+        ranked = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
+        texts = [sample.text if sample._called else sample.response for sample in samples]
+        selection = select_pairs(ranked, prompts, texts, generator)
+        pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in selection.pairs]
+        num_ties, num_unscored = num_ties + selection.num_ties, num_unscored + selection.num_unscored
+    counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
+    if num_contradicted:
+        counts += f", {num_contradicted} with contradicting references"
+    kept_pairs = [pair for pair in pairs if pair["margin"] >= options.min_margin]
+    if options.min_margin:
+        counts += f", {len(pairs) - len(kept_pairs)} below --min_margin"
+    if not kept_pairs:
+        raise UserError(f"--run_dir {options.run_dir}: found no pair ({counts}).")
+    write_jsonl(Path(options.output_file), kept_pairs)
+    print(f"{len(kept_pairs)} pairs in {options.output_file}; {counts}")
+    return options.output_file
+
+
+def _with_only_messages(sample: Sample) -> Sample:
+    """Drop the items of a prompt that are not messages. A scored file may have any list as its prompt."""
+    messages = tuple(message for message in sample.prompt.messages if isinstance(message, dict))
+    return replace(sample, prompt=replace(sample.prompt, messages=messages))
+
+
+def as_row(better: Sample, worse: Sample) -> dict[str, Any]:
+    """Build a preference pair in the conversational format of docs/data.md."""
+    row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id != "" else {}
+    row["prompt"] = [*better.prompt.messages]
+    for name, sample in (("chosen", better), ("rejected", worse)):
+        row[name] = turns_as_json(sample.turns) if sample.episode or sample._called else [assistant(sample.response)]
+        if better.response_tokens and worse.response_tokens and not sample.episode:
+            row[f"{name}_tokens"] = sample.response_tokens
+    return row | {"margin": (better.known_reward or 0.0) - (worse.known_reward or 0.0)}

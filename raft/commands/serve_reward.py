@@ -38,8 +38,9 @@ def main(config: ServeRewardConfig) -> None:
     check_token_for_remote_hosts(config.server.host, token)
     if "batch" in config.reward.normalizations():
         raise UserError("--reward_normalization: got batch, which a server does not support. Set it in raft align.")
-    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
-        raise UserError(f"{spec.flag}: a server gets no whole groups to rank. Pass this reward to raft align.")
+    for spec in config.reward.specs():
+        if spec.compares:
+            raise UserError(f"{spec.flag}: a server gets no whole groups to rank. Pass this reward to raft align.")
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
 
     def score(candidates: Sequence[Candidate]) -> Scores:
@@ -48,20 +49,16 @@ def main(config: ServeRewardConfig) -> None:
         return [reward if reason is None else NoScore(reason) for reward, reason in pairs]
 
     names = [source.name for source in rewards.sources]
-    max_bytes = round(config.server.max_request_mb * 1e6)
     parts: list[object] = [[reward.name, reward.identity, reward.weight, reward.scale] for reward in rewards.sources]
     combination = config.reward.reward_combination
-    identity = digest(parts if combination == "sum" else [*parts, combination])
-    batch_size = config.reward.scoring_batch_size(on_gpu=distributed.device().type == "cuda")
-    is_learned = has_learned_reward(vars(config.reward))
     app = build_app(
         score,
         names=names,
-        identity=identity,
-        batch_size=batch_size,
-        max_bytes=max_bytes,
+        identity=digest(parts if combination == "sum" else [*parts, combination]),  # clients notice a changed reward
+        batch_size=config.reward.scoring_batch_size(on_gpu=distributed.device().type == "cuda"),
+        max_bytes=round(config.server.max_request_mb * 1e6),
         token=token,
-        is_learned=is_learned,
+        is_learned=has_learned_reward(vars(config.reward)),
     )
     with listen(config.server.host, config.server.port) as sock:
         print(f"serving {', '.join(names)} at {address(sock)}", flush=True)
@@ -94,30 +91,30 @@ def impatient_protocol() -> Any:
     from uvicorn.protocols.http.h11_impl import H11Protocol
 
     class ImpatientProtocol(H11Protocol):
-        _patience: Any = None  # the timer that closes the connection if the headers do not arrive
+        _header_timer: Any = None  # the timer that closes the connection if the headers do not arrive
 
         def connection_made(self, transport: Any) -> None:
             super().connection_made(transport)
-            self._watch()
+            self._update_timer()
 
         def data_received(self, data: bytes) -> None:
             super().data_received(data)
-            self._watch()
+            self._update_timer()
 
         def connection_lost(self, exc: Exception | None) -> None:
-            self._stop_watching()
+            self._cancel_timer()
             super().connection_lost(exc)
 
-        def _watch(self) -> None:
+        def _update_timer(self) -> None:
             if self.cycle is not None and not self.cycle.response_complete:  # all headers have arrived
-                self._stop_watching()
-            elif self._patience is None:
-                self._patience = self.loop.call_later(SECONDS_TO_ASK, self.transport.close)
+                self._cancel_timer()
+            elif self._header_timer is None:
+                self._header_timer = self.loop.call_later(SECONDS_TO_ASK, self.transport.close)
 
-        def _stop_watching(self) -> None:
-            if self._patience is not None:
-                self._patience.cancel()
-                self._patience = None
+        def _cancel_timer(self) -> None:
+            if self._header_timer is not None:
+                self._header_timer.cancel()
+                self._header_timer = None
 
     return ImpatientProtocol
 

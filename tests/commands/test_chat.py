@@ -35,6 +35,8 @@ Message = dict[str, str]
 class Parrot:
     """A fake model that answers with its name, the message and the seed, in two pieces, or with a fixed text."""
 
+    template, equip = None, tuple
+
     def __init__(self, name: str, says: str | None = None) -> None:
         self.name, self.says, self.reads_system = name, says, True
         self.heard: list[list[Message]] = []
@@ -281,10 +283,10 @@ sys.stdout, sys.stderr = (open(descriptor, "w", closefd=False) for descriptor in
 from raft.cli import main as cli
 from raft.commands import chat
 class Model:
-    name, reads_system = "model", True
+    name, reads_system, template = "model", True, None
     def answer(self, messages, sampling, seed, on_text):
         on_text("\\x1b]0;owned\\x07hello " + messages[-1]["content"])
-        return SimpleNamespace(text="hello", turns=None, finish_reason="eos")
+        return SimpleNamespace(text="hello", turns=None, reading=None, finish_reason="eos")
 chat.load_responder = lambda source, loading: Model()
 chat.find_sources = lambda paths, adapter: [Model]
 chat.sampler_names, chat.load_agent = lambda *_: ["model"], lambda config: None

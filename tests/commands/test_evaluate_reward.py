@@ -13,7 +13,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.cli.main import main as raft_main
-from raft.commands.evaluate_reward import changed_texts, main, score
+from raft.commands.evaluate_reward import main, perturbed_responses, score
 from raft.commands.reward_configs import EvaluateRewardConfig
 from raft.core.errors import UserError
 from raft.evaluation.reward_evaluation import BEGIN, END
@@ -232,7 +232,7 @@ def test_candidates_carry_prompt_and_columns(preferences: str) -> None:
 
     (row,) = parse_row({"prompt": "two plus two", "chosen": "4", "rejected": "5", "subject": "sums"}, "x")
     source = Known(lambda candidate: 0.0)
-    score(rewards_of(source), [row], changed_texts([row]))
+    score(rewards_of(source), [row], perturbed_responses([row]))
     assert {candidate.messages[0]["content"] for candidate in source.seen} == {"two plus two"}
     assert {candidate.extra["subject"] for candidate in source.seen} == {"sums"}
     # A single word cannot be truncated, and there is no other pair.

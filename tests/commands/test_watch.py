@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from raft.commands import watch
-from raft.commands.watch import LivePage, Server
+from raft.commands import report
+from raft.commands.report import LivePage, Server
 from raft.runs.files import write_text
 from tests.conftest import ROOT
 from tests.evaluation.page_runs import HOSTILE, data_of, write_align_run
@@ -80,7 +80,7 @@ def test_other_requests_are_refused(server: Server, run: Path) -> None:
 
 
 def test_connections_are_limited(server: Server) -> None:
-    server._free = threading.BoundedSemaphore(1)
+    server._free_slots = threading.BoundedSemaphore(1)
     with socket.create_connection(("127.0.0.1", server.server_port)), pytest.raises(ConnectionError):
         ask(server)
 
@@ -100,8 +100,8 @@ def test_the_command_stops_at_ctrl_c(run: Path) -> None:
 
 
 def test_a_port_in_use(run: Path, server: Server) -> None:
-    from raft.commands.watch import WatchConfig, WatchOptions
+    from raft.commands.report import WatchConfig, WatchOptions
     from raft.core.errors import UserError
 
-    with pytest.raises(UserError, match=f"--port {server.server_port}: .* Choose another one"):
-        watch.main(WatchConfig(WatchOptions(runs=[str(run)], port=server.server_port)))
+    with pytest.raises(UserError, match=f"--port {server.server_port}: "):
+        report.main(WatchConfig(WatchOptions(runs=[str(run)], port=server.server_port)))

@@ -80,7 +80,7 @@ def test_the_exit_code_names_the_signal(
         raise signals.Stopped(number)
 
     before = signal.getsignal(number)
-    monkeypatch.setattr("raft.commands.plot.main", stopped)
+    monkeypatch.setattr("raft.commands.report.main", stopped)
     assert cli.main(["plot", "anywhere"]) == code
     name = signal.Signals(number).name
     expected = f"raft plot: stopped by {name}. To continue: raft plot --resume --output_dir runs/a\n"
@@ -104,7 +104,7 @@ def test_a_full_disk_is_reported_in_one_line(
     def full(config: object) -> None:
         raise OSError(number, os.strerror(number), "run/metrics.jsonl")
 
-    monkeypatch.setattr("raft.commands.plot.main", full)
+    monkeypatch.setattr("raft.commands.report.main", full)
     assert cli.main(["plot", "--run_dir", "anywhere"]) == 2
     message = capsys.readouterr().err
     expected = f"raft plot: error: {os.strerror(number)} (run/metrics.jsonl). Fix this. A training run then continues"

@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 from matplotlib.text import Annotation
 
-from raft.commands.plot import PlotConfig, PlotOptions, main
+from raft.commands.report import PlotConfig, PlotOptions, main
 from raft.core.errors import UserError
 from raft.evaluation.curves import FIGURES, draw_align_curves, draw_training_curves, kl_figure, reward_figure
 from raft.evaluation.metrics_log import Metrics, read_metrics

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.commands.watch import LivePage, Server
+from raft.commands.report import LivePage, Server
 from raft.evaluation.page.page import write_page
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.evaluation.conftest import Screen

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from raft.commands.upload import own_texts
+from raft.commands.push import user_texts
 from raft.core.errors import UserError
 from raft.engine.retention import restore_best
 from raft.evaluation.model_card import write_card
@@ -76,6 +76,6 @@ def test_a_restored_best_keeps_the_edited_card(tmp_path):
 def test_only_staged_texts_are_named(tmp_path):
     model = finished_run(tmp_path / "run", data={"system": "Work for Acme."}) / "final"
     RewardContract(system_message="rendered").save(model)
-    assert own_texts(model, model) == {}
+    assert user_texts(model, model) == {}
     (model / "README.md").write_text("Work for Acme.")
-    assert own_texts(model, model) == {"system message": '"Work for Acme."'}
+    assert user_texts(model, model) == {"system message": '"Work for Acme."'}

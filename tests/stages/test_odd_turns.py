@@ -13,7 +13,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 import raft
 from raft.algorithms.loop.candidates import Candidates
 from raft.algorithms.loop.metrics import episode_metrics
-from raft.commands.pairs import as_row
+from raft.commands.select import as_row
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.data.chat.markup import end_tokens
