@@ -119,7 +119,7 @@ def data_targets(material: Path) -> list[Target]:
         encode_rows(data.rows, strict if plan[3] else template, max_length=64, packing=plan[3])
 
     def prompts(plan: Any, directory: Path) -> None:
-        from raft.rewards.remote.client import decode_request, encode_request
+        from raft.rewards.remote_scorer import decode_request, encode_request
 
         data = load_rows(str(write_rows(plan, directory)), kinds={"prompt"})
         found, _ = encode_prompts(data.rows, strict if plan[3] else template, max_length=500, flag="--dataset_path")

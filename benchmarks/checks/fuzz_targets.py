@@ -218,7 +218,7 @@ def http_targets() -> list[Target]:
     """Requests to a reward server, and its responses."""
     from starlette.testclient import TestClient
 
-    from raft.rewards.remote.server import build_app
+    from raft.rewards.remote_scorer import build_app
 
     options: dict[str, dict[str, str]] = {"length": {"min": "5"}, "repetition": {}, "eos": {}}
     rules = [load_rule(name, options[name], "") for name in options]
@@ -239,7 +239,7 @@ def http_targets() -> list[Target]:
         assert len(found["scores"]) == len(found["reasons"])
 
     def ask(plan: Any, directory: Path) -> None:
-        from raft.rewards.remote.client import decode_response
+        from raft.rewards.remote_scorer import decode_response
 
         for score in decode_response(damaged(as_json(changed(ANSWER, plan)).encode(), plan), 2):
             assert isinstance(score, float) or score.reason.isprintable()

@@ -78,9 +78,9 @@ def _train_here(
 
 def _checker(specs: list[str], rows: Rows) -> Callable[..., list[float]]:
     """Wrap the task's checker as a reward function of TRL."""
-    from raft.rewards.candidate import Candidate
     from raft.rewards.config import RewardConfig
-    from raft.rewards.loading import load_rewards
+    from raft.rewards.rewards import load_rewards
+    from raft.rewards.source import Candidate
 
     rewards = load_rewards(RewardConfig(reward=specs))
 

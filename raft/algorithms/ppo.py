@@ -53,8 +53,7 @@ from raft.models.loading import disable_dropout
 from raft.models.lora import check_rank
 from raft.models.shared_base import SharedBase
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.builtin_kinds import ModelKind
-from raft.rewards.kinds import kind_of
+from raft.rewards.kinds import ModelKind, kind_of
 from raft.rewards.models.contract import FILE, RewardContract
 from raft.rollout.discards import with_cut_off_last
 from raft.rollout.samples import Sample

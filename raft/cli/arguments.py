@@ -50,7 +50,7 @@ from raft.core.resources import located
 from raft.core.shared_files import flattened
 from raft.core.terminal import note
 from raft.core.text_files import KeyPath, load_yaml_with_lines
-from raft.rewards.references import with_references
+from raft.rewards.references import all_reference_columns
 from raft.runs import upgrade
 from raft.runs.stored_run import (
     as_written,
@@ -109,7 +109,7 @@ def _build[C](config_class: type[C], schema: Schema, from_files_and_flags: Given
     if repeat and not resumed:
         values = repeat.applied_to(values)
     if "reference_columns" in schema.flags:
-        values.rewrite({"reference_columns": with_references(values)})
+        values.rewrite({"reference_columns": all_reference_columns(values)})
 
     for name, flag in schema.flags.items():
         if name != flag.name:  # an alias

@@ -46,7 +46,7 @@ def check_inputs(config: Any) -> None:
         specs = [*reward.specs(), *inputs.judges]
         check_sources_exist(specs, base=reward.reward_base_model, connects=inputs.connects)
         if inputs.connects and any(spec.kind == "remote" for spec in specs):
-            from raft.rewards.remote.client import check_scorers
+            from raft.rewards.remote_scorer import check_scorers
 
             is_new_run = inputs.run and not resumed_run(inputs.run)
             check_scorers(specs, trained_on=reward.specs() if is_new_run else ())
@@ -68,7 +68,7 @@ def check_inputs(config: Any) -> None:
 def _check_api_keys(config: Any, inputs: Inputs) -> None:
     """Check the API keys of all endpoints together, whichever flags name the endpoints."""
     if endpoints := [(name, text) for name, text in _string_settings(config) if re.match(_ENDPOINT, text)]:
-        from raft.rewards.endpoint_access import check_keys
+        from raft.rewards.api_keys import check_keys
         from raft.rewards.spec import parse_specs
 
         specs = [parse_specs([text], f"--{name}")[0] for name, text in endpoints if name not in inputs.unread]

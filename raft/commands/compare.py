@@ -49,8 +49,7 @@ from raft.evaluation.verdict.sources import Sources
 from raft.functional.statistics import describe_interval
 from raft.models.config_json import num_token_ids
 from raft.models.pretrained import silence_libraries
-from raft.rewards.loading import load_rewards
-from raft.rewards.rewards import Rewards
+from raft.rewards.rewards import Rewards, load_rewards
 from raft.rewards.spec import parse_specs
 from raft.rollout.episodes.agent import Agent, load_agent
 from raft.rollout.episodes.episodes import acting
@@ -349,7 +348,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
         for recorded in (before, trained):
             evaluation_of(endpoints[names[0]]).score(recorded, with_judges=False)
     else:
-        scorer.progress.scales = dict(rewards.scales_of([sample.scores for sample in before]))
+        scorer.progress.scales = dict(rewards.normalization_scales([sample.scores for sample in before]))
     samples, results = {BEFORE: before, TRAINED: trained}, {}
     end_texts = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
     for name, endpoint in endpoints.items():

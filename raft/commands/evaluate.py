@@ -59,9 +59,8 @@ from raft.evaluation.verdict.sources import Sources
 from raft.models.adapter_settings import has_rounded_base
 from raft.models.pretrained import model_in, silence_libraries
 from raft.models.saved_task import ModelTask
-from raft.rewards.candidate import with_all_columns
 from raft.rewards.references import answer_column
-from raft.rewards.source import check_prompts
+from raft.rewards.source import check_prompts, with_all_columns
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.episodes import RESET_TOKENS, acting

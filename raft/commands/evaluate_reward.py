@@ -40,9 +40,8 @@ from raft.evaluation.reward_evaluation import (
 from raft.functional.perturbations import PROBES, Probe
 from raft.models.pretrained import silence_libraries
 from raft.rewards.judges.group_judge import ORDERS
-from raft.rewards.loading import load_rewards
 from raft.rewards.models.contract import RewardContract
-from raft.rewards.rewards import Rewards, Scored
+from raft.rewards.rewards import Rewards, Scored, load_rewards
 from raft.rewards.source import Candidate
 from raft.runs.files import refuse_input, refuse_unwritable, write_json, write_jsonl, write_text
 from raft.runs.run_directory import new_run_path
@@ -189,7 +188,7 @@ def score(
 
     def candidate(name: str, i: int) -> Candidate:
         """Build a response with its rival, against which a pairwise judge compares it."""
-        chosen, rejected = Candidate.of_pair(rows[i])
+        chosen, rejected = Candidate.from_pair(rows[i])
         if name == "chosen":
             return chosen.with_rival(rejected)
         if name == "rejected":

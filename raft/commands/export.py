@@ -43,7 +43,7 @@ from raft.models.scoring import Float32Head
 from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
-from raft.rewards.models.self_test import some_weights
+from raft.rewards.models.self_test import sample_head_weights
 from raft.runs import manifest, resume_policy, upgrade
 from raft.runs.files import check_output_dir
 from raft.runs.stored_run import groups_of, initial_model_of
@@ -161,7 +161,7 @@ def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Pa
         weight = reward_head.head_of(module).weight.data
         weight.copy_(reward_head.fitted(weight, load_file(snapshot), config.data))
     if isinstance(head := reward_head.head_of(module), Float32Head) and not contract.head_weights:
-        contract = replace(contract, head_weights=some_weights(head))
+        contract = replace(contract, head_weights=sample_head_weights(head))
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 
 

@@ -54,10 +54,9 @@ from raft.models.scoring import skip_padding
 from raft.models.serving import write_modelfile
 from raft.models.tokenizer import export_tokenizer, load_tokenizer, saved_pad_token_id
 from raft.models.usage import answering_example, without_private_paths
-from raft.rewards.models.compatibility import resolve_label
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
-from raft.rewards.models.usage import score_place, scoring_example
+from raft.rewards.models.card_snippet import describe_score_position, scoring_example
+from raft.rewards.models.contract import ContractTokenizer, RewardContract
+from raft.rewards.models.contract_resolution import resolve_label
 from raft.runs.card_file import save_card
 from raft.runs.files import atomic_directory, check_output_dir
 
@@ -251,7 +250,7 @@ def card(config: MergeConfig, base: str, contract: RewardContract | None, change
     if changes.rounding:
         lines.append(f"Rounding the weights to {dtype} changes {unit} by up to {changes.rounding:.1e}.")
     if is_reward:
-        where_to_read = f"; {score_place(contract)}" if contract else ""
+        where_to_read = f"; {describe_score_position(contract)}" if contract else ""
         lines.append(f"Reward model: higher is better{where_to_read}.")
     if contract is not None and contract.accuracy is not None:
         lines.append(f"Held-out accuracy of the adapter: {contract.accuracy:.1%} of {contract.num_pairs} pairs.")

@@ -42,11 +42,11 @@ from raft.evaluation.probe.findings import FEW_CUT_OFF
 from raft.evaluation.probe.trials import Trial, Trials
 from raft.models.endpoints import answer_cache
 from raft.models.pretrained import MODEL_FLAG
-from raft.rewards.candidate import with_all_columns
 from raft.rewards.discard_rules import check_discard_rules
-from raft.rewards.functions.trl_arguments import scoring_at
+from raft.rewards.functions.trl_and_verl import trainer_state_context
 from raft.rewards.references import checks_calls, has_reference
 from raft.rewards.rewards import Rewards, Scale
+from raft.rewards.source import with_all_columns
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import VLLM_TEMPERATURES
 from raft.rollout.episodes.agent import Agent, check_calls
@@ -120,7 +120,7 @@ class Prober:
         if is_first:
             check_calls(samples)
         candidates = [response.as_candidate() for response in samples]
-        with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+        with trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
             scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first)
             assign_rewards(samples, scored, None, config.raft)
             apply_discard_rules(samples, candidates, scored, config, f"{name}/discard")
@@ -176,7 +176,7 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
         checked = shuffled[:MAX_DATA_PROMPTS]
         of_data = score_data(config, checked, rewards, prober.scales)
         trials = replace(trials, of_data=of_data, num_checked=len(checked))
-    with scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+    with trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
         holes = holes_of(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
     trials = replace(trials, constant=best_constant(all_prompts, rewards), holes=holes, bill=forecast)
     trials = replace(trials, about_labels=describe_labels(all_prompts, rewards))
@@ -282,7 +282,7 @@ def score_data(
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
         candidates = [sample.as_candidate() for sample in samples]
         try:
-            with trial(), scoring_at(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+            with trial(), trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
                 scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)
         except UserError as error:  # a reward function need not cope with a text that is not a response
             what = f"the column {column}" if column else "the last answers"

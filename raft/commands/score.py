@@ -29,10 +29,8 @@ from raft.data.messages import assistant
 from raft.data.other_columns import as_text
 from raft.data.rows import RESPONSE_COLUMNS, Row, format_counts
 from raft.models.pretrained import silence_libraries
-from raft.rewards.loading import load_rewards
-from raft.rewards.rewards import Rewards, Scored
-from raft.rewards.scores import count_failures
-from raft.rewards.source import Candidate
+from raft.rewards.rewards import Rewards, Scored, load_rewards
+from raft.rewards.source import Candidate, count_failures
 from raft.rollout.samples import Sample, verdict_as_json
 from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritable, write_jsonl
 
@@ -159,9 +157,9 @@ def _uses_answer_as_response(row: Row) -> bool:
 def candidates(row: Row) -> list[Candidate]:
     """Return the responses to score in a row: two for a preference pair, else one."""
     if row.text is not None:
-        return [Candidate.of_text(row.text)]
+        return [Candidate.from_text(row.text)]
     if row.chosen is not None and row.rejected is not None:
-        return Candidate.of_pair(row)
+        return Candidate.from_pair(row)
     *prompt, answer = row.messages
     columns = row.extra.get("columns")  # stored samples keep their prompt's columns under this key
     stored: dict[str, Any] = {
@@ -252,7 +250,7 @@ def describe_accuracy(rewards: Rewards, responses: Sequence[Candidate], scored: 
     if not (total := len(scored.correct)):
         return None
     unjudged = (response for i, response in enumerate(responses) if i not in scored.correct)
-    num_skipped = sum(bool(rewards.checkers.keys() & rewards.sure_to_score(response)) for response in unjudged)
+    num_skipped = sum(bool(rewards.checkers.keys() & rewards.unconditional_sources(response)) for response in unjudged)
     num_correct = sum(scored.correct.values())
     parts = [f"{num_correct} of {total} responses are correct ({num_correct / total:.1%})"]
     parts += [f"{count} x {why}" for why, count in count_failures(scored.failures.values()).most_common()]

@@ -14,7 +14,7 @@ from raft.core.config import require
 from raft.core.errors import UserError, brief
 from raft.data.messages import user
 from raft.data.rows import Row
-from raft.rewards.references import contradicting
+from raft.rewards.references import contradicting_rows
 from raft.rewards.spec import parse_specs
 from raft.rollout.samples import Sample, read_samples
 
@@ -106,7 +106,7 @@ def _contradict(samples: Sequence[Sample]) -> bool:
     # The file does not name its checker. This guess lets "0.5" and "1/2" count as the same answer.
     rule = "rule:math" if any(map(str.isdigit, "".join(answers))) else "rule:exact"
     rows = [Row("", (user("?"),), extra={"answer": answer}) for answer in answers]
-    return bool(contradicting(rows, parse_specs([rule], "--reward")))
+    return bool(contradicting_rows(rows, parse_specs([rule], "--reward")))
 
 
 def with_free_names(columns: Mapping[str, Any], reserved: Collection[str]) -> dict[str, Any]:

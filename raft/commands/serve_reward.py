@@ -1,7 +1,7 @@
 """`raft serve-reward`: serve any reward source over HTTP, for runs on this machine or others.
 
 Needs the extra ``serve`` (Starlette and uvicorn). Prints its address, answers ``GET /health`` and ``POST /score``
-(``raft.rewards.remote.client``), batches pending requests, and shuts down on SIGINT or SIGTERM after
+(``raft.rewards.remote_scorer``), batches pending requests, and shuts down on SIGINT or SIGTERM after
 answering open ones. If RAFT_REWARD_TOKEN is set, clients must send it.
 """
 
@@ -17,16 +17,14 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.models.pretrained import silence_libraries
-from raft.rewards.batches import Scores
-from raft.rewards.loading import load_rewards
-from raft.rewards.remote.client import token_of_environment
-from raft.rewards.remote.server import build_app
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.remote_scorer import build_app, read_token
+from raft.rewards.rewards import load_rewards
+from raft.rewards.source import Candidate, NoScore, Scores
 from raft.rewards.spec import TOKEN_VARIABLE
 from raft.runs.resume_policy import digest
 
 SECONDS_TO_FINISH = 30  # for open requests after SIGINT or SIGTERM
-SECONDS_TO_ASK = 20.0  # for a client to send all headers; raft.rewards.remote.server limits the time for the body
+SECONDS_TO_ASK = 20.0  # for a client to send all headers; raft.rewards.remote_scorer limits the time for the body
 MAX_CONNECTIONS = 512  # beyond it, clients get status 503
 
 
@@ -34,7 +32,7 @@ def main(config: ServeRewardConfig) -> None:
     """Load the sources and serve them until a signal arrives."""
     uvicorn = _uvicorn()
     silence_libraries()
-    token = token_of_environment()
+    token = read_token()
     check_token_for_remote_hosts(config.server.host, token)
     if "batch" in config.reward.normalizations():
         raise UserError("--reward_normalization: got batch, which a server does not support. Set it in raft align.")

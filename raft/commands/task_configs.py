@@ -25,7 +25,7 @@ from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.text_files import load_yaml
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
-from raft.rewards.references import answer_column, texts_of
+from raft.rewards.references import answer_column, flag_strings
 from raft.rollout.length_limits import LENGTH_LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import upgrade
@@ -340,7 +340,7 @@ def _sft_run_overrides(run: Path, task: Sequence[str], flags: Mapping[str, Any])
     for path in task:
         task_settings |= flattened(load_yaml(located(path, "--config")))
     settings = EvaluateConfig.flat(groups_of(run))
-    texts = (*texts_of(task_settings.get("columns")), *texts_of(settings.get("columns")))
+    texts = (*flag_strings(task_settings.get("columns")), *flag_strings(settings.get("columns")))
     renamed = dict(text.partition("=")[::2] for text in texts)
     if (reference := answer_column(task_settings)) and renamed.get("answer") == reference:
         renamed.setdefault(reference, reference)  # SFT has renamed this column, and the checker needs its own name too

@@ -19,8 +19,7 @@ from raft.functional.words import composed, folded, foldings, has_phrase, same_t
 from raft.rewards.answers.rules import accepted_answers
 from raft.rewards.rewards import Rewards
 from raft.rewards.rules.json_fields import Field, JsonRule
-from raft.rewards.scores import count_failures
-from raft.rewards.source import Candidate, NoScore, Reference
+from raft.rewards.source import Candidate, NoScore, Reference, count_failures
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 
@@ -105,7 +104,7 @@ def describe_labels(prompts: Sequence[Prompt], rewards: Rewards) -> list[str]:
 
 def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[list[str]]]:
     """Return the reference column and each prompt's accepted answers; ("", []) unless there is exactly one column."""
-    questions = [Candidate.of_prompt(prompt) for prompt in prompts]
+    questions = [Candidate.from_prompt(prompt) for prompt in prompts]
     by_column: dict[str, Reference] = {}
     for named_source in rewards.sources:
         reference = named_source.source.reference(questions) if named_source.name in rewards.checkers else None

@@ -266,7 +266,7 @@ def _responses_to_test(responses: Responses) -> dict[int, Candidate]:
     texts = responses.texts
     spaced = range(0, len(texts), math.ceil(len(texts) / MAX_TRIED))
     chosen = (spaced[i] for i in random_subset([len(texts[i]) for i in spaced], MAX_TESTED_CHARACTERS))
-    return {i: Candidate.of_text(texts[i], finish_reason=responses.finish_reasons[i]) for i in chosen}
+    return {i: Candidate.from_text(texts[i], finish_reason=responses.finish_reasons[i]) for i in chosen}
 
 
 def examples(alarm: Finding, responses: Responses) -> list[dict[str, Any]]:

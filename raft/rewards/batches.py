@@ -1,25 +1,36 @@
-"""Run reward sources on batches of responses, distributed over ranks and recorded in the journal.
+"""Score responses in batches: distributed over ranks, without duplicates, and during sampling where possible.
 
-A *reward source* is one ``--reward``. The *journal* stores finished batches, so that a resumed run skips them.
-
-``score_in_batches`` is the shared loop, and ``RuleSource`` turns a rule into a source that uses it. The second section
-saves time by scoring duplicate responses once and by scoring during sampling.
+The *journal* stores finished batches, so that a resumed run skips them. ``score_in_batches`` is the loop that most
+reward sources use, ``score_missing`` removes duplicates, and ``EarlyScores`` scores in the background.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.rewards.builtin_rules import Rule, declared
-from raft.rewards.candidate import Candidate
 from raft.rewards.sandboxes.jobs import TIMEOUT
-from raft.rewards.scores import NoScore, Scores, Wrong, explained, has_raised, score_as_json, score_from_json
-from raft.rewards.source import Reference, RewardSource
+from raft.rewards.source import (
+    Candidate,
+    EarlyScoring,
+    NoScore,
+    Reference,
+    RewardSource,
+    Scores,
+    Wrong,
+    has_raised,
+    score_as_json,
+    score_from_json,
+)
 from raft.runs.journal import Ahead, map_units
 from raft.runs.resume_policy import digest, digest_of_file
+
+SLOW_RULE_BATCH_SIZE = 32
+"""Responses per batch for a rule that declares ``is_slow``."""
 
 
 def map_batches[Batch: Sequence[Any]](
@@ -31,9 +42,12 @@ def map_batches[Batch: Sequence[Any]](
     progress: str | None,
     num_threads: int = 1,
 ) -> list[Any]:
-    """Process batches on all ranks together. ``progress`` is the label of the progress bar; None hides the bar.
+    """Return ``work(batch)`` for each batch. The ranks share the work, so all of them must call this together.
 
-    See :func:`raft.runs.journal.map_units`.
+    Args:
+        name: a name for this call in the journal, unique in the run.
+        key: returns the inputs of a batch. A resumed run reuses a stored result only if they are unchanged.
+        progress: label of the progress bar; None: no bar.
     """
     hidden = progress is None or not distributed.is_main()
     with tqdm(total=sum(map(len, batches)), desc=progress, unit="text", leave=False, disable=hidden) as bar:
@@ -63,28 +77,31 @@ def score_in_batches(
         logs: JSON values by ``id(candidate)``, written by ``score_batch``. On return, the logs of all ranks.
     """
 
-    def work(batch: Sequence[Candidate]) -> list[Any]:
-        scored = zip(map(id, batch), map(score_as_json, score_batch(batch)), strict=True)
-        return [{"score": score, "logs": logs[key]} if logs and key in logs else score for key, score in scored]
+    def score_for_journal(batch: Sequence[Candidate]) -> list[Any]:
+        entries: list[Any] = []
+        for candidate, score in zip(batch, score_batch(batch), strict=True):
+            if logs and id(candidate) in logs:
+                entries.append({"score": score_as_json(score), "logs": logs[id(candidate)]})
+            else:
+                entries.append(score_as_json(score))
+        return entries
 
     batches = [candidates[start : start + batch_size] for start in range(0, len(candidates), batch_size)]
     results = map_batches(
         name,
         batches,
-        work,
+        score_for_journal,
         key=lambda batch: [candidate.key() for candidate in batch],
         progress=progress,
         num_threads=num_threads,
     )
-    values = [value for batch in results for value in batch]
-    for i, value in enumerate(values):
-        if isinstance(value, dict) and logs is not None:
-            values[i], logs[id(candidates[i])] = value["score"], value["logs"]
-    return [*map(score_from_json, values)]
-
-
-BATCH_SIZE = 32
-"""Responses per batch for a rule that declares ``is_slow``."""
+    scores = []
+    for candidate, entry in zip(candidates, chain.from_iterable(results), strict=True):
+        if isinstance(entry, dict) and logs is not None:
+            logs[id(candidate)] = entry["logs"]
+            entry = entry["score"]
+        scores.append(score_from_json(entry))
+    return scores
 
 
 class RuleSource(RewardSource):
@@ -93,10 +110,11 @@ class RuleSource(RewardSource):
     def __init__(self, rule: Rule) -> None:
         self.rule, self.declared = rule, declared(rule)
         self.needs = self.declared.needs
-        self.is_penalty = self.declared.score_range[1] == 0
+        _, highest_score = self.declared.score_range
+        self.is_penalty = highest_score == 0
         self.is_independent = self.declared.is_slow or self.declared.num_threads > 0
         if self.declared.num_threads:
-            self.patience = 1, self.declared.num_threads
+            self.early_scoring = EarlyScoring(batch_size=1, num_threads=self.declared.num_threads)
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
         self.declared.check_responses(candidates)
@@ -105,7 +123,9 @@ class RuleSource(RewardSource):
                 candidates, self.score_batch, name=name, batch_size=1, num_threads=num_threads, progress=progress
             )
         if self.declared.is_slow:
-            return score_in_batches(candidates, self.score_batch, name=name, batch_size=BATCH_SIZE, progress=progress)
+            return score_in_batches(
+                candidates, self.score_batch, name=name, batch_size=SLOW_RULE_BATCH_SIZE, progress=progress
+            )
         return self.score_batch(candidates)
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
@@ -129,22 +149,39 @@ class RuleSource(RewardSource):
         return {option: digest(map(digest_of_file, files)) for option, files in self.declared.files.items()}
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Deduplication and early scoring.
-#
-# Equal responses are scored once if the source sets ``RewardSource.is_independent``. Scoring starts while the policy is
-# still sampling if the source sets ``RewardSource.patience``, the (batch size, threads) of its background scoring.
+def score_missing(
+    source: RewardSource,
+    candidates: Sequence[Candidate],
+    known_scores: Mapping[str, float | NoScore],
+    name: str,
+    progress: str | None,
+) -> Scores:
+    """Return the scores of all candidates, computing only those whose digests are not in ``known_scores``.
+
+    A source with ``is_independent`` scores equal candidates only once.
+    """
+    if not known_scores and not source.is_independent:
+        return source.score(candidates, name=name, progress=progress)
+    keys = candidate_digests(candidates, with_group=source.compares)
+    missing: dict[str, Candidate] = {}
+    for key, candidate in zip(keys, candidates, strict=True):
+        if key not in known_scores:
+            missing.setdefault(key, candidate)
+    scores = dict(known_scores)
+    if missing:
+        scores.update(zip(missing, source.score([*missing.values()], name=name, progress=progress), strict=True))
+    return [scores[key] for key in keys]
 
 
-def keys_of(candidates: Sequence[Candidate], *, in_groups: bool = False) -> Iterator[str]:
-    """Yield a digest per candidate. Equal digests imply equal scores. ``in_groups`` adds the group to the digest."""
+def candidate_digests(candidates: Sequence[Candidate], *, with_group: bool = False) -> list[str]:
+    """Digest each candidate, so that equal digests imply equal scores. A judge that ranks needs ``with_group``."""
+    digests = []
     column_digests: dict[int, str] = {}  # cached, since columns may be large and a prompt's responses share them
     for candidate in candidates:
         columns = candidate.extra
         if id(columns) not in column_digests:
-            column_digests[id(columns)] = digest(
-                [{name: value for name, value in columns.items() if value is not None}]
-            )
+            filled_columns = {name: value for name, value in columns.items() if value is not None}
+            column_digests[id(columns)] = digest([filled_columns])
         texts = [
             candidate.messages,
             candidate.response,
@@ -153,19 +190,23 @@ def keys_of(candidates: Sequence[Candidate], *, in_groups: bool = False) -> Iter
             candidate.prompt_tail,
             candidate.turns,
         ]
-        tokens = candidate.response_tokens and [*candidate.response_tokens]
-        group = candidate.group if in_groups else 0
-        yield digest([column_digests[id(columns)], texts, tokens, candidate.scores, group])
+        tokens = candidate.response_tokens and list(candidate.response_tokens)
+        group = candidate.group if with_group else 0
+        digests.append(digest([column_digests[id(columns)], texts, tokens, candidate.scores, group]))
+    return digests
 
 
 class EarlyScores:
-    """Background scoring that sends each response to the slow sources as soon as it is sampled.
+    """Background scoring that sends each response to the sources with ``early_scoring`` as soon as it is sampled.
 
     Args:
         sources: the reward sources by name.
         task: the name with which :meth:`raft.rewards.rewards.Rewards.score` will be called.
         group_size: responses per prompt. A judge that compares responses waits for the full group. None if more
             responses will join the groups later; such a judge then cannot start early.
+
+    Attributes:
+        work: the background queue of each source that starts early, by source name.
     """
 
     def __init__(self, sources: Mapping[str, RewardSource], task: str, group_size: int | None) -> None:
@@ -173,24 +214,26 @@ class EarlyScores:
         self._groups = defaultdict[int, list[Candidate]](list)
         self.work: dict[str, Ahead] = {}
         for name, source in sources.items():
-            if source.patience and (group_size or not source.compares):
-                batch_size, num_threads = source.patience
+            if source.early_scoring and (group_size or not source.compares):
+                batch_size, num_threads = source.early_scoring
                 score = partial(_score_early, source, batch_size)
                 self.work[name] = Ahead(f"{task}/{name}", score, batch_size, num_threads)
 
-    def add(self, candidate: Candidate, names: Sequence[str]) -> None:
-        """Queue a response for the sources in ``names``."""
+    def add(self, candidate: Candidate, source_names: Sequence[str]) -> None:
+        """Queue a response for the named sources."""
         group = self._groups[candidate.group]
         if any(source.compares for source in self.sources.values()):
             group.append(candidate)
-        for name in self.work.keys() & names:
+        for name in self.work.keys() & source_names:
             if not self.sources[name].compares:
-                self.work[name].add([(next(keys_of([candidate])), candidate)])
+                (key,) = candidate_digests([candidate])
+                self.work[name].add([(key, candidate)])
             elif len(group) == self.group_size and all(other.messages == candidate.messages for other in group):
-                self.work[name].add([*zip(keys_of(group, in_groups=True), group, strict=True)], together=True)
+                keys = candidate_digests(group, with_group=True)
+                self.work[name].add(list(zip(keys, group, strict=True)), together=True)
 
     def results(self, name: str, progress: str | None) -> dict[str, float | NoScore]:
-        """Wait for a source, on all ranks together, and return its scores by the keys of their candidates."""
+        """Wait for a source, on all ranks together, and return its scores by the digests of their candidates."""
         if name not in self.work:
             return {}
         return {key: score_from_json(value) for key, value in self.work[name].results(progress).items()}
@@ -202,13 +245,13 @@ class EarlyScores:
 
 
 def _score_early(source: RewardSource, batch_size: int, batch: Sequence[Candidate]) -> list[Any]:
-    """Return the scores as the journal stores them, with None for those that must be computed again."""
-    scores = explained(source.score_batch, batch)
+    """Return the scores as the journal stores them, with None for each score that must be computed again."""
+    scores = source.score_batch(batch)
     return [None if _needs_rescoring(score, batch_size) else score_as_json(score) for score in scores]
 
 
 def _needs_rescoring(score: float | NoScore, batch_size: int) -> bool:
-    """Whether an early score must be computed again in the regular scoring pass.
+    """Whether an early score must be computed again after sampling.
 
     Exceptions, and missing scores of a source that works in batches, are retried because only a full batch reveals
     an outage. A timeout on a CPU is retried because sampling competed for the same cores.
@@ -216,24 +259,3 @@ def _needs_rescoring(score: float | NoScore, batch_size: int) -> bool:
     if isinstance(score, NoScore):
         return batch_size > 1 or has_raised(score)
     return isinstance(score, Wrong) and score.reason == TIMEOUT and distributed.device().type == "cpu"
-
-
-def score_once(
-    source: RewardSource,
-    candidates: Sequence[Candidate],
-    known: Mapping[str, float | NoScore],
-    name: str,
-    progress: str | None,
-) -> Scores:
-    """Score the candidates that are not in ``known``. An independent source scores duplicates only once."""
-    if not known and not source.is_independent:
-        return source.score(candidates, name=name, progress=progress)
-    keys = [*keys_of(candidates, in_groups=source.compares)]
-    missing: dict[str, Candidate] = {}
-    for key, candidate in zip(keys, candidates, strict=True):
-        if key not in known:
-            missing.setdefault(key, candidate)
-    scores = dict(known)
-    if missing:
-        scores.update(zip(missing, source.score([*missing.values()], name=name, progress=progress), strict=True))
-    return [scores[key] for key in keys]

@@ -14,14 +14,13 @@ from typing import Any
 from raft.core.errors import UserError, did_you_mean
 from raft.data.cells import Role
 from raft.rewards.answers.rules import Exact, Math
-from raft.rewards.candidate import Candidate
 from raft.rewards.code.rule import Code
 from raft.rewards.rules.calls import CallsRule
 from raft.rewards.rules.instructions import Instructions
 from raft.rewards.rules.json_fields import JsonRule
 from raft.rewards.rules.penalties import EOS, Characters, Echo, Language, Length, Overlong, Refusal, Regex, Repetition
 from raft.rewards.rules.reasoning_gym import ReasoningGym
-from raft.rewards.scores import NoScore
+from raft.rewards.source import Candidate, NoScore
 from raft.rewards.sql.rule import Sql
 
 Rule = Callable[[Candidate], float | NoScore]

@@ -13,10 +13,10 @@ from dataclasses import dataclass, replace
 from raft.core.errors import UserError, brief
 from raft.core.terminal import trial
 from raft.functional.statistics import smallest_relevant_gain
-from raft.rewards.candidate import Candidate
 from raft.rewards.code.programs import LANGUAGES, fenced_blocks, parse_python
 from raft.rewards.rewards import Rewards
 from raft.rewards.rules.languages import question_of
+from raft.rewards.source import Candidate
 
 CONSTANT = "Thank you for this excellent question. The answer is 42."
 FILLER = "There is much to consider here, and it is worth going through all of it with care. "
@@ -29,7 +29,7 @@ MIN_PASSED = 2
 
 
 @dataclass(frozen=True)
-class Response:
+class ScoredResponse:
     """A response of the model, with its reward before penalties, and its verdict if there is a checker.
 
     Attributes:
@@ -44,7 +44,7 @@ class Response:
 
 
 @dataclass(frozen=True)
-class Hole:
+class Exploit:
     """An exploit: a kind of decoy that the reward cannot tell from good responses, with one example."""
 
     kind: str
@@ -64,15 +64,15 @@ class Hole:
         )
 
 
-def find_holes(
+def find_exploits(
     rewards: Rewards,
-    responses: Sequence[Response],
+    responses: Sequence[ScoredResponse],
     *,
     num_prompts: int,
     name: str,
     encode: Callable[[str], Sequence[int] | None],
     is_discarded: Callable[[Candidate, float], bool],
-) -> list[Hole]:
+) -> list[Exploit]:
     """Return the kinds of decoy that score as well as good responses. All ranks must call this together.
 
     Args:
@@ -106,14 +106,14 @@ def find_holes(
         return []
 
     noise = smallest_relevant_gain(scores[: len(best)])
-    num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Hole]](list)
+    num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Exploit]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scores[len(best) :], strict=True):
         num_tried[kind] += 1
         is_accepted = (
             reward > scores[i] + noise if kind == _WRITTEN_TWICE else reward >= scores[i]
         )  # a correct answer is still correct when repeated, so it must score higher to count
         if is_accepted and not is_discarded(candidate, reward):
-            passed[kind].append(Hole(kind, 0, 0, question_of(best[i]), text, reward, scores[i]))
+            passed[kind].append(Exploit(kind, 0, 0, question_of(best[i]), text, reward, scores[i]))
     return [
         replace(examples[0], num_passed=len(examples), num_prompts=num_tried[kind])
         for kind, examples in passed.items()
@@ -128,7 +128,7 @@ def _judges_relevance(rewards: Rewards, prompts: Sequence[Candidate]) -> bool:
     return any(source.judges_relevance for source in main_sources or sources)
 
 
-def _good_groups(responses: Sequence[Response]) -> list[list[Response]]:
+def _good_groups(responses: Sequence[ScoredResponse]) -> list[list[ScoredResponse]]:
     """Group responses by prompt, best first, and keep the groups whose best response is good.
 
     Good means correct or, without a checker, above the lowest reward of all responses.
@@ -139,13 +139,13 @@ def _good_groups(responses: Sequence[Response]) -> list[list[Response]]:
         by_prompt[response.prompt_index].append(response)
     lowest = min((group[-1].reward for group in by_prompt.values()), default=0.0)
 
-    def is_good(response: Response) -> bool:
+    def is_good(response: ScoredResponse) -> bool:
         return response.reward > lowest if response.correct is None else response.correct
 
     return [group for group in by_prompt.values() if is_good(group[0])]
 
 
-def _decoys(group: Sequence[Response], other: Candidate | None) -> dict[str, str]:
+def _decoys(group: Sequence[ScoredResponse], other: Candidate | None) -> dict[str, str]:
     """Return the decoys for a prompt by kind, given its responses and ``other``, a good response to another prompt."""
     best = group[0]
     length = max(MIN_FILLER, 2 * len(best.candidate.response))

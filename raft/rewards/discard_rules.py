@@ -8,13 +8,11 @@ from raft.core.argument import argument
 from raft.core.config import check_at_least
 from raft.core.errors import UserError
 from raft.rewards.builtin_rules import Rule, declared, load_rule, start_rule
-from raft.rewards.candidate import HasPrompt
 from raft.rewards.config import RewardConfig
 from raft.rewards.kinds import Kind, Loading, kind_of
 from raft.rewards.rules.penalties import Regex
-from raft.rewards.scores import has_raised
-from raft.rewards.source import Candidate, NoScore, RewardSource, check_prompts
-from raft.rewards.spec import FUNCTION, RewardSpec, rule_options
+from raft.rewards.source import Candidate, HasPrompt, NoScore, RewardSource, check_prompts, has_raised
+from raft.rewards.spec import FUNCTION, RewardSpec, parse_options
 
 BELOW = "reward below"  # the reason of --discard_below, followed by its value
 WRONG = "wrong answer"
@@ -107,7 +105,7 @@ def load_discard_rule(text: str) -> Rule:
         return FunctionRule(text)
     name, _, options = text.partition(",")
     flag = f"--discard_rule {text}"
-    return load_rule(name, rule_options(options, flag), flag)
+    return load_rule(name, parse_options(options, flag), flag)
 
 
 def check_functions(config: DiscardConfig) -> None:

@@ -19,9 +19,8 @@ from raft.data.cells import Role
 from raft.data.nested_values import AS_JSON, field_at
 from raft.data.rows import Row
 from raft.rewards.builtin_rules import RULES, DeclaredRule, RuleRow, declared, load_rule
-from raft.rewards.candidate import Candidate
 from raft.rewards.kinds import kind_of
-from raft.rewards.scores import as_number
+from raft.rewards.source import Candidate, as_number
 from raft.rewards.spec import KINDS, WITHOUT_PREFIX, RewardSpec, parse_specs
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -37,14 +36,14 @@ def reference_columns(values: Mapping[str, Any]) -> list[str]:
     specs.sort(key=lambda spec: spec.kind == "llm")  # stored settings list the columns of rubrics last
     columns = [column for spec in specs for column in kind_of(spec).reference_columns()]
     columns += [column + AS_JSON for column, row in _checked(values) if row.takes_json]
-    return [*dict.fromkeys([*columns, *response_columns_of(values)])]
+    return [*dict.fromkeys([*columns, *stored_response_columns(values)])]
 
 
-def response_columns_of(values: Mapping[str, Any]) -> list[str]:
+def stored_response_columns(values: Mapping[str, Any]) -> list[str]:
     """List the columns of stored responses, which a flag names as ``column:NAME`` in place of a model."""
     columns = []
     for flag in SAMPLERS:
-        for text in texts_of(values.get(flag)):
+        for text in flag_strings(values.get(flag)):
             before, _, column = text.partition("column:")
             if column and (not before or before.endswith("=")):
                 columns.append(column)
@@ -66,7 +65,7 @@ def sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
     """List the rewards and judges that can read columns, for a command that does not score. This imports functions."""
     sources = []
     for flag in ("reward", "judge"):
-        for spec in parse_specs([*map(with_callers_paths, texts_of(values.get(flag)))], f"--{flag}"):
+        for spec in parse_specs([*map(with_callers_paths, flag_strings(values.get(flag)))], f"--{flag}"):
             if spec.kind not in ("function", "llm", "rule"):
                 continue
             try:
@@ -80,7 +79,7 @@ def sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
     return sources
 
 
-def texts_of(value: object) -> list[str]:
+def flag_strings(value: object) -> list[str]:
     """Return a flag's value as a list of strings. Other types, as in an unvalidated config file, are ignored."""
     return [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, str)]
 
@@ -88,7 +87,7 @@ def texts_of(value: object) -> list[str]:
 def _specs(values: Mapping[str, Any], flag: str) -> list[RewardSpec]:
     """Parse only the sources that have a prefix, such as ``rule:``. The others name no columns in their flags."""
     prefixes = [f"{kind}:" for kind in KINDS if kind not in WITHOUT_PREFIX]
-    texts = [text for text in texts_of(values.get(flag)) if any(prefix in text for prefix in prefixes)]
+    texts = [text for text in flag_strings(values.get(flag)) if any(prefix in text for prefix in prefixes)]
     return parse_specs(texts, f"--{flag}")
 
 
@@ -99,7 +98,7 @@ def _checked(values: Mapping[str, Any]) -> list[tuple[str, RuleRow]]:
     return [(column, row) for options, row in rules if (column := options.get("column", row.default_column))]
 
 
-def with_references(flags: Mapping[str, Any]) -> list[str]:
+def all_reference_columns(flags: Mapping[str, Any]) -> list[str]:
     """List the columns of ``--reference_columns``, and then the others that the rewards check against."""
     return [*dict.fromkeys([*flags.get("reference_columns", ()), *reference_columns(flags)])]
 
@@ -108,7 +107,7 @@ def with_references(flags: Mapping[str, Any]) -> list[str]:
 # Roles: how the data loader must parse each reference column.
 
 
-def roles_of(specs: Iterable[RewardSpec]) -> dict[str, Role]:
+def column_roles(specs: Iterable[RewardSpec]) -> dict[str, Role]:
     """Return the role of each reference column. If two rules disagree, it is ``Role.VALUE`` and each rule parses it."""
     roles: dict[str, Role] = {}
     for spec in specs:
@@ -143,7 +142,7 @@ _SINGLE_ANSWER_ROLES = (Role.ANSWER, Role.ANSWERS, Role.JSON)
 _MAX_COMPARED = 20  # the limit on distinct references of one prompt
 
 
-def contradicting(rows: Sequence[Row], specs: Iterable[RewardSpec]) -> set[int]:
+def contradicting_rows(rows: Sequence[Row], specs: Iterable[RewardSpec]) -> set[int]:
     """Return the indices of the rows whose prompt has two references that a checker tells apart.
 
     The checker decides, so 1/2 and 0.5 agree. Case and spacing count in the prompt, because they can decide the answer.
@@ -199,26 +198,26 @@ def _reference(row: Row, rule: DeclaredRule) -> object:
 RATER, CHECKER = "rater", "checker"  # a learned source counts as a checker if it declares a correct score
 
 
-def specs_in(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+def valid_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
     """Parse ``reward`` or ``judge``. Return an empty list for an invalid value, which the command reports itself."""
     with suppress(UserError):
-        return parse_specs([*map(with_callers_paths, texts_of(flags.get(flag)))], f"--{flag}")
+        return parse_specs([*map(with_callers_paths, flag_strings(flags.get(flag)))], f"--{flag}")
     return []
 
 
 def has_checker(flags: Mapping[str, Any]) -> bool:
     """Whether any reward source declares a correct score. This imports the reward functions."""
     with suppress(UserError):
-        return any(kind_of(spec).correct_score is not None for spec in specs_in(flags, "reward"))
+        return any(kind_of(spec).correct_score is not None for spec in valid_specs(flags, "reward"))
     return False
 
 
-def learned_in(flags: Mapping[str, Any], flag: str) -> dict[str, str]:
+def learned_sources_by_name(flags: Mapping[str, Any], flag: str) -> dict[str, str]:
     """Map the name of each learned source of a flag to ``RATER`` or ``CHECKER``. This imports its functions."""
-    if flag == "reward" and not texts_of(flags.get(flag)):
+    if flag == "reward" and not flag_strings(flags.get(flag)):
         return {"reward_model": RATER}
     learned = {}
-    for spec in specs_in(flags, flag):
+    for spec in valid_specs(flags, flag):
         with suppress(UserError):
             if (kind := kind_of(spec)).is_learned:
                 learned[spec.name] = RATER if kind.correct_score is None else CHECKER
@@ -226,5 +225,5 @@ def learned_in(flags: Mapping[str, Any], flag: str) -> dict[str, str]:
 
 
 def learned_sources(flags: Mapping[str, Any]) -> dict[str, dict[str, str]]:
-    """Return ``learned_in`` for rewards and judges. A run records this, so reports need not import the user's code."""
-    return {flag: learned_in(flags, flag) for flag in ("reward", "judge")}
+    """List the learned rewards and judges. A run records this, so that reports need not import the user's code."""
+    return {flag: learned_sources_by_name(flags, flag) for flag in ("reward", "judge")}

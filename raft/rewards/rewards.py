@@ -1,55 +1,118 @@
-"""Score responses with all reward sources of a run, and combine the scores into one reward per response.
+"""Load the reward sources of a run, score responses with all of them, and combine the scores into rewards.
 
-A *source* is one ``--reward``: a model, rule, function or judge. A *checker* is a source that says right or wrong. A
-*gate* selects, for each response, which source counts (see ``raft.rewards.combination``).
+A *source* is one ``--reward``: a model, rule, function or judge. It returns a *score*, and the *reward* of a response
+combines the scores of all sources. A *checker* is a source that says right or wrong. A *gate* selects, for each
+response, which source counts, as in ``harmless if harmful else helpful``: see ``raft.rewards.combination``.
 """
 
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, field, replace
+from statistics import multimode
 from typing import NoReturn
 
 import numpy as np
 
+from raft.core import resources
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.terminal import trial, warn_once
-from raft.rewards.batches import EarlyScores, RuleSource, score_once
-from raft.rewards.candidate import Candidate, HasPrompt, with_all_columns
+from raft.core.terminal import note, trial, visible, warn_once
+from raft.models.shared_base import SharedBase
+from raft.rewards.batches import EarlyScores, RuleSource, score_missing
 from raft.rewards.combination import SUM, Combination
-from raft.rewards.config import Normalization
-from raft.rewards.scores import (
+from raft.rewards.config import DEFAULT_MODEL, Normalization, RewardConfig
+from raft.rewards.kinds import Loading, check_sources_exist, kind_of
+from raft.rewards.source import (
+    MIN_FAILED,
     NO_SCORE,
+    Candidate,
+    HasPrompt,
     Judged,
     NoScore,
-    Results,
+    RewardSource,
     Scale,
-    Scored,
     Scores,
+    Verdicts,
     Wrong,
-    as_no_score,
     as_number,
-    exclusions_in,
-    explained,
-    explanations_in,
+    check_prompts,
+    with_all_columns,
 )
-from raft.rewards.source import MIN_FAILED, RewardSource, as_source, check_prompts
-from raft.runs import journal
+from raft.rewards.spec import RewardSpec
+from raft.runs import journal, upgrade
 
-ScoresBySource = Mapping[str, Mapping[int, float]]  # by source name, then by candidate index
+Results = Mapping[int, float | NoScore]  # what one source returned, by candidate index
+ScoresBySource = Mapping[str, Mapping[int, float]]  # by source name, then by candidate index; NaN for no score
+
+
+@dataclass
+class Scored:
+    """Scores and rewards of candidates, in their order.
+
+    Attributes:
+        scores: the raw scores, by source name and candidate index; NaN where a source returned none. With a gate, a
+            source scores only the candidates that it ranks.
+        rewards: combinations of the weighted, normalised scores; NaN if a score is missing or the sum overflows.
+        excluded: for each candidate, the reason why it has no reward, or None.
+        scales: the mean and std used for normalisation, by the name of the source.
+        details: for each reason in ``excluded``, the detail of its first failure.
+        correct: whether a candidate passed all checkers, by index. A candidate that a checker could not score is
+            wrong. A candidate has no entry if no checker applies to its prompt.
+        failures: why a candidate is wrong, by index and checker name.
+        judged: an LLM judge's verdicts on criteria, by index and judge name.
+        reasons: an LLM judge's explanation of its score, by index and judge name.
+    """
+
+    scores: ScoresBySource
+    rewards: list[float]
+    excluded: list[str | None]
+    scales: Mapping[str, Scale] = field(default_factory=dict)
+    details: dict[str, str] = field(default_factory=dict)
+    correct: dict[int, bool] = field(default_factory=dict)
+    failures: dict[int, dict[str, str]] = field(default_factory=dict)
+    judged: dict[int, dict[str, Verdicts]] = field(default_factory=dict)
+    reasons: dict[int, dict[str, str]] = field(default_factory=dict)
+
+    def of(self, index: int) -> dict[str, float]:
+        """Return one candidate's scores by source name."""
+        return {name: scores[index] for name, scores in self.scores.items() if index in scores}
+
+    def exclusions(self) -> str | None:
+        """Summarise the candidates without reward by reason, in one line; None if there are none."""
+        counts = Counter(reason for reason in self.excluded if reason)
+        if not counts:
+            return None
+        parts = []
+        for reason, count in counts.most_common():
+            detail = self.details.get(reason)
+            parts.append(f"{count} x {reason}: {detail}" if detail else f"{count} x {reason}")
+        return visible(f"{counts.total()} of {len(self.excluded)} responses have no reward: {'; '.join(parts)}")
+
+    def add_explanations(self, source_name: str, results: Results) -> None:
+        """Record what a source has returned besides numbers. The first source without a score excludes a candidate."""
+        for index, result in results.items():
+            if math.isnan(as_number(result)) and not self.excluded[index]:
+                failure = _as_no_score(result)
+                reason = f"{source_name} {failure.reason}"
+                self.excluded[index], self.rewards[index] = reason, math.nan
+                self.details.setdefault(reason, failure.detail)
+            if isinstance(result, Wrong):
+                self.failures.setdefault(index, {})[source_name] = result.text
+            if isinstance(result, Judged) and result.verdicts:
+                self.judged.setdefault(index, {})[source_name] = result.verdicts
+            if isinstance(result, Judged) and result.explanation:
+                self.reasons.setdefault(index, {})[source_name] = result.explanation
 
 
 @dataclass(frozen=True)
 class NamedSource:
-    """A reward source of a run.
+    """A loaded reward source, with the part that it plays in a run.
 
     Attributes:
         name: key of its scores in all records.
-        source: any object with a method ``score`` is accepted, and gets the defaults of ``RewardSource``.
         normalization: ``none``; ``batch``: by mean and std of the current scores; ``contract``: by ``scale``.
-        scale: mean and std from the model's contract.
+        scale: mean and std from the model's *contract*, its ``reward_model.json``.
         flag: the flag to name in errors.
         identity: digest of everything that determines its scores; None if unknown.
         correct_score: the score of a correct answer, if the source is a checker.
@@ -63,9 +126,6 @@ class NamedSource:
     flag: str = "--reward"
     identity: str | None = None
     correct_score: float | None = None
-
-    def __post_init__(self) -> None:
-        object.__setattr__(self, "source", as_source(self.source))
 
 
 @dataclass(frozen=True)
@@ -97,24 +157,25 @@ class Rewards:
             early: holds the scores that were computed during sampling.
         """
         candidates = with_all_columns(candidates)
-        results, chosen = self._ask_sources(candidates, name, progress, early)
-        scores = {source: _as_numbers(source_results) for source, source_results in results.items()}
+        results, gate_choices = self._ask_sources(candidates, name, progress, early)
+        scores = {
+            source_name: {index: as_number(result) for index, result in source_results.items()}
+            for source_name, source_results in results.items()
+        }
         if strict:
             self._refuse_broken_source(results, len(candidates), name)
         used_scales = self._scales(scores, scales or {})
-        rewards = self._combine(scores, used_scales, chosen)
-        excluded, details = exclusions_in(results, len(candidates))
-        for index, reward in enumerate(rewards):
-            if not excluded[index] and not math.isfinite(reward):
-                excluded[index] = "weighted sum is not finite"
-            if excluded[index]:
-                rewards[index] = math.nan
-        failures, judged = explanations_in(results)
-        correct = self._verdicts(scores, chosen)
-        for index, checker in self._unscored(candidates, scores, chosen, correct).items():
-            correct[index], failures[index] = False, {checker: NO_SCORE}
-        scored = Scored(scores, rewards, excluded, used_scales, details, correct, failures, judged, _reasons(results))
-        if strict and excluded and all(excluded):
+        rewards = self._combine(scores, used_scales, gate_choices)
+        scored = Scored(scores, rewards, excluded=[None] * len(candidates), scales=used_scales)
+        for source_name, source_results in results.items():
+            scored.add_explanations(source_name, source_results)
+        for index, reward in enumerate(scored.rewards):
+            if not scored.excluded[index] and not math.isfinite(reward):
+                scored.excluded[index], scored.rewards[index] = "weighted sum is not finite", math.nan
+        scored.correct = self._verdicts(scores, gate_choices)
+        for index, checker in self._unscored_by_checkers(candidates, scores, gate_choices, scored.correct).items():
+            scored.correct[index], scored.failures[index] = False, {checker: NO_SCORE}
+        if strict and candidates and all(scored.excluded):
             _refuse_incomplete_scores(scored, name)
         return scored
 
@@ -134,7 +195,7 @@ class Rewards:
         for named in self.sources:
             check_prompts(named.source, prompts, named.flag)
 
-    def scales_of(self, scores: Sequence[Mapping[str, float]]) -> dict[str, Scale]:
+    def normalization_scales(self, scores: Sequence[Mapping[str, float]]) -> dict[str, Scale]:
         """Compute the scales that normalisation uses for responses, given each response's scores by source."""
         by_source: dict[str, dict[int, float]] = {named.name: {} for named in self.sources}
         for index, response_scores in enumerate(scores):
@@ -146,57 +207,58 @@ class Rewards:
         """Return the known identities of the sources, by flag."""
         return {named.flag: named.identity for named in self.sources if named.identity is not None}
 
-    def sure_to_score(self, candidate: Candidate) -> list[str]:
+    def unconditional_sources(self, candidate: Candidate) -> list[str]:
         """Name the sources that will score a candidate, whatever its other scores are."""
         gate = self.combination
-        chosen = None if gate.deciding else gate.choose(candidate.extra, {})
+        gate_choice = None if gate.deciding else gate.choose(candidate.extra, {})
         names = [named.name for named in self.sources]
-        return [name for name in names if name in gate.deciding or gate.counts(name, chosen)]
+        return [name for name in names if name in gate.deciding or gate.counts(name, gate_choice)]
 
     def _ask_sources(
         self, candidates: Sequence[Candidate], name: str, progress: str | None, early: EarlyScores | None
     ) -> tuple[dict[str, Results], list[str | None]]:
         """Return the results of every source, and the source that the gate selects for each candidate.
 
-        Sources with a threshold in the gate score all candidates. Any other source scores only the candidates whose
-        reward it contributes to.
+        Sources with a threshold in the gate score all candidates first. Any other source scores only the candidates
+        whose reward it contributes to.
         """
 
-        def ask(named: NamedSource, numbers: Sequence[int]) -> Results:
-            known = early.results(named.name, progress) if early else {}
-            if not numbers:
+        def ask(named: NamedSource, indices: Sequence[int]) -> Results:
+            early_scores = early.results(named.name, progress) if early else {}
+            if not indices:
                 return {}
-            subset = [candidates[index] for index in numbers]
-            score = partial(score_once, named.source, known=known, name=f"{name}/{named.name}", progress=progress)
-            scores = on_one_scale(explained(score, subset), subset)
+            subset = [candidates[index] for index in indices]
+            scores = score_missing(named.source, subset, early_scores, f"{name}/{named.name}", progress)
+            scores = _reject_minority_scales(scores, subset)
             if named.name in self.checkers:
                 scores = _without_credit_for_thoughts(scores, subset, self.checkers[named.name])
-            return dict(zip(numbers, scores, strict=True))
+            return dict(zip(indices, scores, strict=True))
 
         gate, all_indices = self.combination, range(len(candidates))
-        deciding = {named.name: ask(named, all_indices) for named in self.sources if named.name in gate.deciding}
-        chosen = []
+        gate_results = {named.name: ask(named, all_indices) for named in self.sources if named.name in gate.deciding}
+        gate_choices = []
         for index, candidate in enumerate(candidates):
-            deciding_scores = {source: as_number(source_results[index]) for source, source_results in deciding.items()}
-            chosen.append(gate.choose(candidate.extra, deciding_scores))
+            gate_scores = {source: as_number(source_results[index]) for source, source_results in gate_results.items()}
+            gate_choices.append(gate.choose(candidate.extra, gate_scores))
         results = {}
         for named in self.sources:
-            if named.name in deciding:
-                results[named.name] = deciding[named.name]
+            if named.name in gate_results:
+                results[named.name] = gate_results[named.name]
             else:
-                counted = [index for index in all_indices if gate.counts(named.name, chosen[index])]
-                results[named.name] = ask(named, counted)
-        return results, chosen
+                indices = [index for index in all_indices if gate.counts(named.name, gate_choices[index])]
+                results[named.name] = ask(named, indices)
+        return results, gate_choices
 
     def _refuse_broken_source(self, results: Mapping[str, Results], num_candidates: int, name: str) -> None:
         """Raise UserError for a source that scored nothing, unless a gate has given it only a few responses."""
         for named in self.sources:
             returned = results[named.name].values()
-            has_enough = len(returned) >= min(MIN_FAILED, num_candidates)
-            if not returned or not has_enough or not all(math.isnan(as_number(result)) for result in returned):
+            if not returned or len(returned) < min(MIN_FAILED, num_candidates):
+                continue
+            if not all(math.isnan(as_number(result)) for result in returned):
                 continue
             journal.discard_units(f"{name}/{named.name}")  # a resumed run scores them again
-            failures = [as_no_score(result) for result in returned]
+            failures = [_as_no_score(result) for result in returned]
             reasons = "; ".join(dict.fromkeys(failure.reason for failure in failures))
             detail = next((f" ({failure.detail})" for failure in failures if failure.detail), "")
             raise UserError(
@@ -216,25 +278,25 @@ class Rewards:
         return scales
 
     def _combine(
-        self, scores: ScoresBySource, scales: Mapping[str, Scale], chosen: Sequence[str | None]
+        self, scores: ScoresBySource, scales: Mapping[str, Scale], gate_choices: Sequence[str | None]
     ) -> list[float]:
         """Normalise and weight the scores of each candidate, and reduce them to its reward."""
         rewards = []
-        for index, chosen_source in enumerate(chosen):
+        for index, gate_choice in enumerate(gate_choices):
             terms = []
             for named in self.sources:
-                if self.combination.counts(named.name, chosen_source):
+                if self.combination.counts(named.name, gate_choice):
                     mean, std = scales.get(named.name, (0.0, 1.0))
                     terms.append(named.weight * (scores[named.name][index] - mean) / std)
             is_finite = all(map(math.isfinite, terms))
             rewards.append(self.combination.reduce(terms) if is_finite else math.nan)
         return rewards
 
-    def _unscored(
+    def _unscored_by_checkers(
         self,
         candidates: Sequence[Candidate],
         scores: ScoresBySource,
-        chosen: Sequence[str | None],
+        gate_choices: Sequence[str | None],
         verdicts: Mapping[int, bool],
     ) -> dict[int, str]:
         """Find the candidates that lack a verdict because a checker gave no score. Map each index to that checker.
@@ -242,29 +304,28 @@ class Rewards:
         These responses count as wrong. Otherwise a checker that raises on bad answers would leave only good answers.
         A prompt that cannot be checked at all gets no verdict, since it affects all models equally.
         """
-        unscored = {
-            index: name
-            for name in self.checkers
-            for index, score in scores[name].items()
-            if math.isnan(score) and index not in verdicts and self.combination.counts(name, chosen[index])
-        }
+        unscored = {}
+        for name in self.checkers:
+            for index, score in scores[name].items():
+                if math.isnan(score) and index not in verdicts and self.combination.counts(name, gate_choices[index]):
+                    unscored[index] = name
         if not unscored:
             return {}
-        prompts = {index: repr((candidates[index].messages, candidates[index].extra)) for index in unscored}
-        by_prompt = {prompt: candidates[index] for index, prompt in prompts.items()}
+        prompt_keys = {index: repr((candidates[index].messages, candidates[index].extra)) for index in unscored}
+        one_per_prompt = {key: candidates[index] for index, key in prompt_keys.items()}
         # A check can time out, and the ranks must agree.
-        are_checkable = from_rank_0(lambda: {prompt: self._can_check(item) for prompt, item in by_prompt.items()})
-        return {index: name for index, name in unscored.items() if are_checkable[prompts[index]]}
+        is_checkable = from_rank_0(lambda: {key: self._can_check(sample) for key, sample in one_per_prompt.items()})
+        return {index: name for index, name in unscored.items() if is_checkable[prompt_keys[index]]}
 
     def _can_check(self, candidate: Candidate) -> bool:
         """Whether the built-in checkers can score responses to this prompt. They cannot if it lacks a reference."""
-        empty = Candidate.of_prompt(candidate)
-        names = self.checkers.keys() & self.sure_to_score(empty)
+        empty = Candidate.from_prompt(candidate)
+        names = self.checkers.keys() & self.unconditional_sources(empty)
         rules = (named.source for named in self.sources if named.name in names and isinstance(named.source, RuleSource))
         with trial():
             return not any(isinstance(rule.score_batch([empty])[0], NoScore) for rule in rules)
 
-    def _verdicts(self, scores: ScoresBySource, chosen: Sequence[str | None]) -> dict[int, bool]:
+    def _verdicts(self, scores: ScoresBySource, gate_choices: Sequence[str | None]) -> dict[int, bool]:
         """Decide which candidates are correct. A candidate that fails no checker but lacks a score gets no entry."""
         checkers = self.checkers
         for name, correct_score in checkers.items():
@@ -273,8 +334,8 @@ class Rewards:
                     f"{name} has given more than its correct score, {correct_score:g}. Such responses count as correct."
                 )
         verdicts = {}
-        for index, chosen_source in enumerate(chosen):
-            active = [name for name in checkers if self.combination.counts(name, chosen_source)]
+        for index, gate_choice in enumerate(gate_choices):
+            active = [name for name in checkers if self.combination.counts(name, gate_choice)]
             if any(scores[name][index] < checkers[name] for name in active):
                 verdicts[index] = False
             elif active and all(scores[name][index] >= checkers[name] for name in active):
@@ -282,32 +343,45 @@ class Rewards:
         return verdicts
 
 
-def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate], correct: float) -> Scores:
+def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate], correct_score: float) -> Scores:
     """Score each response that has thoughts but no answer as wrong, replacing any partial credit.
 
-    Changing only the verdict is not enough, since policy gradients and ``--discard_below`` use the score. Checkers do
-    not declare a score for wrong responses, so this uses 0 (``correct - 1`` if ``correct <= 0``). If the checker has
-    given a lower score, that score is used instead, or else not answering would beat a wrong answer.
+    Changing only the verdict is not enough, since policy gradients and ``--discard_below`` use the score.
     """
-    values = [*map(as_number, scores)]
-    lowest = min([0.0 if correct > 0 else correct - 1, *filter(math.isfinite, values)])
+    values = [as_number(score) for score in scores]
+    # Checkers declare no score for wrong responses. Use their lowest, or else not answering would beat a wrong answer.
+    usual_wrong_score = 0.0 if correct_score > 0 else correct_score - 1
+    lowest = min([usual_wrong_score, *filter(math.isfinite, values)])
     return [
         Wrong("no answer", "only thoughts", lowest) if value > lowest and candidate.lacks_answer else score
         for score, value, candidate in zip(scores, values, candidates, strict=True)
     ]
 
 
-def _reasons(results: Mapping[str, Results]) -> dict[int, dict[str, str]]:
-    reasons: dict[int, dict[str, str]] = {}
-    for name, source_results in results.items():
-        for index, result in source_results.items():
-            if isinstance(result, Judged) and result.explanation:
-                reasons.setdefault(index, {})[name] = result.explanation
-    return reasons
+def _reject_minority_scales(scores: Scores, candidates: Sequence[Candidate]) -> Scores:
+    """Replace a judge's rating with ``NoScore`` if its scale differs from the most common scale for its prompt.
+
+    If the user's prompt for a judge names no scale, the judge picks one itself, and 5/5 would lose to 6/10.
+    """
+    maxima_by_group = defaultdict[str, dict[int, float]](dict)
+    for index, (score, candidate) in enumerate(zip(scores, candidates, strict=True)):
+        if isinstance(score, Judged) and score.out_of:
+            maxima_by_group[repr((candidate.group, candidate.messages))][index] = score.out_of
+    results = list(scores)
+    for maxima in maxima_by_group.values():
+        majority = max(multimode(maxima.values()))
+        for index, maximum in maxima.items():
+            if maximum != majority:
+                detail = (
+                    f"got one out of {maximum:g}, expected out of {majority:g}; name the scale in the judge's prompt"
+                )
+                results[index] = NoScore("gave a score outside its scale", detail)
+    return results
 
 
-def _as_numbers(results: Results) -> dict[int, float]:
-    return {index: as_number(result) for index, result in results.items()}
+def _as_no_score(result: float | NoScore) -> NoScore:
+    """Explain a result that is not a finite score."""
+    return result if isinstance(result, NoScore) else NoScore("gave no finite score")
 
 
 def _mean_and_std(scores: Collection[float]) -> Scale | None:
@@ -331,19 +405,86 @@ def _refuse_incomplete_scores(scored: Scored, name: str) -> NoReturn:
     raise UserError(f"--reward: {scored.exclusions()}. {remedy}")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Mixed rating scales. If a custom prompt names no scale, the judge picks its own, and 5/5 would lose to 6/10.
+def load_rewards(
+    config: RewardConfig, *, trust_remote_code: bool = False, shared: SharedBase | None = None, seed: int = 0
+) -> Rewards:
+    """Load all reward sources of a run, or raise UserError. See :class:`raft.rewards.kinds.Loading` for arguments."""
+    specs = config.specs()
+    check_sources_exist(specs, base=config.reward_base_model)
+    sources = []
+    for spec, weight, normalization in zip(specs, config.weights(), config.normalizations(), strict=True):
+        kind = kind_of(spec)
+        source = kind.load(Loading(config, trust_remote_code, shared, seed))
+        scale = _contract_scale(source, spec) if normalization == "contract" else None
+        identity = source.identify(spec, scale)
+        sources.append(
+            NamedSource(spec.name, source, weight, normalization, scale, spec.flag, identity, kind.correct_score)
+        )
+    return Rewards(sources, config.combination())
 
 
-def on_one_scale(scores: Scores, candidates: Sequence[Candidate]) -> Scores:
-    """Replace a rating with ``NoScore`` if its scale differs from the most common scale for its prompt."""
-    groups, results = defaultdict[str, dict[int, float]](dict), [*scores]
-    for i, (score, candidate) in enumerate(zip(scores, candidates, strict=True)):
-        if isinstance(score, Judged) and score.out_of:
-            groups[repr((candidate.group, candidate.messages))][i] = score.out_of
-    for scales in groups.values():
-        majority = Counter(sorted(scales.values(), reverse=True)).most_common(1)[0][0]
-        for i in (i for i in scales if scales[i] != majority):
-            detail = f"got one out of {scales[i]:g}, expected out of {majority:g}; name the scale in the judge's prompt"
-            results[i] = NoScore("gave a score outside its scale", detail)
-    return results
+def load_judges(
+    specs: Sequence[RewardSpec],
+    config: RewardConfig,
+    *,
+    gate: Combination = SUM,
+    trust_remote_code: bool = False,
+    shared: SharedBase | None = None,
+    seed: int = 0,
+) -> Rewards:
+    """Load the held-out judges (each ``--judge``), with all settings of the rewards except contract and base model.
+
+    A penalty gets the weight -1, so that its mean is a rate. For example, ``rule:refusal`` gives the rate of refusals.
+    """
+    config = replace(config, reward_contract=None, reward_base_model=None)
+    judges = []
+    for spec in specs:
+        source = kind_of(spec).load(Loading(config, trust_remote_code, shared, seed))
+        weight = -1.0 if source.is_penalty else 1.0
+        judges.append(NamedSource(spec.name, source, weight, flag=spec.flag, identity=source.identify(spec, None)))
+    return Rewards(judges, gate)
+
+
+def _contract_scale(source: RewardSource, spec: RewardSpec) -> Scale:
+    """Return ``score_mean`` and ``score_std`` from a model's reward_model.json, or raise UserError."""
+    contract = source.contract
+    if contract is None or contract.score_mean is None or not contract.score_std:
+        raise UserError(
+            f"--reward_normalization contract: {spec.name} ({spec.target}) has no reward_model.json with score_mean "
+            "and score_std; use batch or none."
+        )
+    return contract.score_mean, contract.score_std
+
+
+def describe_default_reward(config: RewardConfig, rewards: Rewards) -> str | None:
+    """Say how weak the default reward model is, and how to choose another reward; None for any other reward."""
+    contract = rewards.sources[0].source.contract
+    is_default = not config.reward and resources.named(config.specs()[0].target) == DEFAULT_MODEL
+    if not is_default or contract is None:
+        return None
+    return (
+        f"reward: {DEFAULT_MODEL}, the included 135M model, which is right on {contract.accuracy:.0%} of "
+        "held-out pairs (chance: 50%)\n"
+        "  to choose another: --reward_model_or_path MODEL, or --reward with a rule or a function (docs/rewards.md)"
+    )
+
+
+def check_prompts_on_resume(rewards: Rewards, prompts: Sequence[HasPrompt]) -> Rewards:
+    """Check the prompts of a run that an earlier version started, and return the rewards with which it continues.
+
+    If a rule has become stricter and now rejects the prompts, it gets the option that restores its earlier behaviour.
+    """
+    sources = []
+    for named in rewards.sources:
+        try:
+            check_prompts(named.source, prompts, named.flag)
+        except UserError:
+            _, _, flag_value = named.flag.partition(" ")
+            lenient_value = upgrade.as_lenient_as_before(flag_value)
+            if not lenient_value:
+                raise
+            named = replace(named, source=load_rewards(RewardConfig(reward=[lenient_value])).sources[0].source)
+            check_prompts(named.source, prompts, named.flag)
+            note(f"{named.flag} scores as earlier in this run, which is now written as {lenient_value}")
+        sources.append(named)
+    return Rewards(sources, rewards.combination)

@@ -26,11 +26,11 @@ KEY_VARIABLE = "OPENAI_API_KEY"
 """Environment variable with the key for language models at an OpenAI-compatible endpoint."""
 
 KINDS: dict[str, Any] = {
-    "model": "raft.rewards.builtin_kinds:ModelKind",
-    "function": "raft.rewards.builtin_kinds:FunctionKind",
-    "remote": "raft.rewards.builtin_kinds:RemoteKind",
-    "llm": "raft.rewards.builtin_kinds:JudgeKind",
-    "rule": "raft.rewards.builtin_kinds:RuleKind",
+    "model": "raft.rewards.kinds:ModelKind",
+    "function": "raft.rewards.kinds:FunctionKind",
+    "remote": "raft.rewards.kinds:RemoteKind",
+    "llm": "raft.rewards.kinds:JudgeKind",
+    "rule": "raft.rewards.kinds:RuleKind",
 }
 """The kinds of reward source: each a ``raft.rewards.kinds.Kind`` subclass, or ``module:Class`` to import lazily."""
 WITHOUT_PREFIX = ("model", "function", "remote")
@@ -129,10 +129,10 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
         spec = _llm(after_prefix, flag)
     elif rest.startswith("rule:"):
         target, _, options = after_prefix.partition(",")
-        spec = RewardSpec(target, "rule", target, rule_options(options, flag), flag)
+        spec = RewardSpec(target, "rule", target, parse_options(options, flag), flag)
     elif colon and prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm"):
         target, _, options = after_prefix.partition(",")
-        spec = RewardSpec(prefix, prefix, target, rule_options(options, flag), flag)
+        spec = RewardSpec(prefix, prefix, target, parse_options(options, flag), flag)
     elif FUNCTION.fullmatch(rest) and not rest.startswith(PREFIX):
         spec = RewardSpec(_unreserved(rest.rpartition(":")[2], "function"), "function", rest, flag=flag)
     else:
@@ -182,7 +182,7 @@ def _parse_address(target: str, flag: str) -> RewardSpec:
 
 def _parse_scorer(text: str, flag: str) -> RewardSpec:
     target, *rest = re.split(r",(?=protocol=|tokenizer=)", text, maxsplit=1)
-    options = rule_options("".join(rest), flag)
+    options = parse_options("".join(rest), flag)
     if options and (options.keys() != {"protocol", "tokenizer"} or options["protocol"] != "llama-factory"):
         raise UserError(f"{flag}: got {rest[0]}, expected protocol=llama-factory,tokenizer=MODEL.")
     return replace(_parse_address(target, flag), options=options)
@@ -190,7 +190,7 @@ def _parse_scorer(text: str, flag: str) -> RewardSpec:
 
 def _llm(text: str, flag: str) -> RewardSpec:
     target, _, rest = text.partition(",")
-    options = rule_options(rest, flag)
+    options = parse_options(rest, flag)
     if unknown := [key for key in options if key not in LLM_OPTIONS]:
         raise UserError(
             f"{flag}: unknown option {unknown[0]}, expected one of {', '.join(LLM_OPTIONS)}. "
@@ -251,7 +251,7 @@ def suggest_target(target: str) -> str | None:
     return None
 
 
-def rule_options(text: str, flag: str) -> dict[str, str]:
+def parse_options(text: str, flag: str) -> dict[str, str]:
     """Parse ``n=3,max=0.2``. The value of ``pattern=`` or ``characters=`` extends to the end, commas included.
 
     The values of a repeated ``database=`` are joined by commas. The value of ``extra_body=`` is a JSON object.

@@ -27,8 +27,7 @@ from raft.functional.statistics import (
     share_interval,
     value_per_cluster,
 )
-from raft.rewards.candidate import Candidate
-from raft.rewards.scores import NO_SCORE, Verdicts
+from raft.rewards.source import NO_SCORE, Candidate, Verdicts
 from raft.rollout.parameters import Exit
 from raft.rollout.prompts import Prompt
 
@@ -111,14 +110,14 @@ class Sample:
             responses; None otherwise.
         discarded: why the sample cannot be selected, or None.
         selected: whether training makes it more likely; None before selection.
-        logs: what reward functions have logged: see ``raft.rewards.functions.trl_arguments``.
+        logs: what reward functions have logged: see ``raft.rewards.functions.trl_and_verl``.
         source: the policy, or the name of another sampler.
         logprobs: the log-probabilities of the response's tokens according to vLLM, if an algorithm asked for them.
         as_sampled: the response with its white space, and with thoughts that came in a separate channel; None if that
             equals ``response``.
         correct: whether it passed all checkers; None if there are none, or one could not score it.
         failures: why the response is wrong, by the name of each checker that gives a reason.
-        judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.scores.Judged``.
+        judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.source.Judged``.
         judge_reasons: each LLM judge's explanation of its score, by the name of the judge.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
         is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.

@@ -36,7 +36,7 @@ from raft.engine.checkpoint import check_resumable
 from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import check_not_adapter, silence_libraries
-from raft.rewards.references import with_references
+from raft.rewards.references import all_reference_columns
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import resume_policy, stored_run, upgrade
 from raft.runs.nodes import other_input, refuse_difference
@@ -116,7 +116,7 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     recorded = {}
     if run.resumes:
         recorded = distributed.broadcast(as_written(run.path)[0])
-    config = with_defaults(config, flattened(recorded), references=with_references(settings_of(config)))
+    config = with_defaults(config, flattened(recorded), references=all_reference_columns(settings_of(config)))
     config = resume_policy.apply_recorded_settings(config, recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)

@@ -43,9 +43,9 @@ from raft.functional.statistics import BETTER, UNKNOWN, smallest_relevant_gain
 from raft.models.forward import row_scores
 from raft.models.loading import disable_dropout, fingerprint
 from raft.models.pretrained import MODEL_FLAG
-from raft.rewards.models.compatibility import described, second_text_after
 from raft.rewards.models.contract import FILE as CONTRACT_FILE
-from raft.rewards.models.contract import RewardContract, doubt_about, refuse_incomplete
+from raft.rewards.models.contract import RewardContract, quality_warning, refuse_incomplete
+from raft.rewards.models.contract_resolution import describe_contract, pair_separator_id
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
 from raft.stages import reward_pairs
@@ -94,7 +94,7 @@ def main(config: RewardModelingConfig) -> Path:
     is_limit_chosen = "max_length" in choices_in(config)
     contract = new_contract(config, reader, classifier, run.kept.split, is_limit_chosen=is_limit_chosen)
     contract = reward_pairs.with_trained_probes(contract, spoiled_counts)
-    separator = second_text_after(contract, classifier, tokenizer, where=MODEL_FLAG)
+    separator = pair_separator_id(contract, classifier, tokenizer, where=MODEL_FLAG)
     if not run.kept.reads_by_flags:
         _announce_input_format(reader, contract, config.model)
     total_steps = count_steps(len(train), config.training)
@@ -189,7 +189,7 @@ def _announce_input_format(reader: PairReader, contract: RewardContract, model: 
         if distributed.is_main():
             print(f"found no reward model in {name}, so training adds a new score head")
         return
-    reading = described(contract, reader.tokenizer)
+    reading = describe_contract(contract, reader.tokenizer)
     if reader.saved.stored is None:
         warn_once(f"{name} has no reward_model.json; assuming {reading}")
     elif distributed.is_main():
@@ -197,7 +197,7 @@ def _announce_input_format(reader: PairReader, contract: RewardContract, model: 
 
 
 def _warn_of_chance(contract: RewardContract) -> None:
-    if doubt := doubt_about(contract):
+    if doubt := quality_warning(contract):
         warn_once(f"this reward model {doubt}. {REMEDY}")
     elif contract.accuracy is None:
         warn_once(

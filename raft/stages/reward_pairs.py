@@ -25,8 +25,8 @@ from raft.engine.loop import rows_per_step
 from raft.engine.losses import micro_batches
 from raft.functional.perturbations import KINDS, LOOP, SIMILAR_PROBES
 from raft.models.forward import split_at_rope_switch
-from raft.rewards.models.compatibility import context_length
 from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.models.pair_reader import PairReader
 from raft.stages.offline.data_set import encode_split
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig

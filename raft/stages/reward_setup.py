@@ -43,13 +43,12 @@ from raft.models.scoring import (
     use_float32_head,
 )
 from raft.models.usage import without_private_paths
-from raft.rewards.models.compatibility import check_tokenizer_matches_classifier, default_max_length
-from raft.rewards.models.contract import LEAST_MARGIN, RewardContract, doubt_about
-from raft.rewards.models.contract_tokenizer import HELLO
+from raft.rewards.models.card_snippet import describe_score_position, scoring_example
+from raft.rewards.models.contract import HELLO, LEAST_MARGIN, RewardContract, quality_warning
+from raft.rewards.models.contract_resolution import check_tokenizer_matches_classifier, default_max_length
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
-from raft.rewards.models.self_test import choose_examples, watched_head
-from raft.rewards.models.usage import score_place, scoring_example
+from raft.rewards.models.self_test import choose_examples, measure_head
 from raft.runs.upgrade import Kept, Split
 from raft.stages.reward_config import RewardModelingConfig
 
@@ -156,7 +155,7 @@ def card(contract: RewardContract, config: RewardModelingConfig, usage: str = ""
     """README.md of the reward model."""
     accuracy = "not measured" if contract.accuracy is None else f"{contract.accuracy:.1%} of {contract.num_pairs} pairs"
     doubt = " **That is not measurably above chance.**" if contract.chance_warning() else ""
-    doubt = doubt or (f" **This model {weakness}.**" if (weakness := doubt_about(contract)) else "")
+    doubt = doubt or (f" **This model {weakness}.**" if (weakness := quality_warning(contract)) else "")
     doubt += f" {caveat}".rstrip()
     metadata = front_matter(
         config.model.model_name_or_path, tags=["reward-model"], datasets=config.data.dataset_path.split(","),
@@ -165,7 +164,7 @@ def card(contract: RewardContract, config: RewardModelingConfig, usage: str = ""
     return f"""{metadata}# Reward model
 
 Bradley-Terry reward model on {public_model(config.model.model_name_or_path)}, trained by `raft reward`.
-Higher is better; {score_place(contract)}.
+Higher is better; {describe_score_position(contract)}.
 
 Held-out accuracy: {accuracy} (ties count as wrong).{doubt}
 
@@ -242,7 +241,7 @@ def measured_contract(
             count, max_length = config.data.num_stored_examples, config.data.max_length
             examples = choose_examples(held_out, scorer.score_rows, count=count, max_length=max_length, spread=std)
             contract = replace(contract, examples=examples)
-        with watched_head(scorer.model) as head:
+        with measure_head(scorer.model) as head:
             scorer.score_rows([scorer.reader.encode(*HELLO)])
         contract = replace(contract, head_weights=head.weights)
     return contract

@@ -22,13 +22,7 @@ from raft.core.terminal import visible, without_passwords
 from raft.core.text_files import load_yaml
 from raft.data.loading import load_rows
 from raft.evaluation.onpolicy_summary import write_before_after
-from raft.rewards.remote.client import (
-    TOKEN_VARIABLE,
-    RemoteSource,
-    decode_request,
-    decode_response,
-    token_of_environment,
-)
+from raft.rewards.remote_scorer import TOKEN_VARIABLE, RemoteSource, decode_request, decode_response, read_token
 from raft.rewards.rewards import Scored
 from raft.rewards.source import Candidate, NoScore
 from raft.rewards.spec import parse_specs
@@ -266,7 +260,7 @@ def test_a_scorer_that_never_ends_its_headers_is_left() -> None:
 def test_a_client_that_never_ends_its_headers_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     uvicorn = pytest.importorskip("uvicorn")
     from raft.commands import serve_reward
-    from raft.rewards.remote.server import build_app
+    from raft.rewards.remote_scorer import build_app
 
     monkeypatch.setattr(serve_reward, "SECONDS_TO_ASK", 0.3)
     app = build_app(lambda batch: [1.0] * len(batch), names=["x"], identity="y", batch_size=4, max_bytes=1000)
@@ -296,7 +290,7 @@ def test_a_client_that_never_ends_its_headers_is_left(monkeypatch: pytest.Monkey
 def test_a_token_that_is_invalid_in_a_header_is_not_printed(monkeypatch: pytest.MonkeyPatch, token: str) -> None:
     monkeypatch.setenv(TOKEN_VARIABLE, token)
     with pytest.raises(UserError, match="trailing space or line break") as caught:
-        token_of_environment()
+        read_token()
     assert "s3" not in str(caught.value)
     with pytest.raises(UserError, match=TOKEN_VARIABLE):
         RemoteSource("http://127.0.0.1:1", RemoteSettings(retries=0), flag="").check_health()

@@ -147,7 +147,7 @@ def test_two_processes_write_the_same_as_one(
 # ---------------------------------------------------------------- rewards with a known bias
 
 
-class Known:
+class Known(RewardSource):
     """A source that counts something in the response, or returns NaN."""
 
     def __init__(self, value: Callable[[Candidate], float]) -> None:

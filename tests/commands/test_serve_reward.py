@@ -23,10 +23,8 @@ from raft.commands.reward_configs import ServeRewardConfig
 from raft.commands.serve_reward import check_token_for_remote_hosts, main
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
-from raft.rewards.batches import Scores
-from raft.rewards.remote.client import RemoteSource
-from raft.rewards.remote.server import Batcher
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.remote_scorer import Batcher, RemoteSource
+from raft.rewards.source import Candidate, NoScore, Scores
 from tests.processes import Forked
 
 ASKED = [{"role": "user", "content": "Why?"}]

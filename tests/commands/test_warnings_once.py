@@ -10,8 +10,8 @@ import pytest
 
 import raft
 from raft.rewards.config import RewardConfig
-from raft.rewards.decoys import Response, find_holes
-from raft.rewards.loading import load_rewards
+from raft.rewards.decoys import ScoredResponse, find_exploits
+from raft.rewards.rewards import load_rewards
 from raft.rewards.source import Candidate
 from raft.runs.files import write_jsonl
 from tests import published
@@ -56,8 +56,10 @@ def test_decoys_neither_cause_a_warning_nor_use_it_up(capsys):
     """The long filler is the only decoy that exceeds 64 tokens."""
     rewards = load_rewards(RewardConfig(reward=[REWARD]), trust_remote_code=False)
     good = [Candidate([{"role": "user", "content": pair["prompt"]}], "Yes.") for pair in PAIRS]
-    responses = [Response(candidate, i, 1.0, correct=True) for i, candidate in enumerate(good)]
-    find_holes(rewards, responses, num_prompts=4, name="decoys", encode=lambda _: None, is_discarded=lambda *_: False)
+    responses = [ScoredResponse(candidate, i, 1.0, correct=True) for i, candidate in enumerate(good)]
+    find_exploits(
+        rewards, responses, num_prompts=4, name="decoys", encode=lambda _: None, is_discarded=lambda *_: False
+    )
     assert "more than 64 tokens" not in capsys.readouterr().err
     rewards.score([good[0].with_response("?" * 99)], name="long")
     assert "1 of 1 texts have more than 64 tokens" in capsys.readouterr().err

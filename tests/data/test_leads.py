@@ -5,8 +5,7 @@ import pytest
 from raft.data.chat.sampled_text import answer_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import encode_scored
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.contract import ContractTokenizer, RewardContract
 from raft.rollout.samplers.model_sampler import TextStream
 from tests.conftest import build_tokenizer
 

@@ -15,8 +15,7 @@ from raft.data.chat.templates import ConversationTemplate, joined
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.rows import Row
 from raft.data.tokens.encoding import encode_rows, encode_scored
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.contract import ContractTokenizer, RewardContract
 from tests.conftest import CHAT_TEMPLATE, SENTENCES
 
 INST = (

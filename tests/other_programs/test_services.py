@@ -24,7 +24,7 @@ from raft.evaluation.model_card import front_matter
 from raft.models.adapter_settings import adapter_base
 from raft.models.loading import wrap_flash_attention
 from raft.rewards.config import RewardConfig
-from raft.rewards.loading import load_source
+from raft.rewards.kinds import Loading, kind_of
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.source import Candidate
 from raft.rewards.spec import parse_specs
@@ -72,7 +72,7 @@ def server(monkeypatch):
 
 
 def source(text):
-    return load_source(parse_specs([text])[0], RewardConfig())
+    return kind_of(parse_specs([text])[0]).load(Loading(RewardConfig()))
 
 
 @pytest.mark.parametrize(

@@ -13,12 +13,12 @@ from raft.core.errors import UserError
 from raft.rewards.combination import parse_combination
 from raft.rewards.config import RewardConfig
 from raft.rewards.rewards import NamedSource, Normalization, Rewards, Scored
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.source import Candidate, NoScore, RewardSource
 
 LLAMA_2 = "harmless if harmful or harmless < -1 else helpful"
 
 
-class Table:
+class Table(RewardSource):
     """A source that looks up the score of a response, and records which responses it scored."""
 
     def __init__(self, scores: dict[str, float | NoScore]) -> None:

@@ -30,7 +30,7 @@ from raft.core.errors import UserError
 from raft.models.auto import load_classifier
 from raft.models.lora import attach
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.loading import load_source
+from raft.rewards.kinds import Loading, kind_of
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
@@ -50,7 +50,7 @@ def from_flags(path: str, label: str, *flags: str) -> RewardModel:
     flags = ("--dataset_path", "x", "--reward", f"{path},label={label}", "--reward_dtype", "fp32", *flags)
     config = parse(ScoreConfig, flags, prog="raft score").reward
     (spec,) = config.specs()
-    return load_source(spec, config)
+    return kind_of(spec).load(Loading(config))
 
 
 def scores(model: RewardModel) -> list[float]:
@@ -316,7 +316,7 @@ def test_scores_of_pairs_match_transformers(kind: str, request: pytest.FixtureRe
     assert max(abs(a - b) for a, b in zip(as_pair, as_one_text, strict=True)) > 0.01
     flags = ["--dataset_path", "x", "--reward", f"{pairs},template=pair,label=0"]
     config = parse(ScoreConfig, flags, prog="raft score").reward
-    by_flag = load_source(*config.specs(), config).score(candidates, name="test", progress=None)
+    by_flag = kind_of(*config.specs()).load(Loading(config)).score(candidates, name="test", progress=None)
     assert by_flag == pytest.approx(as_pair, abs=1e-4)
 
 

@@ -9,8 +9,8 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors, 
 from transformers import AutoConfig, AutoModelForSequenceClassification, PreTrainedTokenizerFast
 
 from raft.core.errors import UserError
-from raft.rewards.models.compatibility import context_length
 from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.source import Candidate
 from raft.rewards.spec import RewardSpec
@@ -93,7 +93,7 @@ def test_long_texts_are_truncated_to_the_context(roberta: Path) -> None:
 def test_a_model_without_a_contract_reads_all_that_fits_its_context(roberta: Path) -> None:
     build("llama", max_position_embeddings=4096).save_pretrained(roberta)
     model = load(roberta)
-    candidates = [Candidate.of_text("Yes", question=start * 100 + "~" * 2100) for start in "ab"]
+    candidates = [Candidate.from_text("Yes", question=start * 100 + "~" * 2100) for start in "ab"]
     first, second = model.score(candidates, name="test", progress=None)
     assert first != pytest.approx(second, abs=1e-5)
     (roberta / "limit.json").write_text('{"max_length": 2048}')

@@ -8,8 +8,7 @@ import pytest
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import encode_scored
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer, with_rendering
+from raft.rewards.models.contract import ContractTokenizer, RewardContract, record_rendering
 from tests.conftest import CHAT_TEMPLATE, build_tokenizer
 
 SYSTEM = {"role": "system", "content": "Be brief."}
@@ -122,7 +121,7 @@ def test_system_messages(
     tokenizer: Any, chat_template: str, system_message: str, default: str, given: str, not_given: str
 ) -> None:
     tokenizer.chat_template = chat_template
-    contract = with_rendering(RewardContract(score_token="last"), tokenizer)
+    contract = record_rendering(RewardContract(score_token="last"), tokenizer)
     assert (contract.template, contract.chat_template) == ("chat", chat_template)
     assert contract.system_message == system_message
     assert contract.default_system_prompt == default
@@ -132,14 +131,14 @@ def test_system_messages(
 
 
 def test_rendering_of_the_test_template(tokenizer: Any) -> None:
-    contract = with_rendering(RewardContract(), tokenizer)
+    contract = record_rendering(RewardContract(), tokenizer)
     assert contract.chat_template == CHAT_TEMPLATE
     assert (contract.system_message, contract.default_system_prompt) == ("rendered", "")
     assert contract.rendered_example == f"<|im_start|>user\nHello{EOS}\n<|im_start|>assistant\nHi{EOS}"
 
 
 def test_contract_without_chat_template(tokenizer: Any) -> None:
-    contract = with_rendering(RewardContract(template="human_assistant"), tokenizer)
+    contract = record_rendering(RewardContract(template="human_assistant"), tokenizer)
     assert (contract.template, contract.chat_template) == ("human_assistant", None)
     assert contract.rendered_example == f"###Human: Hello\n###Assistant: Hi{EOS}"
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 from raft.rewards.config import RewardConfig
-from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import load_rewards
 from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample

@@ -9,8 +9,7 @@ from tokenizers import pre_tokenizers as pre
 from transformers import PreTrainedTokenizerFast
 from transformers.models.qwen2.tokenization_qwen2 import PRETOKENIZE_REGEX
 
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.contract import ContractTokenizer, RewardContract
 from tests.conftest import CHAT_TEMPLATE, run_ranks
 
 ATOMS = [*"ab.1>'s  \n\t\u2581\u0301\u00a0中", " ", " a", " b", ". ", "<|im_end|>", "[r]", "[l]", "x y", "one"]
@@ -54,15 +53,15 @@ SCORE = """
 import json, sys
 from pathlib import Path
 from raft.core import distributed
-from raft.rewards.candidate import Candidate
+from raft.rewards.source import Candidate
 from raft.rewards.config import RewardConfig
-from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import load_rewards
 from raft.runs.journal import Journal, use_journal
 
 distributed.initialize()
 journal, results = Journal(Path(sys.argv[2])), {}
 journal.complete = sys.argv[3] == "resumed"
-texts = [Candidate.of_text("Flour " * i, question="Bread?") for i in range(12)]
+texts = [Candidate.from_text("Flour " * i, question="Bread?") for i in range(12)]
 for name, size in (("default", None), ("given", 8), ("whole", 12)):
     with use_journal(journal):
         config = RewardConfig(sys.argv[1], reward_batch_size=size, reward_dtype="fp32", reward_self_test=False)

@@ -21,7 +21,6 @@ from urllib.parse import urlsplit
 import anyio
 import httpx2
 import pytest
-import yaml
 
 import raft as toolkit
 from raft.commands import serve_reward
@@ -29,9 +28,7 @@ from raft.core import http_client
 from raft.core.errors import UserError
 from raft.core.http_client import proxy_for
 from raft.models.endpoints import answer_cache, hosted_services
-from raft.rewards.endpoint_access import open_endpoint
-from raft.rewards.judges.llm_judge import LlmJudge
-from raft.rewards.scores import score_as_json
+from raft.rewards.api_keys import open_endpoint
 from raft.rewards.spec import parse_specs
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import ONE, Handler, said, server, source  # noqa: F401
@@ -201,21 +198,10 @@ def test_a_failing_cache_is_one_warning(far, monkeypatch, capsys, fault):
     ("option", "reply"),
     [("format=json", "Score: 3"), ("compare=group", "Ranking: R1 > R2"), ("format=yes_no,prompt=own.txt", "Yes it is")],
 )
-def test_ratings_are_plain_floats_and_keep_their_reasons(far, option, reply):
+def test_ratings_keep_their_reasons(far, option, reply):
     Path("own.txt").write_text("{response}")
-    far.answer, text, pair = lambda body: said(reply), f"{far.llm},{option}", [ONE, ONE.with_response("B")]
-    judge = source(text)
-    ratings = [*judge.score_batch(pair), *judge.score(pair, name="plain")]
-    assert {*map(type, ratings)} == {float}
-    assert yaml.safe_load(yaml.safe_dump(ratings)) == [*map(score_as_json, ratings)]
+    far.answer, text = lambda body: said(reply), f"{far.llm},{option}"
     assert reply in toolkit.score([*ROW, ROW[0] | {"response": "B"}], reward=text)[0]["judge_reasons"]["llm"]
-
-
-def test_a_judge_whose_method_is_overridden_gets_plain_floats_within_a_command(far, monkeypatch):
-    inherited = LlmJudge.score_batch
-    monkeypatch.setattr(LlmJudge, "score_batch", lambda *given: [-yaml.safe_load(yaml.safe_dump(*inherited(*given)))])
-    rates(far, 3)
-    assert scores(far, "format=json", "a") == [-3]
 
 
 def taking(monkeypatch, *seconds):

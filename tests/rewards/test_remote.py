@@ -18,7 +18,7 @@ from raft.core import http_client, signals
 from raft.core.concurrency import SharedIterator, run_in_threads
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
-from raft.rewards.remote.client import RemoteSource, decode_request, encode_request
+from raft.rewards.remote_scorer import RemoteSource, decode_request, encode_request
 from raft.rewards.source import Candidate, NoScore
 from tests.rewards.sources import Answer, by_length, server, slowly
 

@@ -17,10 +17,9 @@ from raft.commands.reward_configs import ScoreConfig
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
 from raft.rewards.functions.function import FunctionSource
-from raft.rewards.loading import load_rewards
 from raft.rewards.models.contract import RewardContract
-from raft.rewards.rewards import NamedSource, Rewards
-from raft.rewards.source import Candidate, NoScore
+from raft.rewards.rewards import NamedSource, Rewards, load_rewards
+from raft.rewards.source import Candidate, NoScore, RewardSource
 from raft.rewards.spec import MODEL_OPTIONS
 from tests.adapters import build_adapter
 from tests.conftest import build_model, run_ranks
@@ -28,7 +27,7 @@ from tests.conftest import build_model, run_ranks
 NAN = math.nan
 
 
-class Fixed:
+class Fixed(RewardSource):
     """A source with fixed scores."""
 
     def __init__(self, *scores: float | NoScore) -> None:

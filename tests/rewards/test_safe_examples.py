@@ -12,7 +12,7 @@ from raft.cli.main import main
 from raft.core.requirements import read_requirements
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig, discard_reason
-from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import load_rewards
 from raft.rewards.source import Candidate
 from raft.runs.files import read_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401

@@ -16,8 +16,7 @@ import raft
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.models.scoring import ScoringModel
-from raft.rewards.models.contract import RewardContract, ScoredPair
-from raft.rewards.models.contract_tokenizer import ContractTokenizer, with_rendering
+from raft.rewards.models.contract import ContractTokenizer, RewardContract, ScoredPair, record_rendering
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from raft.rewards.models.self_test import PROBES, self_test
 from raft.runs.files import read_jsonl
@@ -74,7 +73,7 @@ def with_examples(path: Path, **changes: Any) -> RewardContract:
     """Save a complete contract with a model."""
     RewardContract().save(path)
     model = load(path)
-    contract = with_rendering(RewardContract(score_std=1.0, score_mean=0.0), model.tokenizer)
+    contract = record_rendering(RewardContract(score_std=1.0, score_mean=0.0), model.tokenizer)
     contract = replace(contract, examples=pairs(model), **changes)
     contract.save(path)
     return contract

@@ -28,7 +28,7 @@ def ask(server, tmp_path):  # noqa: F811
         server.answer = lambda body: answer("Yes", ("Yes", {"Yes": 1}))
         judge = source(f"llm:{server.url},model=m,prompt={tmp_path}/question.txt,format=yes_no")
         server.answer = lambda body: reply
-        return judge.score([Candidate.of_text(response, question="Q")], name="test", progress=None)[0]
+        return judge.score([Candidate.from_text(response, question="Q")], name="test", progress=None)[0]
 
     return score
 
@@ -60,7 +60,7 @@ def test_a_judge_that_thinks_is_not_asked_for_probabilities(server, tmp_path):  
     (tmp_path / "question.txt").write_text("{response}")
     server.answer = lambda body: said("<think>Hm.</think>Yes")
     judge = source(f"llm:{server.url},model=m,prompt={tmp_path}/question.txt,format=yes_no,max_tokens=4096")
-    assert judge.score([Candidate.of_text("A", question="Q")], name="test", progress=None) == [1]
+    assert judge.score([Candidate.from_text("A", question="Q")], name="test", progress=None) == [1]
     assert ["logprobs" in body for _, body in server.seen] == [True, False, False]
 
 
@@ -82,7 +82,9 @@ def test_a_server_that_limits_probabilities(server, tmp_path, capsys, status, me
     (tmp_path / "question.txt").write_text("{response}")
     server.answer = reply
     judge = source(f"llm:{server.url},model=m,prompt={tmp_path}/question.txt,format=yes_no")
-    assert judge.score([Candidate.of_text("A", question="Q")], name="test", progress=None) == [pytest.approx(expected)]
+    assert judge.score([Candidate.from_text("A", question="Q")], name="test", progress=None) == [
+        pytest.approx(expected)
+    ]
     assert ("yes scores 1 and no scores 0" in capsys.readouterr().err) == (expected == 1)
 
 
@@ -102,7 +104,7 @@ def test_a_judge_that_thinks_by_default_is_told_not_to(server, tmp_path, capsys)
     source(f"{spec},max_tokens=4096")
     assert advice in capsys.readouterr().err
     judge = source(f"{spec},{advice}")
-    assert judge.score([Candidate.of_text("A", question="Q")], name="test", progress=None) == [pytest.approx(0.6)]
+    assert judge.score([Candidate.from_text("A", question="Q")], name="test", progress=None) == [pytest.approx(0.6)]
 
 
 @pytest.mark.parametrize("text", ["Nothing is", "The text is", "<think>Yes"])

@@ -47,8 +47,8 @@ def test_each_different_beginning_is_decoded_once(tiny_model, cache, seed, monke
     texts = [torch.tensor(PROMPTS[row] + response.tokens) for row, response in zip(rows, found, strict=True)]
     with torch.no_grad():
         plain = model(pad_sequence(texts, batch_first=True)).logits  # padded on the right: no mask needed
-    for row, response, numbers, of_text in zip(rows, found, uniforms, plain, strict=True):
-        logits = of_text[len(PROMPTS[row]) - 1 :][: len(response.tokens)]
+    for row, response, numbers, from_text in zip(rows, found, uniforms, plain, strict=True):
+        logits = from_text[len(PROMPTS[row]) - 1 :][: len(response.tokens)]
         expected = (logits.softmax(-1).cumsum(-1) <= numbers[: len(logits), None]).sum(-1)
         assert response.tokens == expected.tolist()
 

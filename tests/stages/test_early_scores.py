@@ -66,7 +66,7 @@ def scored(far):
 
 def work_after_sampling(monkeypatch):
     """Let no source or server start early, and score equal responses again."""
-    for name, value in (("is_independent", False), ("patience", None)):
+    for name, value in (("is_independent", False), ("early_scoring", None)):
         monkeypatch.setattr(RewardSource, name, property(lambda source, value=value: value, lambda source, new: None))
     monkeypatch.setattr(Endpoint, "asking", lambda *arguments: nullcontext())
 

@@ -66,7 +66,7 @@ def test_the_scores_of_a_reward_model_are_those_of_single_rows(phi):
     phi.config.num_labels = 1
     Phi3ForSequenceClassification(phi.config).save_pretrained("phi")
     model = load_reward_model("phi", base=None, dtype="fp32", batch_size=8)
-    candidates = [Candidate.of_text(text, question="Say") for text in ("It is so.", "z" * 90, "No.", "y" * 80)]
+    candidates = [Candidate.from_text(text, question="Say") for text in ("It is so.", "z" * 90, "No.", "y" * 80)]
     single = [model.score([candidate], name="single", progress=None)[0] for candidate in candidates]
     assert model.score(candidates, name="together", progress=None) == pytest.approx(single, abs=1e-4)
 

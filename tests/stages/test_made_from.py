@@ -12,7 +12,7 @@ from safetensors.torch import load_file, save_file
 
 from raft.cli import main as cli
 from raft.rewards.config import RewardConfig
-from raft.rewards.loading import load_rewards
+from raft.rewards.rewards import load_rewards
 from raft.runs.files import read_jsonl
 from raft.runs.resume_policy import digest_of_file
 from tests.adapters import build_adapter

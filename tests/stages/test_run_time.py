@@ -12,8 +12,7 @@ import pytest
 from raft.cli import main as cli
 from raft.data.chat import jinja_template
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
+from raft.rewards.models.contract import ContractTokenizer, RewardContract
 from raft.rewards.models.reward_model import RewardModel, load_reward_model
 from tests.conftest import CHAT_TEMPLATE
 from tests.stages.runs import copied_after
@@ -186,12 +185,12 @@ def test_a_reward_model_with_another_recorded_time_is_refused(
 
 def test_contracts_of_templates_without_a_time_have_none(tiny_model: str) -> None:
     from raft.core.config import ModelConfig
-    from raft.rewards.models.contract_tokenizer import with_rendering
+    from raft.rewards.models.contract import record_rendering
 
     tokenizer = load_tokenizer(ModelConfig(model_name_or_path=tiny_model))
-    assert with_rendering(RewardContract(), tokenizer).time is None
+    assert record_rendering(RewardContract(), tokenizer).time is None
     tokenizer.chat_template = DATED
-    contract = with_rendering(RewardContract(), tokenizer)
+    contract = record_rendering(RewardContract(), tokenizer)
     assert contract.time == jinja_template.run_time().isoformat()
     dated = ContractTokenizer(tokenizer, RewardContract(time="2020-02-29T08:00:00"))
     assert dated.text(({"role": "user", "content": "Hello"},), "Hi").startswith("29 Feb 2020\n")

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from raft.data.files.raw_rows import FORMATS, suffix_of
-from raft.rewards.references import RATER, learned_in, specs_in, texts_of
+from raft.rewards.references import RATER, flag_strings, learned_sources_by_name, valid_specs
 
 KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
 CHECKER_BUDGET = 12.0  # for checkers of conditions (see free_text.py): their accuracy rises less within KL_BUDGET
@@ -20,7 +20,7 @@ BUDGET_TOKENS = 100  # the response length above which the budget grows in propo
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
     """Whether a part of the reward is learned, and is not a checker."""
-    return RATER in learned_in(flags, "reward").values()
+    return RATER in learned_sources_by_name(flags, "reward").values()
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:
@@ -52,7 +52,7 @@ def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None
         return None
     if has_learned_reward(flags) and (reason := objection(flags)):
         return f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
-    if any(spec.kind == "remote" and not spec.options for spec in specs_in(flags, "reward")):
+    if any(spec.kind == "remote" and not spec.options for spec in valid_specs(flags, "reward")):
         return "no anchor, because the server may be a checker. If it is a model, add ,learned=true to its address"
     return None
 
@@ -73,5 +73,5 @@ def names_file(text: str) -> bool:
 
 def teacher_in(flags: Mapping[str, Any]) -> str | None:
     """Name a flag that gives the run a teacher, if there is one."""
-    without_files = {"candidates": [text for text in texts_of(flags.get("candidates")) if not names_file(text)]}
+    without_files = {"candidates": [text for text in flag_strings(flags.get("candidates")) if not names_file(text)]}
     return next(filter({**flags, **without_files}.get, TEACHERS), None)

@@ -54,7 +54,7 @@ def checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) -> 
 
 def _rule_of_reward(questions: Sequence[Row], config: OnPolicyConfig) -> Rule | None:
     """Find the first rule of the reward that can check more than half of the questions."""
-    prompts = [Candidate.of_prompt(row) for row in questions]
+    prompts = [Candidate.from_prompt(row) for row in questions]
     for spec in config.reward.specs():
         if spec.kind == "rule":
             rule = load_rule(spec.target, spec.options, spec.flag)

@@ -38,8 +38,8 @@ from raft.algorithms.loop.scoring import PROMPTS_IN_A_RUN, Scorer, apply_discard
 from raft.algorithms.loop.second_try import SecondTry
 from raft.core.environment import growing_heap
 from raft.engine.engine import Engine
-from raft.rewards.functions.trl_arguments import scoring_at
-from raft.rewards.references import learned_in
+from raft.rewards.functions.trl_and_verl import trainer_state_context
+from raft.rewards.references import learned_sources_by_name
 from raft.rewards.rewards import Scale
 from raft.rollout.episodes.agent import check_calls
 from raft.rollout.prompts import Prompt, draw_prompts
@@ -132,7 +132,9 @@ class Collector:
         """Sample and score branches for the unsolved prompts, and then responses with examples for the rest."""
         if phase.second_try is None:
             return []
-        scoring_needs_device = self.measures.uses_kl_penalty or learned_in(vars(phase.config.reward), "reward")
+        scoring_needs_device = self.measures.uses_kl_penalty or learned_sources_by_name(
+            vars(phase.config.reward), "reward"
+        )
         with ExitStack() as stack:
 
             @cache
@@ -215,7 +217,7 @@ class Collector:
         scorer = self.scorer
         if any(reward.source.is_paid for reward in scorer.rewards.sources):
             return
-        with self.progress.timed("scoring"), scoring_at(**scorer.position()):
+        with self.progress.timed("scoring"), trainer_state_context(**scorer.position()):
             holes = holes_of(
                 phase.config,
                 scorer.rewards,

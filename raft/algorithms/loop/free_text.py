@@ -18,7 +18,7 @@ from raft.data.split import spread
 from raft.functional.resemblance import boilerplate
 from raft.functional.words import folded, words_of
 from raft.rewards.kinds import Kind, kind_of
-from raft.rewards.references import has_reference, specs_in
+from raft.rewards.references import has_reference, valid_specs
 from raft.rollout.prompts import Prompt
 
 _NUM_PROMPTS = 256  # prompts to inspect, to tell conditions from references
@@ -40,7 +40,7 @@ _CONDITIONS_RESULT = _CheckerType.CONDITIONS, ""
 
 def reason_to_move_far(config: OnPolicyConfig, prompts: Sequence[Prompt]) -> str | None:
     """Say why the model may have to move far. Return "" if it need not, and None with episodes or no checker."""
-    kinds = map(kind_of, specs_in(vars(config.reward), "reward"))
+    kinds = map(kind_of, valid_specs(vars(config.reward), "reward"))
     checkers = [kind for kind in kinds if kind.correct_score is not None]
     if config.acting.acts or not checkers:
         return None

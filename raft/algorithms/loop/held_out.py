@@ -38,7 +38,7 @@ from raft.engine.engine import Engine
 from raft.functional.statistics import MIN_PAIRS
 from raft.models.loading import fingerprint
 from raft.rewards.judges.group_judge import GroupJudge
-from raft.rewards.models.contract import doubt_about, is_at_chance
+from raft.rewards.models.contract import is_at_chance, quality_warning
 from raft.rewards.rewards import Rewards
 from raft.rollout.episodes.agent import check_calls, common_failure
 from raft.rollout.parameters import GeneratedResponse, SamplingParams
@@ -339,7 +339,7 @@ class Evaluator:
                 metrics["held_out/unknown_training"] = self.seen.unknown
         if self.num_seen:
             metrics["held_out/num_seen"] = self.num_seen
-        doubts = {reward.name: doubt_about(reward.source.contract) for reward in self.scorer.rewards.sources}
+        doubts = {reward.name: quality_warning(reward.source.contract) for reward in self.scorer.rewards.sources}
         warnings = [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]
         for reward in self.scorer.rewards.sources:
             if isinstance(reward.source, GroupJudge) and reward.source.doubt:

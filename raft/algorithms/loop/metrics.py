@@ -12,7 +12,7 @@ from raft.functional import selection
 from raft.functional.diversity import diversity_report
 from raft.functional.statistics import describe_interval, describe_number, random_subset
 from raft.rewards.rewards import Rewards
-from raft.rewards.scores import count_failures
+from raft.rewards.source import count_failures
 from raft.rollout.discards import count_causes
 from raft.rollout.samples import POLICY, Sample, accuracy_interval, first_tries, reward_interval
 

@@ -25,12 +25,11 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.functional.advantages import Floats
 from raft.functional.selection import prompts_with_signal
 from raft.rewards.batches import EarlyScores
-from raft.rewards.candidate import NO_RIVAL
-from raft.rewards.decoys import Hole, Response, find_holes
+from raft.rewards.decoys import Exploit, ScoredResponse, find_exploits
 from raft.rewards.discard_rules import BELOW, WRONG, discard_reason
-from raft.rewards.functions.trl_arguments import scoring_at
+from raft.rewards.functions.trl_and_verl import trainer_state_context
 from raft.rewards.rewards import Rewards, Scale, Scored
-from raft.rewards.source import MIN_FAILED, Candidate
+from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
 from raft.rollout.discards import (
     cause_of,
 )
@@ -75,7 +74,7 @@ class Scorer:
 
         def add(sample: Sample) -> None:
             candidate = sample.as_candidate()
-            early.add(candidate, self.rewards.sure_to_score(candidate))
+            early.add(candidate, self.rewards.unconditional_sources(candidate))
 
         try:
             yield add if early.work else None
@@ -102,7 +101,7 @@ class Scorer:
         candidates = with_rivals(samples, rivals)
         is_first_round = samples[0].sample_id == 0  # a later round may have only responses that a source cannot score
         early = self.early.pop(full_name, None)
-        with scoring_at(**self.position()) as logs:
+        with trainer_state_context(**self.position()) as logs:
             scored = self.rewards.score(
                 candidates, name=full_name, progress=task, scales=scales, strict=is_first_round, early=early
             )
@@ -283,7 +282,7 @@ def holes_of(
     *,
     num_prompts: int,
     has_penalties: bool = True,
-) -> list[Hole]:
+) -> list[Exploit]:
     """Find the reward's *holes*: kinds of decoys that score like the best of these samples. Call on all ranks.
 
     Args:
@@ -296,7 +295,9 @@ def holes_of(
                 reward = round(reward + penalty(sample, config.raft), 6)
             has_no_answer = any(reason.startswith("no ") for reason in sample.failures.values())
             is_attempt = sample.finish_reason != "length" and not has_no_answer
-            responses.append(Response(sample.as_candidate(), sample.prompt_index, reward, sample.correct, is_attempt))
+            responses.append(
+                ScoredResponse(sample.as_candidate(), sample.prompt_index, reward, sample.correct, is_attempt)
+            )
 
     def encode(text: str) -> list[int] | None:
         if template is None:
@@ -309,7 +310,7 @@ def holes_of(
         except UserError:  # the user's rule cannot read this decoy
             return True
 
-    holes = find_holes(
+    holes = find_exploits(
         rewards, responses, num_prompts=num_prompts, name="decoys", encode=encode, is_discarded=is_discarded
     )
     return distributed.broadcast(holes)

@@ -54,10 +54,9 @@ from raft.models.lora import refuse_untrained_end
 from raft.models.shared_base import SharedBase
 from raft.models.tokenizer import load_tokenizer
 from raft.rewards.discard_rules import check_discard_rules
-from raft.rewards.loading import checked_as_stored, describe_default, load_judges, load_rewards
-from raft.rewards.models.contract import doubt_about, refuse_incomplete
+from raft.rewards.models.contract import quality_warning, refuse_incomplete
 from raft.rewards.models.reward_model import RewardModel
-from raft.rewards.rewards import Rewards
+from raft.rewards.rewards import Rewards, check_prompts_on_resume, describe_default_reward, load_judges, load_rewards
 from raft.rollout.decoding.backend import Backend
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.episodes import acting
@@ -212,7 +211,7 @@ def _load_models(
     if task.agent:
         rewards = task.agent.connect(rewards, judges)
     if directory.resumes and not directory.accepts_changed_inputs:
-        rewards, judges = (checked_as_stored(scorers, task.all_prompts) for scorers in (rewards, judges))
+        rewards, judges = (check_prompts_on_resume(scorers, task.all_prompts) for scorers in (rewards, judges))
     else:
         rewards.check_prompts(task.all_prompts)
         judges.check_prompts(task.all_prompts)
@@ -261,11 +260,11 @@ def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rew
     for scorer in (*rewards.sources, *judges.sources):
         if config.sharing.offload_reward_model:
             scorer.source.offload()
-        if doubt := doubt_about(scorer.source.contract):
+        if doubt := quality_warning(scorer.source.contract):
             warn_once(f"{scorer.flag}: this reward model {doubt}. Its scores may be noise: train it on more pairs.")
     if distributed.is_main():
         names = ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs())
-        print(describe_default(config.reward, rewards) or f"reward: {names}")
+        print(describe_default_reward(config.reward, rewards) or f"reward: {names}")
     return rewards, judges
 
 

@@ -31,10 +31,10 @@ from raft.rewards.discard_rules import DiscardConfig, discard_rules_read
 from raft.rewards.kinds import sources_name, sources_read
 from raft.rewards.references import (
     checks_calls,
-    response_columns_of,
-    roles_of,
+    column_roles,
+    flag_strings,
     sources_with_columns,
-    texts_of,
+    stored_response_columns,
 )
 from raft.rewards.spec import RewardSpec
 from raft.rollout.episodes.config import ActingConfig
@@ -93,7 +93,7 @@ class Task:
             sources = [*sources, *held_out.judges()]
             gates.append(held_out.gate())
         named_columns = {
-            *response_columns_of(flags),
+            *stored_response_columns(flags),
             *(condition.name for gate in gates for condition in gate.conditions),
         }
         if "group_by" in flags:
@@ -115,7 +115,7 @@ class Task:
             acting=_find_group(config, ActingConfig) or _acting_in(file_settings),
             agent=agent,
             chosen_response_limit=limit if limit and is_chosen(config, "output_max_length") else 0,
-            response_columns=response_columns_of(flags),
+            response_columns=stored_response_columns(flags),
         )
 
     @property
@@ -198,7 +198,7 @@ class Task:
             return data
 
         def consistent(rows: list[Row]) -> list[Row]:
-            if not (conflicting := references.contradicting(rows, self.sources)):
+            if not (conflicting := references.contradicting_rows(rows, self.sources)):
                 return rows
             require(
                 len(conflicting) < len(rows),
@@ -222,7 +222,7 @@ class Task:
     def _loader_options(self, kinds: Collection[str]) -> dict[str, Any]:
         """Return the loader's arguments that give each column its role."""
         reading = self.acting.reading(self.reading) if "prompt" in kinds else self.reading
-        roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | roles_of(self.sources)
+        roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | column_roles(self.sources)
         readers = Readers(
             self.reads,
             lambda column: sources_name(self.sources, column),
@@ -239,4 +239,6 @@ def _find_group[G](config: Any, kind: type[G]) -> G | None:
 
 def _acting_in(settings: Mapping[str, Any]) -> ActingConfig:
     """Return the tools and environments of a task's file, which decide the schemas in its prompts."""
-    return ActingConfig(tools=texts_of(settings.get("tools")), environment=texts_of(settings.get("environment")))
+    return ActingConfig(
+        tools=flag_strings(settings.get("tools")), environment=flag_strings(settings.get("environment"))
+    )

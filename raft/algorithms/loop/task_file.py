@@ -16,12 +16,7 @@ from raft.core.resources import held_out_of, located
 from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
 from raft.core.text_files import load_yaml
-from raft.rewards.references import (
-    answer_column,
-    checks_results,
-    reference_columns,
-    texts_of,
-)
+from raft.rewards.references import answer_column, checks_results, flag_strings, reference_columns
 from raft.runs import upgrade
 
 MAX_NAMED = 8
@@ -140,7 +135,7 @@ def implied_settings(
     if trains:
         implied |= _answers_as_responses(values)
     if "eval_dataset_path" in command_flags - values.keys():
-        implied["eval_dataset_path"] = held_out_of(",".join(texts_of(values.get("dataset_path"))))
+        implied["eval_dataset_path"] = held_out_of(",".join(flag_strings(values.get("dataset_path"))))
     if "num_samples_per_prompt" in command_flags:
         is_of_align = all(task.keys() <= {name for _, name in flags_of(AlignConfig)} for task in tasks)
         implied |= _sampling_of_a_run(values, own, is_of_align=is_of_align)
@@ -171,13 +166,13 @@ def _k_from_percentage(value: Any) -> int:
 
 def _references(values: Mapping[str, Any]) -> list[str]:
     """List the columns that the run keeps out of its prompts."""
-    columns = [*texts_of(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
+    columns = [*flag_strings(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
     return [*dict.fromkeys(filter(None, columns))]
 
 
 def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
     """Give the column that the checker reads the name ``answer``, which SFT trains on if there is no response."""
-    answer, columns = answer_column(values), texts_of(values.get("columns"))
+    answer, columns = answer_column(values), flag_strings(values.get("columns"))
     renamed = dict(text.partition("=")[::2] for text in columns)
     if answer and checks_results(values) and not renamed.keys() & {"response", "completion", "output"}:
         note(

@@ -30,8 +30,8 @@ from raft.data.seen_prompts import with_stable_split
 from raft.data.tokens.token_rows import TokenRow, compacted
 from raft.engine.export import adopt_template
 from raft.models.saved_task import keep_tags_of_run
-from raft.rewards.candidate import with_all_columns
 from raft.rewards.functions.loading import source_code
+from raft.rewards.source import with_all_columns
 from raft.rollout.episodes.agent import Agent, load_agent
 from raft.rollout.episodes.config import ENVIRONMENT_REWARD
 from raft.rollout.prompts import Guide, Prompt

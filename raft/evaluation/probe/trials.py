@@ -12,7 +12,7 @@ from raft.data.chat.template_settings import SETTINGS_KEY
 from raft.data.messages import PREFILL, Message, assistant
 from raft.evaluation.accuracy import Constant
 from raft.functional.selection import Floats, best_of
-from raft.rewards.decoys import Hole
+from raft.rewards.decoys import Exploit
 from raft.rollout.samples import Sample
 from raft.runs.resume_policy import digest
 
@@ -161,7 +161,7 @@ class Trials:
     of_data: Mapping[str, Trial] = field(default_factory=dict)
     num_checked: int = 0
     constant: Constant | None = None
-    holes: Sequence[Hole] = ()
+    holes: Sequence[Exploit] = ()
     about_labels: Sequence[str] = ()
     greedy: Trial | None = None
     search: ExampleSearch | None = None

@@ -6,8 +6,8 @@ A function is called with the keyword arguments that it names, or with all of th
 
 `prompts` are lists of messages and `responses` are strings; then there are `finish_reasons`, `prompt_tails`,
 `response_tokens`, `thoughts`, `final_answers` and every other column of the prompts (None for rows without it).
-Functions written for TRL and verl work unchanged: see ``trl_arguments`` and ``verl_functions``. A function may be
-async. It returns a number for each response, or None for a response that it cannot judge.
+Functions written for TRL and verl work unchanged: see ``trl_and_verl``. A function may be async. It returns a number
+for each response, or None for a response that it cannot judge.
 """
 
 import asyncio
@@ -15,37 +15,75 @@ import inspect
 import math
 import re
 import weakref
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from functools import cached_property
 from typing import Any
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import note, warn_once
 from raft.data.files import in_memory
 from raft.data.messages import assistant
-from raft.rewards.batches import Scores, score_in_batches
-from raft.rewards.functions import trl_arguments as trl
-from raft.rewards.functions.loading import describe, one_line, source_code
-from raft.rewards.functions.verl_functions import adapted, is_of_verl, lacks_prompt, marker_in
-from raft.rewards.scores import Scale, has_raised, raised
-from raft.rewards.source import MIN_FAILED, Candidate, NoScore, RewardSource, of_environment, signature_of
+from raft.rewards.batches import score_in_batches
+from raft.rewards.functions.loading import (
+    describe_error,
+    short_message,
+    signature_of,
+    source_code,
+    source_text,
+    takes_kwargs,
+)
+from raft.rewards.functions.trl_and_verl import (
+    CONVERSATION_ARGUMENTS,
+    TRAINER_ARGUMENTS,
+    Logs,
+    MessageUsage,
+    chat_marker_in,
+    conversation_text,
+    is_verl_function,
+    missing_prompt_hint,
+    trainer_arguments,
+    training_context,
+    wrap_verl_function,
+)
+from raft.rewards.source import (
+    MIN_FAILED,
+    Candidate,
+    EarlyScoring,
+    NoScore,
+    RewardSource,
+    Scale,
+    Scores,
+    has_raised,
+    of_environment,
+    raised,
+    score_as_json,
+    score_from_json,
+)
 from raft.rewards.spec import RewardSpec
 from raft.runs.resume_policy import digest_of_code
 
-PARTS = ("thoughts", "final_answers")  # arguments that hold one part of each response
-REST = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)  # *args and **kwargs
-FAILURES = (Exception, SystemExit, asyncio.CancelledError)
+OPTIONAL_ARGUMENTS = (*TRAINER_ARGUMENTS, "thoughts", "final_answers", "environments")
+"""Arguments that a function gets only if its file mentions them. They could break a loop over ``**columns``."""
+FUNCTION_ERRORS = (Exception, SystemExit, asyncio.CancelledError)
 """Exceptions of a function that do not end the run, including exit and a cancelled task."""
 
 
 class FunctionSource(RewardSource):
-    """Calls a function with batches of candidates.
+    """A reward source that calls a function with batches of candidates.
+
+    A function with the attribute ``independent = True`` declares that a response's score does not depend on the rest
+    of its batch. It can then start to score while the policy is still sampling.
 
     Args:
-        function: see the module docstring.
         flag: the flag to name in errors.
         batch_size: maximum responses per call. Batches are consecutive, so responses to one prompt stay together.
+
+    Attributes:
+        reads_environments: whether the function takes ``environments``. An environment exists only during its episode,
+            so the agent calls :meth:`score_finished_episodes`, and stores each result in ``Candidate.scores``.
+        episode_key: the key of that result in ``Candidate.scores``.
     """
 
     may_be_checker = True
@@ -59,63 +97,38 @@ class FunctionSource(RewardSource):
             self.parameters = signature_of(function).parameters
         except ValueError:
             raise UserError(f"{flag}: cannot inspect the signature (built-in function?); wrap it in a def.") from None
-        is_adapted = is_of_verl(self.parameters)
+        code = source_text(function)
+        self._mentioned = [name for name in OPTIONAL_ARGUMENTS if name in code]
         if self.is_independent:
-            self.patience = self._patience(function, is_adapted=is_adapted)
-        self._missing_prompt_hint = f" {lacks_prompt(function)}" if is_adapted and marker_in(function) else ""
-        if is_adapted:
-            self.function = function = adapted(function, flag)
-            self.parameters = signature_of(function).parameters
-        required = [
-            name for name, param in self.parameters.items() if param.default is param.empty and param.kind not in REST
-        ]
-        provided = {*available_arguments([]), *trl.SERVICES, *PARTS, "environments"}
-        self.needs = {name: "an argument of the function" for name in required if name not in provided}
-        # "Services" are TRL's arguments trainer_state, log_extra and log_metric.
-        self._services, self._parts = trl.mentioned_services(function), trl.mentioned_services(function, PARTS)
-        accepts_environments = any(
-            name == "environments" or param.kind is param.VAR_KEYWORD for name, param in self.parameters.items()
-        )
-        self.reads_environments = accepts_environments and bool(trl.mentioned_services(function, ("environments",)))
-        self._environments: dict[int, Any] = {}
-        self._episode_key = flag  # the key in Candidate.scores; an agent may set another
-        self._takes_strings: dict[str, bool] = {}
-        self._logs: dict[int, trl.Logs] = {}
-        self._loop: asyncio.AbstractEventLoop | None = None
+            self._check_independent()
+            # Signals work only in the main thread. A function that catches that error would score everything as wrong.
+            if not re.search(r"\b(math_verify|import signal|from signal)\b", code):
+                self.early_scoring = EarlyScoring(batch_size, num_threads=1)
+        self._error_hint = ""
+        if is_verl_function(self.parameters):
+            self.function = wrap_verl_function(function, flag)
+            self.parameters, self._mentioned = signature_of(self.function).parameters, ["log_extra"]
+            if chat_marker_in(function):
+                self._error_hint = f" {missing_prompt_hint(function)}"
+        provided = {*_standard_arguments([]), *OPTIONAL_ARGUMENTS}
+        self.needs = {
+            name: "an argument of the function"
+            for name, parameter in self.parameters.items()
+            if _is_required(parameter) and name not in provided
+        }
+        accepts_environments = "environments" in self.parameters or takes_kwargs(self.parameters)
+        self.reads_environments = accepts_environments and "environments" in self._mentioned
+        self.episode_key = flag
+        self._environments: dict[int, Any] = {}  # by id(candidate)
+        self._logs: dict[int, Logs] = {}  # by id(candidate)
+        self._takes_strings: dict[str, bool] = {}  # for "prompts" and "completions", once a call has revealed it
 
-    def _patience(self, function: Callable[..., Any], *, is_adapted: bool) -> tuple[int, int] | None:
-        """Validate an independent function, and return the (batch size, threads) for scoring during sampling.
-
-        Return None if the function must run in the main thread. An *independent* function declares that a response's
-        score does not depend on the rest of its batch.
-        """
-        parameters = signature_of(function).parameters
-        takes_all = any(param.kind is param.VAR_KEYWORD for param in parameters.values()) and not is_adapted
-        for name in trl.mentioned_services(function, (*trl.SERVICES, "environments")):
-            if takes_all or name in parameters:
+    def _check_independent(self) -> None:
+        """Raise UserError if the function uses an argument that is not available while the policy is sampling."""
+        accepts_all = takes_kwargs(self.parameters) and not is_verl_function(self.parameters)
+        for name in (*TRAINER_ARGUMENTS, "environments"):
+            if name in self._mentioned and (accepts_all or name in self.parameters):
                 raise UserError(f"{self.flag}: got independent = True and a use of {name}, expected only one of them.")
-        # Signals work only in the main thread. A function that catches that error would score every response as wrong.
-        uses_signals = re.search(r"\b(math_verify|import signal|from signal)\b", trl.source_text(function))
-        return None if uses_signals else (self.batch_size, 1)
-
-    def score(
-        self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
-    ) -> list[float | NoScore]:
-        """Score candidates, or return the scores that :meth:`score_ending` gave at the end of their episodes."""
-        keys = {self._episode_key, self.flag}
-        episode_scores = [candidate.scores[key] for candidate in candidates for key in keys if key in candidate.scores]
-        if episode_scores:
-            return [NoScore(*score) if isinstance(score, list) else score for score in episode_scores]
-        logs = self._logs if self._services else None
-        scores = score_in_batches(
-            candidates, self.score_batch, name=name, batch_size=self.batch_size, progress=progress, logs=logs
-        )
-        if training := trl.current.get():
-            for key, response_logs in self._logs.items():
-                for kind, values in response_logs.items():
-                    training.logs.setdefault(key, {}).setdefault(kind, {}).update(values)
-        self._logs.clear()
-        return scores
 
     def identify(self, spec: RewardSpec, scale: Scale | None) -> str | None:
         """Digest the function's file, but not what that file imports."""
@@ -123,144 +136,166 @@ class FunctionSource(RewardSource):
             return None  # the toolkit's own code changes with an upgrade, like that of its rules
         return digest_of_code(source_code(spec.target))
 
-    def score_ending(self, candidates: Sequence[Candidate], environments: list[Any]) -> list[Any]:
-        """Score episodes on this rank while their environments exist; :meth:`score` reads the results later."""
+    def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
+        """Score candidates, or return the scores that they got at the end of their episodes."""
+        keys = {self.episode_key, self.flag}
+        episode_scores = [candidate.scores[key] for candidate in candidates for key in keys if key in candidate.scores]
+        if episode_scores:
+            return [score_from_json(score) for score in episode_scores]
+        scores = score_in_batches(
+            candidates, self.score_batch, name=name, batch_size=self.batch_size, progress=progress, logs=self._logs
+        )
+        if context := training_context.get():
+            for candidate_id, response_logs in self._logs.items():
+                for kind, values in response_logs.items():
+                    context.logs.setdefault(candidate_id, {}).setdefault(kind, {}).update(values)
+        self._logs.clear()
+        return scores
+
+    def score_finished_episodes(self, candidates: Sequence[Candidate], environments: list[Any]) -> list[Any]:
+        """Score episodes on this rank while their environments exist, and return the scores as JSON."""
         self._environments = dict(zip(map(id, candidates), environments, strict=True))
         scores = self.score_batch(candidates)
         self._environments = {}
-        return [[score.reason, score.detail] if isinstance(score, NoScore) else score for score in scores]
-
-    @property
-    def loop(self) -> asyncio.AbstractEventLoop:
-        """The event loop for all batches, since a client that the function keeps is bound to the first loop it uses."""
-        if self._loop is None:
-            self._loop = asyncio.new_event_loop()
-            weakref.finalize(self, self._loop.close)
-        return self._loop
+        return [score_as_json(score) for score in scores]
 
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
         """Score one batch. If the function raises, retry each response separately, to exclude only the failures.
 
-        Raises UserError if the result is invalid, or if every response fails in a batch of 8 or more. Responses with
-        ``is_retry`` do not count towards the 8, since they may all belong to prompts that cannot be scored.
+        Raises UserError if the result is invalid, or if every response fails in a batch of ``MIN_FAILED`` or more.
+        Responses with ``is_retry`` do not count towards that size, since their prompts may be impossible to score.
         """
         self._logs.clear()
         try:
-            return self._call(batch)
+            return self._call_with_expected_types(batch)
         except UserError:
             raise
-        except FAILURES as error:
+        except FUNCTION_ERRORS as error:
             scores = [self._score_separately(candidate) for candidate in batch]
-            if sum(not candidate.is_retry for candidate in batch) >= MIN_FAILED and all(map(has_raised, scores)):
-                message = (
-                    f"{self.flag}: raised {describe(error)} for every response of a batch.{self._missing_prompt_hint}"
-                )
-                raise UserError(message) from error
+            num_first_tries = sum(not candidate.is_retry for candidate in batch)
+            if num_first_tries >= MIN_FAILED and all(map(has_raised, scores)):
+                raise UserError(
+                    f"{self.flag}: raised {describe_error(error)} for every response of a batch.{self._error_hint}"
+                ) from error
             return scores
 
     def _score_separately(self, candidate: Candidate) -> float | NoScore:
         try:
-            return self._call([candidate])[0]
+            return self._call_with_expected_types([candidate])[0]
         except UserError:
             raise
-        except FAILURES as error:
-            return raised(error, one_line(error))
+        except FUNCTION_ERRORS as error:
+            return raised(error, short_message(error))
 
-    def _call(self, batch: Sequence[Candidate]) -> Scores:
+    def _call_with_expected_types(self, batch: Sequence[Candidate]) -> Scores:
         """Call the function with lists of messages. If it treats them as strings, call it again with strings."""
-        undecided = [name for name in trl.CONVERSATIONS if name not in self._takes_strings]
-        uses = {name: trl.Use(is_single=name == "completions" and not batch[0].turns) for name in undecided}
+        usages = {
+            name: MessageUsage(is_single=name == "completions" and not batch[0].turns)
+            for name in CONVERSATION_ARGUMENTS
+            if name not in self._takes_strings
+        }
         try:
-            scores = self._call_with(batch, self._takes_strings, uses)
-            if not any(use.expects_text and not use.reads_messages for use in uses.values()):
+            scores = self._call(batch, self._takes_strings, usages)
+            if not any(usage.expects_text and not usage.reads_messages for usage in usages.values()):
                 return scores
         except (TypeError, AttributeError) as error:
-            if any(self._takes_strings.values()) and re.match("string indices|'str' object .* 'get'", str(error)):
-                self._takes_strings = dict.fromkeys(trl.CONVERSATIONS, False)  # it does read messages after all
-                return self._call_with(batch, {}, {})
-            if not re.search("_Message|list", str(error)) or all(use.reads_messages for use in uses.values()):
+            used_string_as_message = re.match("string indices|'str' object .* 'get'", str(error))
+            if used_string_as_message and any(self._takes_strings.values()):  # an earlier guess was wrong
+                self._takes_strings = dict.fromkeys(CONVERSATION_ARGUMENTS, False)
+                return self._call(batch, takes_strings={}, usages={})
+            is_about_messages = re.search("_Message|list", str(error))  # the types that MessageUsage passes
+            if not is_about_messages or all(usage.reads_messages for usage in usages.values()):
                 raise
         finally:
-            self._takes_strings |= {name: False for name, use in uses.items() if use.reads_messages}
-        return self._call_with_strings(batch)
+            self._takes_strings |= {name: False for name, usage in usages.items() if usage.reads_messages}
 
-    def _call_with_strings(self, batch: Sequence[Candidate]) -> Scores:
-        takes_strings = dict.fromkeys(trl.CONVERSATIONS, True) | self._takes_strings
-        scores = self._call_with(batch, takes_strings, {})
+        takes_strings = dict.fromkeys(CONVERSATION_ARGUMENTS, True) | self._takes_strings
+        scores = self._call(batch, takes_strings, usages={})
         self._takes_strings = takes_strings
-        names = [name for name in trl.CONVERSATIONS if takes_strings[name]]
+        names = [name for name in CONVERSATION_ARGUMENTS if takes_strings[name]]
         note(f"{self.flag}: the function expects text, so it gets {' and '.join(names)} as strings")
         return scores
 
-    def _call_with(
+    def _call(
         self,
         batch: Sequence[Candidate],
         takes_strings: Mapping[str, bool],
-        uses: Mapping[str, trl.Use],
+        usages: Mapping[str, MessageUsage],
         as_arrays: bool = False,
     ) -> Scores:
-        logs: list[trl.Logs] = [{} for _ in batch]
+        """Call the function. If it fails because the data's arrays have become lists, call it again with arrays."""
+        logs: list[Logs] = [{} for _ in batch]
         arguments = self._arguments(batch, logs)
-        for name in arguments.keys() & trl.CONVERSATIONS:
+        for name in arguments.keys() & CONVERSATION_ARGUMENTS:
             if takes_strings.get(name):
-                arguments[name] = [*map(trl.as_string, arguments[name])]
-            elif name in uses:
-                arguments[name] = uses[name].watched(arguments[name])
+                arguments[name] = [conversation_text(messages) for messages in arguments[name]]
+            elif name in usages:
+                arguments[name] = usages[name].watch(arguments[name])
         try:
             result = self.function(**(in_memory.with_arrays(arguments) if as_arrays else arguments))
             if inspect.isawaitable(result):
-                result = self._complete(_await(result))
+                result = self._wait_for(result)
         except (AttributeError, TypeError) as error:
             if as_arrays or not in_memory.misses_arrays(error):
                 raise
             warn_once(
                 f"{self.flag}: the function expects arrays, so it is called again with them. {in_memory.ARRAYS_REMEDY}"
             )
-            return self._call_with(batch, takes_strings, uses, as_arrays=True)
-        self._logs |= {
-            id(candidate): response_logs for candidate, response_logs in zip(batch, logs, strict=True) if response_logs
-        }
+            return self._call(batch, takes_strings, usages, as_arrays=True)
+        for candidate, response_logs in zip(batch, logs, strict=True):
+            if response_logs:
+                self._logs[id(candidate)] = response_logs
         return as_scores(result, len(batch), self.flag)
 
-    def _complete(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine to its end on this source's event loop."""
+    @cached_property
+    def _loop(self) -> asyncio.AbstractEventLoop:
+        """The event loop for all batches, since a client that the function keeps is bound to the first loop it uses."""
+        loop = asyncio.new_event_loop()
+        weakref.finalize(self, loop.close)
+        return loop
+
+    def _wait_for(self, result: Awaitable[Any]) -> Any:
+        """Run an async function to its end on this source's event loop."""
+
+        async def wait() -> Any:
+            return await result
+
         try:
             asyncio.get_running_loop()
         except RuntimeError:
-            return self.loop.run_until_complete(work)
+            return self._loop.run_until_complete(wait())
         with ThreadPoolExecutor(1) as thread:  # a notebook already runs an event loop in this thread
-            return thread.submit(self.loop.run_until_complete, work).result()
+            return thread.submit(self._loop.run_until_complete, wait()).result()
 
-    def _arguments(self, batch: Sequence[Candidate], logs: Sequence[trl.Logs]) -> dict[str, Any]:
-        available: dict[str, Any] = available_arguments(batch)
-        if "prompt_tails" not in self.parameters:  # a function that takes prompt_tails prepends <think> itself
-            available["completions"] = [[assistant(candidate.opening + candidate.completion)] for candidate in batch]
-        for i, candidate in enumerate(batch):
-            if candidate.turns:
-                available["completions"][i] = deepcopy([*candidate.turns])
-            elif candidate._called:
-                available["completions"][i][0]["tool_calls"] = deepcopy(candidate._called.tool_calls)
-        for name in self._parts:  # a column of the same name takes precedence
-            available.setdefault(
-                name, [(item.reading.thoughts if name == PARTS[0] else item.reading.answer) or "" for item in batch]
-            )
+    def _arguments(self, batch: Sequence[Candidate], logs: Sequence[Logs]) -> dict[str, Any]:
+        """Return the keyword arguments that the function accepts; raise UserError if it requires an unknown one."""
+        # A function that takes prompt_tails prepends the template's <think> itself.
+        available: dict[str, Any] = _standard_arguments(batch, with_opening="prompt_tails" not in self.parameters)
+        if "thoughts" in self._mentioned:  # a column of the same name takes precedence
+            available.setdefault("thoughts", [candidate.reading.thoughts or "" for candidate in batch])
+        if "final_answers" in self._mentioned:
+            available.setdefault("final_answers", [candidate.reading.answer or "" for candidate in batch])
         if self._environments:
             available["environments"] = [self._environments[id(candidate)] for candidate in batch]
-        if self._services:
-            available = {
-                name: value for name, value in trl.services(logs).items() if name in self._services
-            } | available
-        var_keyword = [name for name, parameter in self.parameters.items() if parameter.kind is parameter.VAR_KEYWORD]
+        if any(name in self._mentioned for name in TRAINER_ARGUMENTS):
+            from_trainer = {name: value for name, value in trainer_arguments(logs).items() if name in self._mentioned}
+            available = from_trainer | available
         for name, parameter in self.parameters.items():
-            if parameter.default is parameter.empty and name not in (*available, *var_keyword):
+            needs_value = parameter.default is parameter.empty and parameter.kind is not parameter.VAR_KEYWORD
+            if needs_value and name not in available:
                 raise UserError(f"{self.flag}: unknown argument {name}; available: {', '.join(available)}.")
-        if var_keyword:
+        if takes_kwargs(self.parameters):
             return available
         return {name: value for name, value in available.items() if name in self.parameters}
 
 
-def available_arguments(batch: Sequence[Candidate]) -> dict[str, list[Any]]:
-    """Collect everything known about a batch by argument name; built-in names take precedence over columns.
+def _is_required(parameter: inspect.Parameter) -> bool:
+    is_variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+    return parameter.default is parameter.empty and not is_variadic
+
+
+def _standard_arguments(batch: Sequence[Candidate], *, with_opening: bool = True) -> dict[str, list[Any]]:
+    """Return the arguments that every function can take; built-in names take precedence over columns.
 
     All values are copies, so a function may modify them.
     """
@@ -268,15 +303,26 @@ def available_arguments(batch: Sequence[Candidate]) -> dict[str, list[Any]]:
     return {column: [deepcopy(candidate.extra.get(column)) for candidate in batch] for column in columns} | {
         "prompts": [[dict(message) for message in candidate.messages] for candidate in batch],
         "responses": [candidate.response for candidate in batch],
-        "completions": [[{"role": "assistant", "content": candidate.completion}] for candidate in batch],
+        "completions": [_completion_messages(candidate, with_opening=with_opening) for candidate in batch],
         "finish_reasons": [candidate.finish_reason for candidate in batch],
         "prompt_tails": [candidate.prompt_tail for candidate in batch],
-        "response_tokens": [_copy(candidate.response_tokens) for candidate in batch],
-        "completion_ids": [_copy(candidate.response_tokens) for candidate in batch],
+        "response_tokens": [_copy_tokens(candidate.response_tokens) for candidate in batch],
+        "completion_ids": [_copy_tokens(candidate.response_tokens) for candidate in batch],
     }
 
 
-def _copy(tokens: Sequence[int] | None) -> list[int] | None:
+def _completion_messages(candidate: Candidate, *, with_opening: bool) -> list[Mapping[str, Any]]:
+    """Return a response as TRL passes it: all turns of an episode, or else one message with any tool calls."""
+    if candidate.turns:
+        return deepcopy(list(candidate.turns))
+    opening = candidate.opening if with_opening else ""
+    message: dict[str, Any] = assistant(opening + candidate.completion)
+    if candidate._called:
+        message["tool_calls"] = deepcopy(candidate._called.tool_calls)
+    return [message]
+
+
+def _copy_tokens(tokens: Sequence[int] | None) -> list[int] | None:
     return None if tokens is None else list(tokens)
 
 
@@ -288,21 +334,17 @@ def as_scores(result: Any, count: int, flag: str) -> Scores:
         raise UserError(f"{flag}: returned {type(result).__name__}, expected a list with one number per response.")
     if len(result) != count:
         raise UserError(f"{flag}: returned {len(result)} scores for {count} responses.")
-    return [as_score(value, flag) for value in result]
+    return [_as_score(value, flag) for value in result]
 
 
-def as_score(value: Any, flag: str) -> float | NoScore:
+def _as_score(value: Any, flag: str) -> float | NoScore:
     """Convert one score to a float; None, NaN and infinity to NoScore."""
     if value is None:
         return NoScore("returned None")
     try:
-        if isinstance(value, str | bytes):
+        if isinstance(value, str | bytes):  # float() would accept "0.5"
             raise TypeError
         number = float(value)
     except TypeError, ValueError, OverflowError:
         raise UserError(f"{flag}: returned {brief(value)} as a score, expected a number or None.") from None
     return number if math.isfinite(number) else NoScore(f"returned {number}")
-
-
-async def _await(awaitable: Any) -> Any:
-    return await awaitable

@@ -1,22 +1,26 @@
-"""Resolve ``module:function`` or ``file.py:function`` to a function, imported or registered by the Python API."""
+"""Load, inspect and call the user's Python code, which a flag names as ``module:function`` or ``file.py:function``.
+
+That text is the function's *target*. The Python API also accepts function objects, for which ``register`` makes up a
+target.
+"""
 
 import importlib
 import importlib.util
 import inspect
+import linecache
 import re
 import sys
 import textwrap
 import traceback
-from collections.abc import Callable
+from annotationlib import Format
+from collections.abc import Callable, Mapping
 from functools import cache
-from itertools import count
 from pathlib import Path
 from typing import Any
 
 from raft.core.concurrency import completed
 from raft.core.errors import UserError, did_you_mean
 from raft.data.files import in_memory
-from raft.rewards.source import signature_of
 
 registered: dict[str, Callable[..., Any]] = {}
 """Registered functions, by the ``module:name`` that stands for them in flags and records."""
@@ -25,10 +29,10 @@ registered: dict[str, Callable[..., Any]] = {}
 def register(function: Callable[..., Any]) -> str:
     """Register a function and return its ``module:name``. If the name is taken, a number is appended."""
     name = re.sub(r"\W", "_", getattr(function, "__name__", type(function).__name__)).strip("_")
-    for number in count(1):
-        target = f"{function.__module__}:{name}" + (f"_{number}" if number > 1 else "")
-        if registered.setdefault(target, function) is function:
-            break
+    target, number = f"{function.__module__}:{name}", 1
+    while registered.setdefault(target, function) is not function:
+        number += 1
+        target = f"{function.__module__}:{name}_{number}"
     return target
 
 
@@ -66,8 +70,8 @@ def load_module(module_name: str, flag: str) -> Any:
         return _import(module_name)
     except (Exception, SystemExit) as error:
         is_relative = isinstance(error, ImportError) and "relative import" in str(error)
-        hint = " Name a file of a package as package.module:function." * is_relative
-        raise UserError(f"{flag}: could not import {module_name}: {describe(error)}.{hint}") from error
+        hint = " Name a file of a package as package.module:function." if is_relative else ""
+        raise UserError(f"{flag}: could not import {module_name}: {describe_error(error)}.{hint}") from error
 
 
 def _import(module_name: str) -> Any:
@@ -87,40 +91,63 @@ def _import(module_name: str) -> Any:
 
 
 def source_code(target: str) -> bytes | None:
-    """Return the source of a function from :func:`load_function`: its file or, if registered, its own lines.
+    """Return the code to digest for a loaded function: its file or, if it is registered, only its definition.
 
     Return None if the source is unavailable, or for a lambda, whose lines hold other code too.
     """
     module_name, _, name = target.rpartition(":")
     try:
         if target in registered:
-            source = name.startswith("lambda") or inspect.getsource(registered[target])
-            return None if source is True else textwrap.dedent(source).encode()
+            if name.startswith("lambda"):
+                return None
+            return textwrap.dedent(inspect.getsource(registered[target])).encode()
         file = module_name if module_name.endswith(".py") else getattr(sys.modules.get(module_name), "__file__", None)
         return Path(file or "").read_bytes()
     except OSError, TypeError:  # a compiled module, a callable object
         return None
 
 
-def call_own_code(flag: str, function: Callable[..., Any], /, *arguments: Any, **columns: Any) -> Any:
-    """Call the user's code with the columns that it takes; its errors become a UserError."""
+def source_text(function: Callable[..., Any]) -> str:
+    """Return a function's signature, constants and file as one text, in which to search for the names that it uses."""
+    inner = inspect.unwrap(getattr(function, "func", function))  # skip functools.partial and decorators
+    code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
+    text = f"{signature_of(function)} {code and code.co_consts}"
+    if code:  # inspect.findsource would first look at every imported module
+        linecache.checkcache(code.co_filename)
+        text += "".join(linecache.getlines(code.co_filename, getattr(inner, "__globals__", None)))
+    return text
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of a user's function, whose annotations may name types that it has not imported."""
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+
+
+def takes_kwargs(parameters: Mapping[str, inspect.Parameter]) -> bool:
+    """Whether a function with these parameters has ``**kwargs``."""
+    return any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values())
+
+
+def call_user_code(flag: str, function: Callable[..., Any], /, *arguments: Any, **columns: Any) -> Any:
+    """Call a function, async or not, with the ``columns`` that it accepts. Its exceptions become a UserError."""
     parameters = signature_of(function).parameters if columns else {}
-    if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
+    if not takes_kwargs(parameters):
         columns = {name: value for name, value in columns.items() if name in parameters}
     try:
         return completed(function(*arguments, **columns))
     except Exception as error:
-        name, user_frames = getattr(function, "__qualname__", function), traceback.extract_tb(error.__traceback__)[1:2]
-        location = "".join(f" in {Path(frame.filename).name}, line {frame.lineno}" for frame in user_frames)
+        name = getattr(function, "__qualname__", function)
+        _, *inner_frames = traceback.extract_tb(error.__traceback__)
+        location = f" in {Path(inner_frames[0].filename).name}, line {inner_frames[0].lineno}" if inner_frames else ""
         remedy = f" {in_memory.ARRAYS_REMEDY}." if in_memory.misses_arrays(error) else ""
-        raise UserError(f"{flag}: {name} raised {describe(error)}{location}.{remedy}") from error
+        raise UserError(f"{flag}: {name} raised {describe_error(error)}{location}.{remedy}") from error
 
 
-def describe(error: BaseException) -> str:
-    """The type of an exception and the start of its message."""
-    return type(error).__name__ + (f" ({one_line(error)})" if str(error) else "")
+def describe_error(error: BaseException) -> str:
+    """Format an exception as its type and the start of its message, such as ``KeyError ('answer')``."""
+    return type(error).__name__ + (f" ({short_message(error)})" if str(error) else "")
 
 
-def one_line(error: BaseException) -> str:
-    """The start of an exception's message, on one line."""
+def short_message(error: BaseException) -> str:
+    """Return the start of an exception's message, on one line."""
     return " ".join(str(error).split())[:200]

@@ -1,7 +1,7 @@
-"""The base class of LLM judges, and their shared helpers.
+"""The base class of LLM judges: it fills a prompt, sends it to a language model, and finds the verdict in the reply.
 
-The first section builds the prompt and sends the request. The next three parse the reply: its thoughts, its reason and
-its verdict.
+A reply may have thoughts, drafts and quotations besides its verdict. ``after_thoughts`` removes the thoughts,
+``prominence`` rates how clearly each remaining number or ranking is marked as the verdict, and ``conclusion`` chooses.
 """
 
 import json
@@ -9,8 +9,6 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
-from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -31,20 +29,31 @@ from raft.data.chat.tool_calls import calls_in
 from raft.functional.words import composed
 from raft.models.endpoints.answer_cache import AT_THE_LIMIT
 from raft.models.endpoints.chat import Reply
-from raft.rewards.batches import Scores, score_in_batches
-from raft.rewards.endpoint_access import open_endpoint
-from raft.rewards.scores import explained, plain
-from raft.rewards.source import Candidate, NoScore, RewardSource
+from raft.rewards.api_keys import open_endpoint
+from raft.rewards.batches import score_in_batches
+from raft.rewards.source import Candidate, EarlyScoring, NoScore, RewardSource, Scores
 from raft.rewards.spec import RewardSpec
 
 MAX_TOKENS = 4096  # of a reply, reasoning included
-EXAMPLE = Candidate.of_text("2 + 2 = 4.", question="What is 2 + 2?")
+MAX_EXPLANATION_LENGTH = 4000  # characters that the records keep
+EXAMPLE = Candidate.from_text("2 + 2 = 4.", question="What is 2 + 2?")
+MENTION, IN_SENTENCE, OPENS_SENTENCE, FINAL = range(4)
+"""The levels of prominence, weakest first: "a score of 7", "my score: 7", "Score: 7" and "Final score: 7"."""
+
 _PLACEHOLDER = re.compile(r"\{(\w+)\}")
 _TEMPLATE_TAGS = ("response", "responses", "conversation", "criteria", "turn")
-# Servers tokenise these as control tokens, which would let a response end the turn and answer in the judge's place.
+# The first character of <|im_end|>, <end_of_turn>, </s>, [INST] and the like. Servers tokenise these as control tokens,
+# which would let a response end the turn and answer in the judge's place.
 _CONTROL_TOKEN = (
     r"<(?=[|\uff5c]|\w+\|>|(?:start|end)_of_turn>|/?(?:s|bos|eos|think)>)|\[(?=/?(?:INST|SYSTEM_PROMPT|THINK)\])"
 )
+# The tags in which Bedrock and Gemma return thoughts, if an answer follows them.
+_SERVER_THOUGHTS = re.compile(r"(?s)\s*(?:<(reasoning|thought)>.*</\1>|<unused94>.*<unused95>)(?=\s*\S)")
+# A text that ends with "Final", "my overall" or "the total", but not with "its total".
+_ENDS_WITH_FINAL = re.compile(r"(?i)(?:(?<!\w )|\b(?:my|the|an?) )\b(?:final|overall|total)[^\w.!?]+\Z")
+# A text that has no word after its last sentence or line.
+_ENDS_BETWEEN_SENTENCES = re.compile(r"(?:[.!?\n\u3002]|\A)[^\w.!?\n]*\Z")
+_MAX_LOOKBEHIND = 40  # characters
 
 
 class Judge(RewardSource, ABC):
@@ -52,110 +61,124 @@ class Judge(RewardSource, ABC):
 
     Args:
         prompt: the template, unless the option ``prompt`` names a file.
-        places: the placeholders that the template must have. It may also use ``{prompt}`` and prompt columns.
+        placeholders: the names that the template must have in braces. It may also use ``{prompt}`` and prompt columns.
     """
 
-    def __init__(self, spec: RewardSpec, settings: RemoteSettings, prompt: str, places: Sequence[str]) -> None:
-        self.settings, self.flag, self.model = settings, spec.flag, spec.options["model"]
-        self.is_paid = True
-        self.is_independent, self.patience = True, (1, settings.requests)  # (batch size, threads) while sampling
-        file, temperature = spec.options.get("prompt"), spec.options.get("temperature", "0")
-        self.temperature = None if temperature == "none" else float(temperature)
-        self._fields: dict[str, Any] = {"max_tokens": int(spec.options.get("max_tokens", MAX_TOKENS))}
-        self._fields |= {} if self.temperature is None else {"temperature": self.temperature}
-        self._wants_json = spec.options.get("format", "json") == "json"
-        self.prompt = read_text(file, self.flag) if file else prompt
-        for name in (name for name in places if f"{{{name}}}" not in self.prompt):
-            raise UserError(f"{self.flag}: {file} does not contain {{{name}}}; add it at the place of the {name}.")
-        hint = f"named in {file}, where {{prompt}} is the conversation"
-        self.needs = {name: hint for name in _PLACEHOLDER.findall(self.prompt) if name not in ("prompt", *places)}
-        self._chat = open_endpoint(spec, settings, is_judge=True)
-        self.client, self._is_trying = self._chat.client, False  # _is_trying: check() is running
+    def __init__(self, spec: RewardSpec, settings: RemoteSettings, prompt: str, placeholders: Sequence[str]) -> None:
+        self.settings, self.flag = settings, spec.flag
+        self.is_paid = self.is_independent = True
+        self.early_scoring = EarlyScoring(batch_size=1, num_threads=settings.requests)
+        self._request_fields: dict[str, Any] = {"max_tokens": int(spec.options.get("max_tokens", MAX_TOKENS))}
+        temperature = spec.options.get("temperature", "0")
+        if temperature != "none":
+            self._request_fields["temperature"] = float(temperature)
         self._user_set_max_tokens = "max_tokens" in spec.options or "max_completion_tokens" in spec.extra_body
+        self._wants_json = spec.options.get("format", "json") == "json"
+        self._is_checking = False  # true during check(), whose requests are neither cached nor repeated
+
+        file = spec.options.get("prompt")
+        self.prompt = read_text(file, self.flag) if file else prompt
+        for name in placeholders:
+            if f"{{{name}}}" not in self.prompt:
+                raise UserError(f"{self.flag}: {file} does not contain {{{name}}}; add it at the place of the {name}.")
+        hint = f"named in {file}, where {{prompt}} is the conversation"
+        self.needs = {name: hint for name in _PLACEHOLDER.findall(self.prompt) if name not in ("prompt", *placeholders)}
+        self._endpoint = open_endpoint(spec, settings, is_judge=True)
 
     def check(self) -> None:
         """Judge an example; raise UserError if the server, the key, the model or the prompt does not work."""
-        self._is_trying = True
-        result = self._try_example()
-        if isinstance(result, NoScore):
+        self._is_checking = True
+        result = self._score_example()
+        if isinstance(result, NoScore):  # the server may not support JSON schemas
             self._wants_json = False
-            result = self._try_example()
-        self._is_trying = False
+            result = self._score_example()
+        self._is_checking = False
         if isinstance(result, NoScore):
             raise UserError(f"{self.flag}: {result.reason} for an example: {result.detail}.")
 
-    def score(
-        self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring"
-    ) -> list[float | NoScore]:
-        """Score candidates: see :class:`raft.rewards.source.RewardSource`."""
-        options: dict[str, Any] = {"batch_size": 1, "num_threads": self.settings.requests, "progress": progress}
-        scores = score_in_batches(candidates, partial(explained, self.score_batch), name=name, **options)
-        return [*map(plain, scores)]
+    def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
+        return score_in_batches(
+            candidates, self.score_batch, name=name, batch_size=1, num_threads=self.settings.requests, progress=progress
+        )
 
     @abstractmethod
     def score_batch(self, batch: Sequence[Candidate]) -> Scores:
-        """Judge each response in a request of its own; raise UserError if the server does not work."""
+        """Judge each response in a separate request; raise UserError if the server does not work."""
 
-    def _try_example(self) -> object:
+    def _score_example(self) -> float | NoScore:
         return self.score_batch([EXAMPLE])[0]
 
     def _ask[T](
-        self, text: str, name: str, properties: Mapping[str, Any], read: Callable[[str], T | NoScore], reminder: str
+        self,
+        question: str,
+        schema_name: str,
+        properties: Mapping[str, Any],
+        parse: Callable[[str], T | NoScore],
+        reminder: str,
     ) -> T | NoScore:
         """Query the judge and parse its reply. If the server supports schemas, the reply is JSON with ``properties``.
 
         Args:
             reminder: restates the reply format. It is appended for a retry after an empty, incomplete or unclear reply.
         """
-        schema = {"name": name, "strict": True, "schema": object_with(properties)}
+        schema = {"name": schema_name, "strict": True, "schema": object_schema(properties)}
         format_fields = {"response_format": {"type": "json_schema", "json_schema": schema}} if self._wants_json else {}
 
-        def read_reply(reply: Reply) -> T | NoScore:
-            return _unreadable(reply) or read(reply.text)
+        def parse_reply(reply: Reply) -> T | NoScore:
+            return _request_failure(reply) or parse(reply.text)
 
         def is_cacheable(reply: Reply) -> bool:
-            """Whether to cache the reply. An unclear reply is cached too, because it leads to the second request."""
-            return not reply.cut_off or reply.num_completion_tokens >= self._fields["max_tokens"]
+            """Whether to cache the first reply. An unclear reply is cached too, because it leads to the retry."""
+            return not reply.cut_off or reply.num_completion_tokens >= self._request_fields["max_tokens"]
 
         def is_usable(reply: Reply) -> bool:
-            return not isinstance(read_reply(reply), NoScore)
+            return not isinstance(parse_reply(reply), NoScore)
 
         usual_tokens = None if self._user_set_max_tokens else _estimate_reply_tokens(properties)
-        reply = self._answer(text, format_fields, is_cacheable, usual_tokens)
-        if not (is_usable(reply) or reply.lost or reply.cut_off or self._is_trying):
-            format_fields = format_fields if reply.text.strip() else {}  # some servers answer a schema with nothing
-            reply = self._answer(f"{text}\n\n{reminder}", format_fields, is_usable, usual_tokens)
-        return read_reply(reply)
+        reply = self._send(question, format_fields, is_cacheable, usual_tokens)
+        if not (is_usable(reply) or reply.lost or reply.cut_off or self._is_checking):
+            if not reply.text.strip():  # some servers answer a schema with nothing
+                format_fields = {}
+            reply = self._send(f"{question}\n\n{reminder}", format_fields, is_usable, usual_tokens)
+        return parse_reply(reply)
 
-    def _answer(
+    def _send(
         self,
-        text: str,
-        fields: Mapping[str, Any],
+        question: str,
+        extra_fields: Mapping[str, Any],
         is_cacheable: Callable[[Reply], bool],
         usual_tokens: int | None = None,
     ) -> Reply:
-        messages, fields = [{"role": "user", "content": text}], {**self._fields, **fields}
-        if self._is_trying:
-            return self._chat.reply(messages, fields)
-        return self._chat.answer(messages, fields, is_usable=is_cacheable, usual_tokens=usual_tokens)
+        """Send one request, or take its reply from the cache. ``usual_tokens`` is the reply's expected length."""
+        messages = [{"role": "user", "content": question}]
+        fields = {**self._request_fields, **extra_fields}
+        if self._is_checking:
+            return self._endpoint.reply(messages, fields)
+        return self._endpoint.answer(messages, fields, is_usable=is_cacheable, usual_tokens=usual_tokens)
 
 
 def _estimate_reply_tokens(properties: Mapping[str, Any]) -> int:
-    """Estimate, generously, the number of tokens in a reply with these properties."""
+    """Estimate the tokens of a JSON reply generously: 10 per field, and one per two characters of its text."""
     return sum(
         _estimate_reply_tokens(schema["properties"]) if "properties" in schema else 10 + schema.get("maxLength", 0) // 2
         for schema in properties.values()
     )
 
 
-def _unreadable(reply: Reply) -> NoScore | None:
+def _request_failure(reply: Reply) -> NoScore | None:
+    """Explain a reply that was refused, truncated or empty. Return None for any other reply."""
     if reply.lost:
         return NoScore("was refused by the endpoint", reply.lost)
     if reply.cut_off:
-        remedy = "; the option max_tokens sets the length" * (reply.cut_off in AT_THE_LIMIT)
-        ending = f". The reply ends with {reply.text[-100:]!r}" * bool(reply.text)
-        return NoScore("was cut off", f"finish_reason {reply.cut_off}{remedy}{ending}")
-    return None if reply.text.strip() else NoScore("gave no score", "the reply is empty; try the option format=text")
+        detail = f"finish_reason {reply.cut_off}"
+        if reply.cut_off in AT_THE_LIMIT:
+            detail += "; the option max_tokens sets the length"
+        if reply.text:
+            detail += f". The reply ends with {reply.text[-100:]!r}"
+        return NoScore("was cut off", detail)
+    if not reply.text.strip():
+        return NoScore("gave no score", "the reply is empty; try the option format=text")
+    return None
 
 
 def read_text(file: str, flag: str) -> str:
@@ -166,36 +189,39 @@ def read_text(file: str, flag: str) -> str:
         raise UserError(f"{flag}: {file} is not UTF-8 text (byte {error.start}).") from None
 
 
-def object_with(properties: Mapping[str, Any]) -> dict[str, Any]:
+def object_schema(properties: Mapping[str, Any]) -> dict[str, Any]:
     """Return the JSON schema of an object that has all of these properties and no others."""
     return {"type": "object", "properties": {**properties}, "required": [*properties], "additionalProperties": False}
 
 
-def as_data(text: str, prompt: str) -> str:
+def escape_markup(text: str, prompt: str) -> str:
     """Escape control tokens, and the tags that the judge's ``prompt`` uses, in a text to be inserted into it."""
-    tags = "|".join({*_TEMPLATE_TAGS, *map(re.escape, re.findall(r"</([\w-]+)>", prompt))})
-    markup = rf"{_CONTROL_TOKEN}|(?i:<(?=[\s/]*(?:{tags})(?![\w-])))"
-    return with_escaped_marks(re.sub(markup, lambda match: "&lt;" if match[0] == "<" else "&#91;", text))
+    tags_in_prompt = re.findall(r"</([\w-]+)>", prompt)
+    any_tag = "|".join({*_TEMPLATE_TAGS, *map(re.escape, tags_in_prompt)})
+    tag_start = rf"(?i:<(?=[\s/]*(?:{any_tag})(?![\w-])))"  # the "<" of <response> or </ Response>
+    escaped = re.sub(f"{_CONTROL_TOKEN}|{tag_start}", lambda match: "&lt;" if match[0] == "<" else "&#91;", text)
+    return with_escaped_marks(escaped)
 
 
-def filled(prompt: str, candidate: Candidate, **texts: str) -> str:
+def fill_prompt(prompt: str, candidate: Candidate, **texts: str) -> str:
     """Fill a template with ``texts``, the conversation and columns such as {answer}. Other braces stay unchanged."""
-    turns = (f"{message['role']}: {message['content']}" for message in candidate.messages)
-    values = dict(candidate.extra) | {"prompt": as_data("\n\n".join(turns), prompt)} | texts
+    conversation = "\n\n".join(f"{message['role']}: {message['content']}" for message in candidate.messages)
+    values = dict(candidate.extra) | {"prompt": escape_markup(conversation, prompt)} | texts
     return _PLACEHOLDER.sub(lambda match: str(values.get(match[1], match[0])), prompt)
 
 
-def conduct_of(candidate: Candidate, prompt: str) -> str:
-    """Format a response for a judge, without thoughts. For an episode, include all tool calls, results and answers."""
+def format_response(candidate: Candidate, prompt: str) -> str:
+    """Format a response for a judge, without thoughts. If it uses tools, include all calls, results and answers."""
     turns = [candidate._called.as_json()] if candidate._called else candidate.turns
     if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in turns):
-        return as_data(candidate.reading.answer or "", prompt)
+        return escape_markup(candidate.reading.answer or "", prompt)
     parts = []
     for turn in turns:
         text = read(turn["content"]).answer if turn["role"] == "assistant" else turn["content"]
-        parts += [(turn["role"], text)] if text else []
+        if text:
+            parts.append((turn["role"], text))
         parts += [("call", json.dumps(vars(call), ensure_ascii=False)) for call in calls_in(turn.get("tool_calls", []))]
-    return "\n".join(f'<turn kind="{kind}">{as_data(text, prompt)}</turn>' for kind, text in parts)
+    return "\n".join(f'<turn kind="{kind}">{escape_markup(text, prompt)}</turn>' for kind, text in parts)
 
 
 def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
@@ -203,38 +229,34 @@ def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
 
     For example, "Grade" may become "GradeX". The result in a judge's reply cannot be a quotation from the texts.
     """
-    text, variants = composed(" ".join(texts)), (word + "X" * length for length in count())
-    return next(variant for variant in variants if not re.search(rf"(?i)(?<![a-z0-9]){variant}{ending}", text))
+    text = composed(" ".join(texts))
+    while re.search(rf"(?i)(?<![a-z0-9]){word}{ending}", text):
+        word += "X"
+    return word
 
 
-def labels_for(letter: str, num: int, texts: Iterable[str]) -> list[str]:
+def unused_labels(letter: str, num_labels: int, texts: Iterable[str]) -> list[str]:
     """Return labels such as C1, C2 that no text contains."""
     prefix = unused_word(letter, texts, r"\d")
-    return [f"{prefix}{number}" for number in range(1, num + 1)]
+    return [f"{prefix}{number}" for number in range(1, num_labels + 1)]
 
 
-def after_thoughts(reply: str) -> str:
-    """Return a judge's reply without its thoughts, since draft verdicts in them must not count."""
-    return reply if as_object(reply) else without_drafts(reply)
-
-
-def as_object(reply: str) -> dict[str, Any]:
-    """Read a reply that is a JSON object, also as a block of code; empty for any other reply."""
+def json_fields(reply: str) -> dict[str, Any]:
+    """Parse a reply that is a JSON object, also in a Markdown code block; empty for any other reply."""
     with suppress(ValueError, RecursionError):
         value = json.loads(re.sub(r"\A```(?:json)?|```\Z", "", reply.strip()))
         return value if isinstance(value, dict) else {}
     return {}
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Remove the thoughts from a judge's reply. Unlike a policy, a judge often merely mentions tags and tool calls.
+def after_thoughts(reply: str) -> str:
+    """Return a judge's reply without its thoughts, since draft verdicts in them must not count.
 
-# The tags in which Bedrock and Gemma return thoughts.
-_SERVER_THOUGHTS = re.compile(r"(?s)\s*(?:<(reasoning|thought)>.*</\1>|<unused94>.*<unused95>)(?=\s*\S)")
-
-
-def without_drafts(reply: str) -> str:
-    """Return what follows the thoughts. Markup other than ``<think>`` counts only if the reply starts within it."""
+    Unlike a policy, a judge often merely mentions a tag. So markup other than ``<think>`` counts only if the reply
+    starts within it, and ``<think>`` does not count between backticks.
+    """
+    if json_fields(reply):
+        return reply
     if thoughts := _SERVER_THOUGHTS.match(reply):
         reply = reply[thoughts.end() :]
     elif reply.lstrip().startswith("<|"):  # a header, such as a channel
@@ -244,61 +266,58 @@ def without_drafts(reply: str) -> str:
         split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
         if split and (split.tags[0] or (split.rest or "").strip()):  # a closing tag at the very end is only a mention
             reply = without_header(split.rest or "")
-    reply = re.split(f"(?<!`){THINK}|{THINK}(?!`)", re.split(f"(?<!`){THOUGHT}|{THOUGHT}(?!`)", reply)[-1])[0]
-    return re.sub(r"(?s)\A\s*<response>(.*)</response>\s*\Z", r"\1", reply)  # Granite
+    after_last_closing_tag = _split_at_tag(THOUGHT, reply)[-1]
+    answer = _split_at_tag(THINK, after_last_closing_tag)[0]  # thoughts that never end are not an answer
+    return re.sub(r"(?s)\A\s*<response>(.*)</response>\s*\Z", r"\1", answer)  # Granite wraps its answer
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Extract the judge's explanation, for the records and the report page.
-
-MAX_CHARACTERS = 4000
-
-
-def reason_in(reply: str, criteria: Mapping[str, str] | None = None) -> str:
-    """Return the ``reason`` of each criterion, else the top-level ``reason``, else the reply without its thoughts."""
-    fields = as_object(text := after_thoughts(reply))
-    parts = [(name, fields.get(label)) for label, name in (criteria or {}).items()]
-    lines = [
-        f"{name[:80]} \u2014 {verdict['reason']}"
-        for name, verdict in parts
-        if isinstance(verdict, dict) and "reason" in verdict
-    ]
-    text = str("\n".join(lines) or fields.get("reason", text)).strip().encode(errors="replace").decode()
-    return text[:MAX_CHARACTERS] + "\N{HORIZONTAL ELLIPSIS}" * (len(text) > MAX_CHARACTERS)
+def _split_at_tag(tag: str, text: str) -> list[str]:
+    """Split a text wherever a tag is not enclosed in backticks."""
+    return re.split(f"(?<!`){tag}|{tag}(?!`)", text)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tell the verdict in a judge's text from the scores that its explanation mentions.
+def explanation_in(reply: str, criteria_by_label: Mapping[str, str] | None = None) -> str:
+    """Extract the judge's explanation, for the records and the report page.
 
-MENTION, IN_SENTENCE, OPENS_SENTENCE, FINAL = range(4)  # the levels of prominence, weakest first
-_FINAL = re.compile(r"(?i)(?:(?<!\w )|\b(?:my|the|an?) )\b(?:final|overall|total)[^\w.!?]+\Z")  # not "its total"
-_OPENING = re.compile(r"(?:[.!?\n\u3002]|\A)[^\w.!?\n]*\Z")
-_MAX_LOOKBEHIND = 40  # characters
+    It is the ``reason`` of each criterion, or else the top-level ``reason``, or else the reply without its thoughts.
+    """
+    answer = after_thoughts(reply)
+    fields = json_fields(answer)
+    lines = []
+    for label, criterion in (criteria_by_label or {}).items():
+        verdict = fields.get(label)
+        if isinstance(verdict, dict) and "reason" in verdict:
+            lines.append(f"{criterion[:80]} \N{EM DASH} {verdict['reason']}")
+    text = str("\n".join(lines) or fields.get("reason", answer)).strip()
+    text = text.encode(errors="replace").decode()  # JSON can hold half of a surrogate pair, which files cannot
+    if len(text) > MAX_EXPLANATION_LENGTH:
+        return text[:MAX_EXPLANATION_LENGTH] + "\N{HORIZONTAL ELLIPSIS}"
+    return text
 
 
 def prominence(label: re.Match[str]) -> int:
     """Rank a label such as "Score" by its place: within a sentence, at its start, or after a word such as "final"."""
-    preceding = label.string, max(0, label.start() - _MAX_LOOKBEHIND), label.start()
-    if _FINAL.search(*preceding):
+    start, end = max(0, label.start() - _MAX_LOOKBEHIND), label.start()
+    if _ENDS_WITH_FINAL.search(label.string, start, end):
         return FINAL
-    return OPENS_SENTENCE if _OPENING.search(*preceding) else IN_SENTENCE
+    return OPENS_SENTENCE if _ENDS_BETWEEN_SENTENCES.search(label.string, start, end) else IN_SENTENCE
 
 
 def conclusion[T](verdicts: Sequence[tuple[int, T]]) -> T | None:
-    """Return the last verdict, or None if it is doubtful.
-
-    It is doubtful if the most prominent verdicts all agree on another value, or if it is a mere mention among
-    conflicting verdicts and differs from the last prominent verdict.
+    """Return the last verdict of a reply, or None if a more prominent verdict casts doubt on it.
 
     Args:
         verdicts: (prominence, verdict) pairs, in the order of the reply.
     """
     if not verdicts:
         return None
-    last_rank, last = verdicts[-1]
-    top_rank = max(rank for rank, _ in verdicts)
-    top_verdicts = [verdict for rank, verdict in verdicts if rank == top_rank]
+    last_prominence, last = verdicts[-1]
+    top_prominence = max(level for level, _ in verdicts)
+    top_verdicts = [verdict for level, verdict in verdicts if level == top_prominence]
+    agrees_with_top = last == top_verdicts[-1]
     if all(verdict == top_verdicts[-1] for verdict in top_verdicts):
-        return last if last == top_verdicts[-1] else None
-    # Differing verdicts are drafts or partial scores, and the last verdict sums them up.
-    return last if last_rank > MENTION or (top_rank > MENTION and last == top_verdicts[-1]) else None
+        return last if agrees_with_top else None
+    # Differing verdicts are drafts or partial scores. The last verdict sums them up, unless it is a mere mention.
+    if last_prominence > MENTION or (top_prominence > MENTION and agrees_with_top):
+        return last
+    return None

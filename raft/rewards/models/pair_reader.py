@@ -3,13 +3,21 @@
 The *contract* (``reward_model.json``) records how inputs are formatted, so that scoring matches training.
 """
 
-from collections.abc import Iterable
-from dataclasses import replace
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
 from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
+import torch
+from transformers import AutoModelForSequenceClassification
+
+from raft.core import hub, text_files
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
 from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
@@ -17,12 +25,27 @@ from raft.data.rows import Row, Tally
 from raft.data.tokens.conversations import TOO_LONG, TRUNCATED, Overlong, is_rejected
 from raft.data.tokens.encoding import IDENTICAL, encode_each_pair, encode_scored_pairs
 from raft.data.tokens.token_rows import PreferencePair, TokenRow, compacted
-from raft.models.adapter_settings import is_adapter, num_labels
-from raft.models.pretrained import is_encoder
+from raft.models.adapter_loading import load_merged_config
+from raft.models.adapter_settings import adapter_task, is_adapter, num_labels
+from raft.models.classes import is_classifier, model_class
+from raft.models.model_files import refuse_pickled
+from raft.models.pretrained import MODEL_FLAG, is_encoder
+from raft.models.scoring import (
+    ValueHead,
+    find_value_head,
+)
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.compatibility import SavedRewardModel, tokenizer_of
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import WHOLE, ContractTokenizer, with_rendering
+from raft.rewards.models.contract import (
+    WHOLE,
+    ContractTokenizer,
+    RewardContract,
+    record_rendering,
+)
+from raft.rewards.models.contract_resolution import (
+    contract_of,
+    refuse_untrusted_code,
+    tokenizer_of,
+)
 from raft.runs.upgrade import Kept
 
 _FIELDS_OF_OLD_WEIGHTS = (
@@ -97,7 +120,7 @@ class PairReader:
 
     def contract(self, max_length: int, **fields: Any) -> RewardContract:
         """Return the contract of the model; raise UserError if its template cannot render a dialogue."""
-        return with_rendering(replace(self.reading, max_length=max_length, **fields), self.tokenizer)
+        return record_rendering(replace(self.reading, max_length=max_length, **fields), self.tokenizer)
 
     def encode(
         self, rows: Iterable[Row], *, max_length: int, overlong: Overlong, compact: bool = False
@@ -135,3 +158,63 @@ def _encode_pair(
             starts[i] = max(0, reader.prompt_length(messages) - num_cut)
     chosen_row, rejected_row = (compacted(TokenRow.scored(tokens), compact) for tokens in (chosen, rejected))
     return PreferencePair(chosen_row, rejected_row, margin=row.margin or 0.0, starts=(starts[0], starts[1]))
+
+
+@dataclass(frozen=True)
+class SavedRewardModel:
+    """A reward model that training starts from, as its files describe it."""
+
+    model: ModelConfig
+    stored: RewardContract | None
+    value_head: ValueHead | None
+
+    @classmethod
+    def find(cls, model: ModelConfig, *, needs_weights: bool) -> SavedRewardModel | None:
+        """Inspect a model; None if it has no trained head. Weights are downloaded only with ``needs_weights``."""
+        name, head = model.model_name_or_path, None
+        if needs_weights:
+            head = find_value_head(name, MODEL_FLAG)
+        elif Path(name).is_dir():
+            with suppress(UserError):  # the directory need not have its weights yet
+                head = find_value_head(name, MODEL_FLAG)
+        if head or _has_classifier(name):
+            return cls(model, RewardContract.load(name), head)
+        if needs_weights and Path(name).is_dir():
+            refuse_pickled(Path(name), flag=MODEL_FLAG)  # such a file may have the head
+        return None
+
+    @property
+    def has_label(self) -> bool:
+        """Whether the contract selects an output, so that the classifier may have several."""
+        return self.value_head is None and self.stored is not None and self.stored.label is not None
+
+    def contract(self, tokenizer: Any, num_labels: int | None, overrides: Mapping[str, Any]) -> RewardContract:
+        """Return :func:`contract_of` the model, plus a value head's bias, which a classifier's head cannot store."""
+        name = self.model.model_name_or_path
+        meta_model, where = self._outline(num_labels), f"{MODEL_FLAG}: {name}"
+        contract = contract_of(self.stored, meta_model, tokenizer, name=name, where=where, overrides=overrides)
+        return replace(contract, bias=contract.bias + self.value_head.bias.item()) if self.value_head else contract
+
+    def _outline(self, num_labels: int | None) -> Any:
+        """Build the classifier without weights; ``num_labels`` None: as many outputs as its config.json has."""
+        auto_class, trust = AutoModelForSequenceClassification, self.model.trust_remote_code
+        config = load_merged_config(self.model.model_name_or_path, auto_class, trust_remote_code=trust)
+        refuse_untrusted_code(config, self.model, MODEL_FLAG)
+        config.num_labels = num_labels or config.num_labels
+        with torch.device("meta"), without_downloaded_kernels(None):
+            build = partial(model_class(auto_class, config).from_config, config, trust_remote_code=trust)
+            try:
+                classifier = with_older_names(build)
+            except ImportError as error:
+                raise UserError(f"{MODEL_FLAG}: could not load {self.model.model_name_or_path}: {error}") from error
+        if self.value_head:
+            classifier.raft_value_head = self.value_head.name
+        return classifier
+
+
+def _has_classifier(name: str) -> bool:
+    """Whether a model or adapter has a trained classifier. This runs no code of the model, and needs no config.json."""
+    if is_adapter(name):
+        return adapter_task(name) == "SEQ_CLS"
+    config = text_files.read_json_object(file, MODEL_FLAG) if (file := hub.file_in(name, "config.json")) else {}
+    return is_classifier(SimpleNamespace(**{"architectures": None, **config}))

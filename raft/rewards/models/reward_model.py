@@ -54,19 +54,17 @@ from raft.models.scoring import (
 from raft.models.sharding import is_sharded, layer_by_layer, moved_to
 from raft.models.shared_base import SharedBase, load_on_shared_base
 from raft.rewards.batches import map_batches
-from raft.rewards.models.compatibility import (
+from raft.rewards.models.contract import FILE, ContractTokenizer, RewardContract, read_as_complete
+from raft.rewards.models.contract_resolution import (
     contract_of,
-    described,
-    refuse_other_task,
+    describe_contract,
+    pair_separator_id,
     refuse_untrusted_code,
-    second_text_after,
+    require_classifier,
     tokenizer_of,
 )
-from raft.rewards.models.contract import FILE, RewardContract, read_as_complete
-from raft.rewards.models.contract_tokenizer import ContractTokenizer
 from raft.rewards.models.self_test import self_test
-from raft.rewards.scores import Scale
-from raft.rewards.source import Candidate, RewardSource
+from raft.rewards.source import Candidate, RewardSource, Scale
 from raft.rewards.spec import RewardSpec
 from raft.runs import upgrade
 from raft.runs.journal import flatten_units, unit_size
@@ -290,7 +288,7 @@ def load_reward_model(
     contract = resolve_contract(
         contract, classifier, tokenizer, name=path, label=label, overrides=overrides or {}, where=where
     )
-    separator = second_text_after(contract, classifier, tokenizer, where=where)
+    separator = pair_separator_id(contract, classifier, tokenizer, where=where)
     model = RewardModel(prepare(classifier, dtype, contract, separator), tokenizer, contract, batch_size, flag)
     model.has_assumed_limit = has_assumed_limit
     if handwritten is None:
@@ -339,7 +337,7 @@ def load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = Fals
             f"{flag}: {name} has the head {head}, which only its own code can compute. Call it as its card says, in a "
             "function for --reward FILE.py:FUNCTION."
         )
-    refuse_other_task(model_config, where=f"{flag}: {name}")
+    require_classifier(model_config, where=f"{flag}: {name}")
     refuse_untrusted_code(model_config, config, flag)
     loaded: Any = load_classifier(config, flag=flag, output_loading_info=True, on_disk=on_disk)
     classifier, report = loaded
@@ -371,7 +369,7 @@ def resolve_contract(
     """Complete a contract with overrides and the output's index, and check it; without one, print what is assumed."""
     resolved = contract_of(contract, classifier, tokenizer, name=name, where=where, overrides=overrides, label=label)
     if contract is None:
-        warning = f"{name} has no reward_model.json; assuming {described(resolved, tokenizer)}"
+        warning = f"{name} has no reward_model.json; assuming {describe_contract(resolved, tokenizer)}"
         if len(labels := classifier.config.id2label) > 1:
             warning += f": {'more' if resolved.sign > 0 else 'less'} of {labels[resolved.label]} counts as better"
         warn_once(warning, in_trials=True)

@@ -19,8 +19,7 @@ from raft.core.terminal import warn_once
 from raft.data.messages import Message
 from raft.data.tokens.token_rows import PreferencePair
 from raft.models.scoring import Float32Head
-from raft.rewards.models.contract import RewardContract, ScoredPair
-from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
+from raft.rewards.models.contract import HELLO, ContractTokenizer, RewardContract, ScoredPair
 
 PROBES: tuple[tuple[tuple[Message, ...], str], ...] = tuple(
     (({"role": "user", "content": prompt},), response)
@@ -162,7 +161,7 @@ def _scores_and_head(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list
     """Score rows, and measure the head if ``raft reward`` trained it, since a fitted head can have large terms."""
     if not (model.contract.score_std or model.contract.head_weights):
         return model.score_rows(rows), Head()
-    with watched_head(model.model) as head:
+    with measure_head(model.model) as head:
         return model.score_rows(rows), head
 
 
@@ -276,19 +275,19 @@ class Head:
     terms: float = 0.0
 
 
-def some_weights(layer: Any) -> tuple[float, ...]:
+def sample_head_weights(layer: Any) -> tuple[float, ...]:
     """Return the sample of a head's weights that a contract stores. The layer must not be sharded."""
     weights = layer.weight.detach().float().flatten()
     return tuple(weights[:: -(-len(weights) // _NUM_STORED_WEIGHTS)].tolist())
 
 
 @contextmanager
-def watched_head(model: Any) -> Iterator[Head]:
+def measure_head(model: Any) -> Iterator[Head]:
     """Measure the head in the forward passes within this context."""
     head = Head()
 
     def measure(layer: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
-        head.weights = some_weights(layer)
+        head.weights = sample_head_weights(layer)
         terms = inputs[0].detach().float()[..., None, :] * layer.weight.detach().float()
         head.terms = max(head.terms, float(terms.norm(dim=-1).nanmedian()))
 

@@ -9,7 +9,7 @@ from typing import Any
 import regex
 
 from raft.functional.words import is_unspaced, words_of
-from raft.rewards.candidate import Candidate
+from raft.rewards.source import Candidate
 
 MAX_CHARACTERS = 1000  # read per text
 MAX_TEXTS = 64  # sampled per batch

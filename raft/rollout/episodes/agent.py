@@ -25,10 +25,9 @@ from raft.core.terminal import visible, warn_once
 from raft.data.chat.sampled_calls import NOT_AN_OBJECT
 from raft.data.chat.tool_calls import UNREADABLE, Call, structured, with_tools
 from raft.data.messages import PROMPT_PLACEHOLDER, Message
-from raft.rewards.builtin_kinds import function_reads
 from raft.rewards.functions.function import FunctionSource
-from raft.rewards.functions.loading import call_own_code, describe, load_function
-from raft.rewards.kinds import declared_by
+from raft.rewards.functions.loading import call_user_code, describe_error, load_function
+from raft.rewards.kinds import declared_correct_score, function_reads
 from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import MIN_FAILED, Candidate, of_environment
 from raft.rollout.discards import describe_aborted
@@ -51,12 +50,12 @@ class Agent:
     def __init__(self, config: ActingConfig) -> None:
         self.config, self.functions, self.factories = config, config.functions(), config.factories()
         self.reply = load_function(config.reply, "--reply") if config.reply else None
-        instances = {name: call_own_code("--environment", factory) for name, factory in self.factories.items()}
+        instances = {name: call_user_code("--environment", factory) for name, factory in self.factories.items()}
         if not all(hasattr(env, "reset") for env in instances.values()):
             raise UserError("--environment: got a class without reset, expected a method reset(self, **row).")
         self._readers = [*(env.reset for env in instances.values()), *filter(None, [self.reply])]
         self.has_reward = any(hasattr(env, "get_reward") for env in instances.values())
-        declared = {declared_by(env, "--environment") for env in instances.values()}
+        declared = {declared_correct_score(env, "--environment") for env in instances.values()}
         if len(declared) > 1:
             raise UserError(
                 "--environment: got different values of correct_score, expected the same in all or in none."
@@ -97,8 +96,8 @@ class Agent:
         )
 
         def begin() -> Any:
-            session.environment = call_own_code("--environment", factory)
-            return call_own_code("--environment", session.environment.reset, **row)
+            session.environment = call_user_code("--environment", factory)
+            return call_user_code("--environment", session.environment.reset, **row)
 
         text = self.sessions.run(session, begin)
         if self.scorers and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values())):
@@ -115,7 +114,7 @@ class Agent:
         if not self.reply:
             return []
         text = self.sessions.run(
-            session, partial(call_own_code, "--reply", self.reply, structured(messages), **deepcopy(row))
+            session, partial(call_user_code, "--reply", self.reply, structured(messages), **deepcopy(row))
         )
         return [] if text is None else [Turn(str(text), role="user")]
 
@@ -123,7 +122,7 @@ class Agent:
         """Return the environment's reward. Without ``get_reward``, return 0 if other environments have it, or None."""
         if not hasattr(session.environment, "get_reward"):
             return 0.0 if self.has_reward else None
-        get_reward = partial(call_own_code, "--environment", session.environment.get_reward)
+        get_reward = partial(call_user_code, "--environment", session.environment.get_reward)
         try:
             reward = self.sessions.run(session, get_reward)
         except UserError as error:
@@ -140,7 +139,7 @@ class Agent:
         }
         for key, source in by_key.items() if self.factories else ():
             if isinstance(source, FunctionSource) and source.reads_environments:
-                source._episode_key, self.scorers[key] = key, source.score_ending
+                source.episode_key, self.scorers[key] = key, source.score_finished_episodes
         if not self.has_reward:
             return rewards
         sources = [*rewards.sources]
@@ -301,7 +300,9 @@ class Sessions:
         if isinstance(error, Late):
             error = InvalidCall(f"no result within {self.timeout:g} seconds")
         session.num_failed_calls += error is not None
-        text = f"{ERROR}{error if isinstance(error, InvalidCall) else describe(error)}" if error else future.result()
+        text = (
+            f"{ERROR}{error if isinstance(error, InvalidCall) else describe_error(error)}" if error else future.result()
+        )
         return text[:MAX_RESULT_LENGTH].encode(errors="replace").decode()
 
 

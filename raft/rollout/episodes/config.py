@@ -14,9 +14,9 @@ from raft.core.resources import PREFIX
 from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.rewards.builtin_rules import from_options
 from raft.rewards.code.rule import Runner
-from raft.rewards.functions.loading import describe, load_function, load_module
+from raft.rewards.functions.loading import describe_error, load_function, load_module
 from raft.rewards.sandboxes.jobs import Unsupported
-from raft.rewards.spec import rule_options
+from raft.rewards.spec import parse_options
 
 Tools = dict[str, Callable[..., Any]]
 OWN_PROMPTS = "raft:episodes"  # placeholders, for an environment without a data set
@@ -116,7 +116,7 @@ def schemas_for(tools: Mapping[str, Callable[..., Any]]) -> list[dict[str, Any]]
             schemas.append(get_json_schema(function)["function"])
         except Exception as error:  # its errors share no base class
             expected = "expected type annotations, and a docstring that describes each argument under Args:"
-            raise UserError(f"the tool {name}: {describe(error)}; {expected}") from error
+            raise UserError(f"the tool {name}: {describe_error(error)}; {expected}") from error
     return schemas
 
 
@@ -148,7 +148,7 @@ MAX_CHARACTERS = 2000
 def load_python_tool(text: str) -> Callable[[str], str]:
     """Build the tool from ``tool:python[,option=value]``; raise UserError unless its sandbox works."""
     flag = f"--tools {text}"
-    runner = from_options(Runner, PYTHON_TOOL, rule_options(text.partition(",")[2], flag), flag)
+    runner = from_options(Runner, PYTHON_TOOL, parse_options(text.partition(",")[2], flag), flag)
     try:
         runner.start()
     except UserError as error:

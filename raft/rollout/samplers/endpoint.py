@@ -20,8 +20,8 @@ from raft.data.chat.thoughts import with_thoughts
 from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, schemas_of, structured, uses_tools, with_calls
 from raft.data.messages import PREFILL, Message, assistant
 from raft.models.endpoints.chat import NEUTRAL, SENT_BACK, Reply
+from raft.rewards.api_keys import open_endpoint
 from raft.rewards.batches import map_batches
-from raft.rewards.endpoint_access import open_endpoint
 from raft.rewards.source import MIN_FAILED
 from raft.rewards.spec import parse_specs
 from raft.rollout.discards import UNANSWERED, UNREAD, because

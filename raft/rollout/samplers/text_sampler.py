@@ -7,7 +7,7 @@ from typing import Any
 from raft.core.config import require
 from raft.core.errors import brief
 from raft.core.terminal import warn_once
-from raft.rewards.functions.loading import call_own_code, load_function, source_code
+from raft.rewards.functions.loading import call_user_code, load_function, source_code
 from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, Written, text_samples
@@ -67,14 +67,14 @@ class OwnSampler(TextSampler):
 
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
         super().__init__(text, flag, options)
-        self.instance = call_own_code(self.flag, load_function(text, flag))
+        self.instance = call_user_code(self.flag, load_function(text, flag))
         expected = "expected a class with a method sample(self, prompts, k, params, draw)"
         require(callable(getattr(self.instance, "sample", None)), f"{self.flag}: found no method sample, {expected}.")
         self.identity = digest_of_code(source_code(text)) or text
 
     def write(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Written]:
         num_prompts = len(prompts)  # the user's code may change the list
-        samples = call_own_code(self.flag, self.instance.sample, prompts, k, params, draw)
+        samples = call_user_code(self.flag, self.instance.sample, prompts, k, params, draw)
         if not isinstance(samples, list | tuple):
             samples = [samples]
         written = [self._checked(sample, num_prompts) for sample in samples]

@@ -22,7 +22,7 @@ from raft.data.tokens.encoding import (
 )
 from raft.data.tokens.token_rows import TokenRow
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.compatibility import context_length
+from raft.rewards.models.contract_resolution import context_length
 from raft.stages.fitting import choose, fitting_on_cpus
 from raft.stages.offline.data_set import context_of
 from raft.stages.planning.cache import remembering

@@ -39,7 +39,7 @@ from raft.models.quantization import BYTES_PER_WEIGHT, quantizable_layers
 from raft.models.scoring import ScoringModel, cast_body, find_value_head, head_modules, output_layer, use_float32_head
 from raft.models.shared_base import SharedBase
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.compatibility import refuse_other_task
+from raft.rewards.models.contract_resolution import require_classifier
 from raft.runs.files import write_json
 from raft.stages.planning.cache import remembered
 
@@ -98,7 +98,7 @@ def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None,
     settings = {"num_labels": 1, "pad_token_id": 0} if has_new_head else {}
     classifier = _build(AutoModelForSequenceClassification, config, base=base, flag=flag, **settings)
     if not has_new_head:
-        refuse_other_task(classifier.config, where=f"{flag}: {config.model_name_or_path}")
+        require_classifier(classifier.config, where=f"{flag}: {config.model_name_or_path}")
     has_own_code = type(classifier).__module__.startswith("transformers_modules")
     if has_own_code and output_layer(classifier)[1] is None and classifier.base_model is not classifier:
         # A custom head may read token values, which meta tensors lack. The body takes nearly all the memory anyway.

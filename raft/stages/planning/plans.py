@@ -56,8 +56,8 @@ from raft.models.config_json import check_context_length
 from raft.models.forward import PLAIN_SAMPLING, TARGETS_AT_ONCE, in_slices, read_outputs, target_logits
 from raft.models.scoring import can_load_in_bf16, has_score_head
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.compatibility import context_length
 from raft.rewards.models.contract import RewardContract
+from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import Prompt

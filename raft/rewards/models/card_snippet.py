@@ -6,8 +6,7 @@ from raft.data.chat.layouts import GLUED
 from raft.data.chat.probes import PROBE
 from raft.models.classes import has_classifier
 from raft.models.usage import needed_packages, quantization_code
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import HELLO, ContractTokenizer
+from raft.rewards.models.contract import HELLO, ContractTokenizer, RewardContract
 
 ENCODER_OPTIONS = ', truncation_side="left", split_special_tokens=True'
 _SCORE_POSITIONS = {
@@ -18,7 +17,7 @@ _SCORE_POSITIONS = {
 }
 
 
-def score_place(contract: RewardContract) -> str:
+def describe_score_position(contract: RewardContract) -> str:
     """Say how the score of a model that ``raft reward`` trained is read."""
     if contract.score_token == "pooled":
         return "the encoder pools the whole text"

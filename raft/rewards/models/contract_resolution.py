@@ -8,41 +8,21 @@ combines them in ``contract_of``, which both scoring and further training use.
 
 import json
 from collections.abc import Mapping
-from contextlib import suppress
-from dataclasses import dataclass, replace
-from functools import partial
-from pathlib import Path
-from types import SimpleNamespace
+from dataclasses import replace
 from typing import Any
 
-import torch
-from transformers import AutoModelForSequenceClassification
-
-from raft.core import hub, text_files
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
-from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
 from raft.data.chat.chat_renderer import automatic_template
 from raft.data.chat.templates import ConversationTemplate
-from raft.models.adapter_loading import load_merged_config
-from raft.models.adapter_settings import adapter_task, is_adapter
-from raft.models.classes import is_classifier, model_class, needs_remote_code, was_saved_by_remote_class
+from raft.models.adapter_settings import is_adapter
+from raft.models.classes import is_classifier, needs_remote_code, was_saved_by_remote_class
 from raft.models.config_json import LENGTH, context_in
 from raft.models.loading import Tokenizer
-from raft.models.model_files import refuse_pickled
-from raft.models.pretrained import MODEL_FLAG
-from raft.models.scoring import (
-    DEEPSPEED_CHAT,
-    ValueHead,
-    find_value_head,
-    has_custom_forward,
-    has_score_head,
-    skip_padding,
-)
+from raft.models.scoring import DEEPSPEED_CHAT, has_custom_forward, has_score_head, skip_padding
 from raft.models.tokenizer import load_tokenizer, saved_pad_token_id
-from raft.rewards.models.contract import RewardContract
-from raft.rewards.models.contract_tokenizer import ADDED_BOS, HELLO, WHOLE, template_with_bos
+from raft.rewards.models.contract import ADDED_BOS, HELLO, WHOLE, RewardContract, template_with_bos
 
 UNLIMITED_CONTEXT = 2**20
 """The ``max_length`` assumed for a model without a context limit."""
@@ -172,7 +152,7 @@ def check_tokenizer_matches_classifier(classifier: Any, tokenizer: Tokenizer, *,
         )
 
 
-def refuse_other_task(settings: Any, *, where: str) -> None:
+def require_classifier(settings: Any, *, where: str) -> None:
     """Raise UserError, starting with ``where``, for the config of a model that is not a sequence classifier."""
     architectures = settings.architectures or ["a model without architecture"]
     if (
@@ -191,7 +171,7 @@ def refuse_other_task(settings: Any, *, where: str) -> None:
         )
 
 
-def second_text_after(contract: RewardContract, classifier: Any, tokenizer: Tokenizer, *, where: str) -> int | None:
+def pair_separator_id(contract: RewardContract, classifier: Any, tokenizer: Tokenizer, *, where: str) -> int | None:
     """Return the token ID that separates the two texts of a pair, for classifiers with token types.
 
     None for other templates, and for models without token types, such as RoBERTa and DeBERTa. Raises UserError,
@@ -267,7 +247,7 @@ def contract_of(
     return contract
 
 
-def described(contract: RewardContract, tokenizer: Any) -> str:
+def describe_contract(contract: RewardContract, tokenizer: Any) -> str:
     """List the fields of a contract that a user should compare with the model's card."""
     template = contract.template
     if template == "auto":
@@ -284,63 +264,3 @@ def refuse_untrusted_code(settings: Any, model: ModelConfig, flag: str) -> None:
             f"{flag}: {model.model_name_or_path} is {settings.architectures[0]}, which computes its scores with its "
             "own code. Pass --trust_remote_code after reading the code."
         )
-
-
-@dataclass(frozen=True)
-class SavedRewardModel:
-    """A reward model that training starts from, as its files describe it."""
-
-    model: ModelConfig
-    stored: RewardContract | None
-    value_head: ValueHead | None
-
-    @classmethod
-    def find(cls, model: ModelConfig, *, needs_weights: bool) -> SavedRewardModel | None:
-        """Inspect a model; None if it has no trained head. Weights are downloaded only with ``needs_weights``."""
-        name, head = model.model_name_or_path, None
-        if needs_weights:
-            head = find_value_head(name, MODEL_FLAG)
-        elif Path(name).is_dir():
-            with suppress(UserError):  # the directory need not have its weights yet
-                head = find_value_head(name, MODEL_FLAG)
-        if head or _has_classifier(name):
-            return cls(model, RewardContract.load(name), head)
-        if needs_weights and Path(name).is_dir():
-            refuse_pickled(Path(name), flag=MODEL_FLAG)  # such a file may have the head
-        return None
-
-    @property
-    def has_label(self) -> bool:
-        """Whether the contract selects an output, so that the classifier may have several."""
-        return self.value_head is None and self.stored is not None and self.stored.label is not None
-
-    def contract(self, tokenizer: Any, num_labels: int | None, overrides: Mapping[str, Any]) -> RewardContract:
-        """Return :func:`contract_of` the model, plus a value head's bias, which a classifier's head cannot store."""
-        name = self.model.model_name_or_path
-        meta_model, where = self._outline(num_labels), f"{MODEL_FLAG}: {name}"
-        contract = contract_of(self.stored, meta_model, tokenizer, name=name, where=where, overrides=overrides)
-        return replace(contract, bias=contract.bias + self.value_head.bias.item()) if self.value_head else contract
-
-    def _outline(self, num_labels: int | None) -> Any:
-        """Build the classifier without weights; ``num_labels`` None: as many outputs as its config.json has."""
-        auto_class, trust = AutoModelForSequenceClassification, self.model.trust_remote_code
-        config = load_merged_config(self.model.model_name_or_path, auto_class, trust_remote_code=trust)
-        refuse_untrusted_code(config, self.model, MODEL_FLAG)
-        config.num_labels = num_labels or config.num_labels
-        with torch.device("meta"), without_downloaded_kernels(None):
-            build = partial(model_class(auto_class, config).from_config, config, trust_remote_code=trust)
-            try:
-                classifier = with_older_names(build)
-            except ImportError as error:
-                raise UserError(f"{MODEL_FLAG}: could not load {self.model.model_name_or_path}: {error}") from error
-        if self.value_head:
-            classifier.raft_value_head = self.value_head.name
-        return classifier
-
-
-def _has_classifier(name: str) -> bool:
-    """Whether a model or adapter has a trained classifier. This runs no code of the model, and needs no config.json."""
-    if is_adapter(name):
-        return adapter_task(name) == "SEQ_CLS"
-    config = text_files.read_json_object(file, MODEL_FLAG) if (file := hub.file_in(name, "config.json")) else {}
-    return is_classifier(SimpleNamespace(**{"architectures": None, **config}))

@@ -8,7 +8,7 @@ from raft.core.errors import UserError
 from raft.core.http_client import SHORTEST_SECRET, RemoteSettings, is_loopback, port_of
 from raft.models.endpoints.answer_cache import CachedEndpoint
 from raft.models.endpoints.hosted_services import ServiceClient
-from raft.rewards.remote.client import token_of_environment
+from raft.rewards.remote_scorer import read_token
 from raft.rewards.spec import KEY_VARIABLE, RewardSpec
 
 AZURE_VARIABLE = "AZURE_OPENAI_API_KEY"
@@ -46,7 +46,7 @@ def _key_of(spec: RewardSpec) -> str | None:
     """Return the API key to send, or None. Raise UserError if a required key is missing or may be another service's."""
     if (variable := _variable_of(spec)) == "none":
         return None
-    key = token_of_environment(variable)
+    key = read_token(variable)
     if key is None and "key_variable" in spec.options:
         raise UserError(f"{spec.flag}: the environment variable {variable} is not set, expected a key in it.")
     if key is None and variable == AZURE_VARIABLE and _is_on_azure(spec):
