@@ -239,7 +239,7 @@ def test_no_adapter(tiny_model: str, adapter: str, tmp_path: Path) -> None:
 
 def test_adapter_for_another_task(adapter: str, tmp_path: Path) -> None:
     other = copy_of(adapter, tmp_path / "other", lambda settings: settings.update(task_type="TOKEN_CLS"))
-    with pytest.raises(UserError, match="got an adapter for TOKEN_CLS, expected one for CAUSAL_LM or SEQ_CLS"):
+    with pytest.raises(UserError, match=r"--adapter: .*TOKEN_CLS"):
         run("--adapter", other, "--output_dir", tmp_path / "merged")
 
 

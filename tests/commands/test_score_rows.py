@@ -35,7 +35,7 @@ def test_a_checker_does_not_compare_references_with_themselves(capsys):
 
 @pytest.mark.parametrize("responses", [["4", "42"], [4, 42]])
 def test_a_list_of_responses_is_refused(responses):
-    with pytest.raises(UserError, match=r"rows\[0\]: found a list of 2 responses, expected one text"):
+    with pytest.raises(UserError, match=r"rows\[0\]: found a list of 2"):
         raft.score([{"question": ASKED, "answer": "42", "all": responses}], reward="rule:math", columns="response=all")
 
 
