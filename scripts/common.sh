@@ -150,7 +150,7 @@ use_active_environment() {
     if [[ "$lacking" == *torch* && "${RAFT_TORCH:-$ACCELERATOR}" = cpu ]]; then
         install=" --extra-index-url $CPU_TORCH_INDEX"
     elif [[ "$lacking" == *torch* ]] && has_accelerator; then
-        install="$("$candidate" -m raft.core.gpu)" || true # it has printed why no build fits
+        install="$("$candidate" -m raft.core.devices)" || true # it has printed why no build fits
         if [ -n "$install" ]; then install=" $install" pins=""; fi # that build is older than the tested torch
     fi
     say "the active environment $prefix lacks these packages:"
@@ -274,10 +274,10 @@ install_cpu_torch() {
         "$@" "torch==$version" || die_with_log
 }
 
-# The torch of PyPI needs a recent driver and card: see raft/core/gpu.py.
+# The torch of PyPI needs a recent driver and card: see raft/core/devices.py.
 install_gpu_torch() {
     local build
-    if ! build="$("$PYTHON" -m raft.core.gpu)"; then
+    if ! build="$("$PYTHON" -m raft.core.devices)"; then
         rm -f "$RAFT_VENV.unfinished"
         die "torch cannot use this GPU (see above); to train on the CPU instead, set RAFT_TORCH=cpu"
     fi

@@ -56,9 +56,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
-    from raft.core.environment import lasting_objects  # not above: compare_commits.py imports this file without raft
+    from raft.core.environment import freezing_gc  # not above: compare_commits.py imports this file without raft
 
-    with lasting_objects():
+    with freezing_gc():
         return (yield)
 
 
@@ -352,4 +352,4 @@ def no_reports(monkeypatch):
 @pytest.fixture
 def in_chunks(monkeypatch):
     """Sample as models without slots do, for tests that count or interrupt chunks."""
-    monkeypatch.setattr("raft.rollout.decoding.backend.takes_slots", lambda *_: False)
+    monkeypatch.setattr("raft.rollout.decoding.native_backend.takes_slots", lambda *_: False)

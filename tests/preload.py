@@ -9,7 +9,7 @@ import tempfile
 import threading
 from pathlib import Path
 
-from raft.core.environment import lasting_objects
+from raft.core.environment import freezing_gc
 
 MODULES = [
     "datasets", "deepspeed", "deepspeed.module_inject.auto_ep_layer", "deepspeed.ops.op_builder.all_ops", "jinja2",
@@ -21,7 +21,7 @@ MODULES = [
     "raft.commands.merge", "raft.commands.plan",
 ]  # fmt: skip
 
-with lasting_objects():
+with freezing_gc():
     for module in MODULES:
         importlib.import_module(module)
 
@@ -33,7 +33,7 @@ def compute_once() -> None:
     from raft.algorithms.loop.config import AlignConfig
     from raft.algorithms.ppo_config import PpoRunConfig
     from raft.cli.flags import schema_of
-    from raft.core.internals.of_deepspeed.importing import import_muon_uncompiled
+    from raft.core.internals.of_deepspeed import import_muon_uncompiled
     from raft.evaluation.plots import draw_curves, new_figure
     from raft.runs.nodes import _digest_of_code
     from raft.runs.run_directory import package_versions

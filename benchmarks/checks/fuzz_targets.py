@@ -26,7 +26,7 @@ from benchmarks.checks.fuzz_data import (
 from benchmarks.checks.fuzz_inputs import VALUES, Change, as_json, changed, changes, damaged
 from benchmarks.checks.fuzz_target import Target
 from raft.core.argument import to_dict, with_settings
-from raft.core.text_files import load_yaml
+from raft.core.config_files import load_yaml
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.models.contract import RewardContract
 from raft.runs import manifest, resume_policy, run_directory

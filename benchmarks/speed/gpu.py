@@ -240,8 +240,8 @@ def sampling_bound(model: Any, num_rows: int, measuring: Measuring, limit: dict[
 
 def sampling_seconds(model: Any, num_rows: int, measuring: Measuring, backend: Way) -> float:
     """Seconds of a batch of responses, prefill included, after a warm-up."""
-    from raft.rollout.decoding import generate as sampler
-    from raft.rollout.decoding.steps import CudaGraphs
+    from raft.rollout.decoding import native_backend as sampler
+    from raft.rollout.decoding.decoders import CudaGraphs
 
     k, length = measuring.num_samples_per_prompt, measuring.output_max_length
     generator = torch.Generator().manual_seed(0)
@@ -276,10 +276,10 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
     from transformers import PreTrainedTokenizerFast
 
     from raft.core.config import ModelConfig
-    from raft.rollout.decoding.backend import load_backend
     from raft.rollout.decoding.backend_config import BackendConfig
+    from raft.rollout.decoding.native_backend import load_backend
     from raft.rollout.decoding.rollout import rollout
-    from raft.rollout.parameters import SamplingParams
+    from raft.rollout.generation import SamplingParams
 
     on_gpu, size, k = torch.cuda.is_available(), measuring.rows[-1], measuring.num_samples_per_prompt
     model = load_language_model(name, torch.bfloat16 if on_gpu else torch.float32)

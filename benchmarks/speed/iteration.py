@@ -27,8 +27,8 @@ from benchmarks.common import Measurement, Precision, Work, in_own_process  # no
 from benchmarks.speed.peers import measure_raft, measure_trl  # noqa: E402
 from raft.cli.arguments import parse  # noqa: E402
 from raft.core.argument import argument  # noqa: E402
+from raft.core.devices import resolve_dtype  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
-from raft.core.precision import resolve_dtype  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
 
 OTHERS: dict[str, Callable[[Work, Precision], Measurement]] = {"trl": measure_trl}

@@ -26,8 +26,8 @@ from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.ppo_config import CriticConfig, PpoRunConfig
 from raft.core import distributed, hub
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig, require
+from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
-from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batch
 from raft.data.tokens.token_rows import TokenRow

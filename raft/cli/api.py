@@ -222,7 +222,7 @@ def _freeing_models() -> Iterator[None]:
         _clear_frames(error)
         raise
     finally:
-        if vllm_start := sys.modules.get("raft.rollout.decoding.vllm_start"):
+        if vllm_start := sys.modules.get("raft.rollout.decoding.vllm_process"):
             vllm_start.shut_down_vllm()
         free_after_oom()
 
@@ -364,7 +364,7 @@ class Run:
             offload_folder: for the weights that ``device_map`` puts on disk.
         """
         from raft.core.config import ModelConfig
-        from raft.core.precision import resolve_dtype
+        from raft.core.devices import resolve_dtype
         from raft.engine.export import set_generation_eos
         from raft.evaluation.verdict.text import refuse_worse
         from raft.models.auto import has_saved_score_head, load_in_dtype, move_to_devices

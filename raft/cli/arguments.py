@@ -32,6 +32,7 @@ from raft.cli.flags import (
     underscored,
 )
 from raft.cli.help import help_text
+from raft.core.config_files import KeyPath, flattened, load_yaml_with_lines
 from raft.core.deciding import Default, Derived, Flags
 from raft.core.errors import UserError, closest, did_you_mean
 from raft.core.model_identity import merging_with
@@ -47,9 +48,7 @@ from raft.core.origins import (
     with_origins,
 )
 from raft.core.resources import located
-from raft.core.shared_files import flattened
 from raft.core.terminal import note
-from raft.core.text_files import KeyPath, load_yaml_with_lines
 from raft.rewards.references import all_reference_columns
 from raft.runs import upgrade
 from raft.runs.stored_run import (

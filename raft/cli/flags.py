@@ -10,9 +10,9 @@ from dataclasses import MISSING, dataclass, fields, is_dataclass
 from functools import cache
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
+from raft.core.config_files import with_callers_paths
 from raft.core.errors import UserError, did_you_mean
 from raft.core.origins import ORIGINS_KEY
-from raft.core.shared_files import with_callers_paths
 
 NONE_WORDS = ("none", "null")
 TRUE_WORDS = ("true", "yes", "on", "1")

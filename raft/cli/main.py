@@ -22,7 +22,7 @@ from raft.cli.inputs import check_inputs, forget_functions
 from raft.cli.rank_agreement import agreed_config
 from raft.core import environment, signals
 from raft.core.deciding import opened
-from raft.core.errors import AlreadyComplete, UserError, did_you_mean, place
+from raft.core.errors import AlreadyComplete, UserError, describe_rank, did_you_mean
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.terminal import escape_unprintable, python_warnings_once, start_command, visible, without_passwords
 from raft.core.token_usage import showing_usage
@@ -170,7 +170,7 @@ def _load_command(arguments: list[str], prog: str, *, owns_process: bool) -> Any
     needs_torch = "--trust_remote_code" in flags or getattr(config, "_needs_torch", False)  # remote code may use it
     if command.hides_torch and not needs_torch:
         _hide_torch()
-    with environment.lasting_objects():
+    with environment.freezing_gc():
         importlib.import_module(command.module)
     return config
 
@@ -197,7 +197,7 @@ def _print_error(message: str, *, everywhere: bool = False) -> None:
     line = " ".join(message.splitlines())
     line = visible(without_passwords(line))[:MAX_MESSAGE_LENGTH]
     if not _is_rank_0():
-        line = f"{place()}: {line}"
+        line = f"{describe_rank()}: {line}"
     print(line, file=sys.stderr)
 
 
@@ -224,7 +224,7 @@ def _print_disk_error(prog: str, error: OSError) -> None:
 def _add_rank_to_traceback(error: Exception) -> None:
     """Make a traceback say which process it comes from, if there are several."""
     if os.environ.get("WORLD_SIZE", "1") != "1":
-        error.add_note(place())
+        error.add_note(describe_rank())
 
 
 def _overview() -> str:

@@ -17,9 +17,9 @@ from raft.cli.job_files import Launch, flags_of, read_job, read_launch, read_pyt
 from raft.cli.migration_defaults import add_defaults, read_recipe
 from raft.core.argument import argument
 from raft.core.config import require
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError, reason_of
 from raft.core.terminal import visible
-from raft.core.text_files import load_yaml
 
 
 @dataclass(frozen=True)

@@ -26,14 +26,14 @@ from raft.commands.merge import find_task, merge
 from raft.commands.model_configs import AdapterOptions, MergeConfig, MergedOptions
 from raft.core import distributed, hub, text_files
 from raft.core.config import ModelConfig, StageConfig, require
+from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import import_silently
 from raft.core.internals.of_torch import set_values, source_of
 from raft.core.internals.of_transformers import forget_conversions
-from raft.core.model_identity import OF_SETTINGS, Reference, check_copy, warn_of_newer_adapter, write_copy
+from raft.core.model_identity import SETTINGS_FILE_PREFIXES, Reference, check_copy, warn_of_newer_adapter, write_copy
 from raft.core.origins import with_derived
-from raft.core.precision import resolve_dtype
 from raft.core.terminal import note
 from raft.core.text_files import entries
 from raft.data import seen_prompts
@@ -174,7 +174,7 @@ def _base_digests(adapter: str) -> list[str]:
     base = adapter_base(adapter)
     files = sorted(filter(Path.is_file, entries(Path(base)))) if Path(base).is_dir() else []
     digests = [sampled_digest(file) for file in files if file.suffix == ".safetensors"]
-    digests += [digest_of_file(file) for file in files if file.name.startswith(OF_SETTINGS)]
+    digests += [digest_of_file(file) for file in files if file.name.startswith(SETTINGS_FILE_PREFIXES)]
     return digests + (_base_digests(base) if is_adapter(base) else [])
 
 

@@ -36,8 +36,8 @@ from raft.models.saved_task import ModelTask
 from raft.rollout.answering_config import AnswerConfig
 from raft.rollout.episodes.agent import load_agent
 from raft.rollout.episodes.config import ActingConfig, names_data
-from raft.rollout.episodes.episodes import acting
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
 from raft.rollout.samplers.responder import Answer, Responder, load_responder, sampling_of
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
@@ -76,7 +76,7 @@ def _load_responders(config: ChatConfig) -> list[Responder]:
         else:  # an endpoint, or the user's class
             responder = Responder(name, load_sampler(model, flag, SamplerOptions(config.loading)))
         if agent:
-            responder.sampler = acting(responder.sampler, agent)
+            responder.sampler = with_episodes(responder.sampler, agent)
             responder.equip = partial(agent.equipped, columns={})
         if schemas:
             responder.equip = partial(with_tools, schemas=schemas)

@@ -26,10 +26,10 @@ from raft.commands.compare_config import PROMPTS, SUFFIXES, CompareConfig, Serve
 from raft.commands.task_configs import run_started_from
 from raft.core import distributed, text_files
 from raft.core.config import require
+from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.origins import origin_of
-from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
@@ -52,10 +52,10 @@ from raft.models.pretrained import silence_libraries
 from raft.rewards.rewards import Rewards, load_rewards
 from raft.rewards.spec import parse_specs
 from raft.rollout.episodes.agent import Agent, load_agent
-from raft.rollout.episodes.episodes import acting
+from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.samplers.endpoint import Endpoint
-from raft.rollout.samplers.interface import count_missing_as_wrong, one_each
+from raft.rollout.samplers.interface import count_missing_as_wrong, first_sample_per_prompt
 from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import (
@@ -67,7 +67,7 @@ from raft.rollout.samplers.saved_model import (
     refuse_unknown_tokens,
     sampler_names,
 )
-from raft.rollout.samples import Sample, read_samples, unit_of
+from raft.rollout.samples import Sample, observation_key, read_samples
 from raft.runs.files import refuse_input, refuse_unwritable, write_text
 from raft.runs.stored_run import run_of
 
@@ -109,7 +109,7 @@ def main(config: CompareConfig) -> None:
         }
         prompts = [sample.prompt for sample in first]
         ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
-        units = [*map(unit_of, first)]
+        units = [*map(observation_key, first)]
         sources = Sources.of_command(vars(config.reward)) if config.scores else Sources()
         paired_with_first = {
             name: [*zip(first, answers, strict=True)] for name, answers in samples.items() if answers is not first
@@ -179,7 +179,7 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
         run = run_started_from(text, options.models)
         stored = StoredResponses(run, resolve_dtype(config.loading.dtype)) if run else None
-        agent_sampler = acting(sampler, agent)
+        agent_sampler = with_episodes(sampler, agent)
         evaluation = Evaluation(
             settings, scorer.progress, prompts[name], agent_sampler, sampler, scorer, stored_in=stored
         )
@@ -188,7 +188,7 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
         scorer.progress.iteration += 1
         if not sampler.warns_of_missing_answers:
             require_all(name, answered, prompts[name])
-        samples[name] = one_each(answered, prompts[name])
+        samples[name] = first_sample_per_prompt(answered, prompts[name])
     if should_score:
         score(config, [sample for sample in chain(*samples.values()) if not sample.discarded], rewards)
         count_missing_as_wrong([*chain(*samples.values())])
@@ -341,7 +341,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
 
     def evaluation_of(endpoint: Endpoint) -> Evaluation:
         scorer.progress.iteration += 1
-        agent_sampler = acting(endpoint, agent)
+        agent_sampler = with_episodes(endpoint, agent)
         return Evaluation(settings, scorer.progress, prompts, agent_sampler, endpoint, scorer, rivals=lambda _: before)
 
     if run.changed(config.reward) or _had_rows_in_memory(run):  # all answers are then scored with the same columns
@@ -377,7 +377,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
             sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
         if answered:
             evaluation.score(answered, with_judges=False)
-        served = samples[name] = one_each(answered, prompts)
+        served = samples[name] = first_sample_per_prompt(answered, prompts)
         count_missing_as_wrong(served)
         findings = check.findings(served)
         findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))

@@ -7,9 +7,9 @@ from typing import Any, ClassVar
 
 from raft.core.argument import argument
 from raft.core.config import HasInputs, Inputs, require
+from raft.core.config_files import flattened
 from raft.core.origins import Given, as_defaults, is_given
 from raft.core.resources import held_out_of, located
-from raft.core.shared_files import flattened
 from raft.data.reading import ReadingConfig
 from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig

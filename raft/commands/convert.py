@@ -23,7 +23,7 @@ from raft.core import hub, text_files
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, require
 from raft.core.errors import UserError
-from raft.core.precision import EXACT
+from raft.core.model_identity import EXACT
 from raft.core.progress import tqdm
 from raft.core.text_files import entries
 from raft.models.adapter_settings import is_adapter

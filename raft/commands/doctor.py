@@ -18,7 +18,7 @@ from importlib import metadata
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from raft.core import gpu
+from raft.core import devices as gpu
 from raft.core.argument import argument
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, did_you_mean
@@ -215,7 +215,7 @@ def _name(requirement: str) -> str:
 def _device() -> Iterator[Finding]:
     import torch
 
-    from raft.core.precision import has_native_bf16
+    from raft.core.devices import has_native_bf16
 
     dtype = "native bf16" if has_native_bf16() else "no native bf16, so --dtype auto is fp32"
     if fault := gpu.problem():

@@ -35,10 +35,10 @@ from raft.commands.task_configs import ANY_LENGTH, EvaluateConfig, has_own_respo
 from raft.core import distributed
 from raft.core.argument import with_settings
 from raft.core.config import require
+from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.http_client import is_local
-from raft.core.precision import resolve_dtype
 from raft.core.resources import located, named
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
@@ -63,12 +63,12 @@ from raft.rewards.references import answer_column
 from raft.rewards.source import check_prompts, with_all_columns
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent
-from raft.rollout.episodes.episodes import RESET_TOKENS, acting
+from raft.rollout.episodes.episodes import RESET_TOKENS, with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.length_limits import given_limits, is_chosen
-from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import TOO_LONG, Guide, Prompt, encode_prompts, prompt_of
 from raft.rollout.samplers.endpoint import Endpoint
-from raft.rollout.samplers.interface import Sampler, count_missing_as_wrong, one_each
+from raft.rollout.samplers.interface import Sampler, count_missing_as_wrong, first_sample_per_prompt
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
@@ -395,7 +395,7 @@ def _measure(
             config=EvaluationSettings.of(config),
             progress=progress,
             prompts=prompts,
-            sampler=acting(sampler, agent, _prompt_limit(config, subject)),
+            sampler=with_episodes(sampler, agent, _prompt_limit(config, subject)),
             unaided=sampler,
             scorer=scorer,
             benchmarks=subject.benchmarks,
@@ -406,10 +406,10 @@ def _measure(
         if config._lacks_reward:
             with evaluation.sampling() as sample_responses:
                 check(samples := sample_responses())
-            return Result(subject.name, subject.text, one_each(samples, prompts), samples, {}, 0.0)
+            return Result(subject.name, subject.text, first_sample_per_prompt(samples, prompts), samples, {}, 0.0)
         samples = evaluation.responses(check)
         metrics = evaluation.metrics(samples)
-    one_per_prompt = one_each(samples, prompts)
+    one_per_prompt = first_sample_per_prompt(samples, prompts)
     count_missing_as_wrong(one_per_prompt)
     metrics |= accuracy_metrics(one_per_prompt)
     if subject.unknown and not subject.help:

@@ -17,12 +17,12 @@ from raft.commands.model_configs import ExportConfig
 from raft.core import distributed, text_files
 from raft.core.argument import with_settings
 from raft.core.config import LoraConfig, ModelConfig
+from raft.core.config_files import flattened
+from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
-from raft.core.internals.of_deepspeed import read_trained_weights
+from raft.core.internals.deepspeed_checkpoints import read_trained_weights
 from raft.core.origins import was_derived
-from raft.core.precision import resolve_dtype
 from raft.core.resources import located
-from raft.core.shared_files import flattened
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.data.chat import jinja_template

@@ -20,11 +20,11 @@ import torch
 
 from raft.commands import gpu_parity
 from raft.commands.gpu_parity import EOS, Outcome, Shape, Subject, lora, number_tokenizer, random_model, random_tokens
-from raft.core import distributed, gpu
+from raft.core import devices, distributed
 from raft.core.config import TrainingConfig
+from raft.core.devices import resolve_dtype
 from raft.core.errors import reason_of
 from raft.core.memory import free_memory
-from raft.core.precision import resolve_dtype
 from raft.data.tokens.batching import PACKED, collate, padded
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import text_batching
@@ -32,9 +32,9 @@ from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.models.loading import DTYPES
 from raft.models.pretrained import silence_libraries
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.runs.nodes import check_software
 from raft.runs.run_directory import environment
 from raft.stages.planning.machine import format_bytes, this_machine
@@ -63,7 +63,7 @@ TRAINING = TrainingConfig(gradient_accumulation_steps=NUM_MICRO_BATCHES)
 
 def gpu_environment() -> dict[str, Any]:
     """Describe the versions and the hardware, for the report."""
-    return environment() | {"cuda": torch.version.cuda, "driver": gpu.find_gpus().driver}
+    return environment() | {"cuda": torch.version.cuda, "driver": devices.find_gpus().driver}
 
 
 def checks() -> Iterator[tuple[str, Callable[[], Outcome]]]:
@@ -94,7 +94,7 @@ def _measurements() -> Iterator[tuple[str, Callable[[], Outcome]]]:
 
 def _check_gpu_count() -> Outcome:
     num_ranks = distributed.world_size()
-    text = f"checking {gpu.describe(num_ranks)} against plain fp32 on the CPU"
+    text = f"checking {devices.describe(num_ranks)} against plain fp32 on the CPU"
     if num_ranks == 1 and torch.cuda.device_count() > 1:
         return Outcome("warn", f"{text}. To check ZeRO across GPUs: torchrun --nproc_per_node gpu -m raft doctor --gpu")
     return Outcome("ok", text)

@@ -23,8 +23,8 @@ from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerF
 from raft.algorithms.loop.sampler_setup import room_for_sampling
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
+from raft.core.devices import resolve_dtype
 from raft.core.internals.of_peft import lora_matrices
-from raft.core.precision import resolve_dtype
 from raft.core.resources import located
 from raft.data.tokens.batching import Batch, collate, collate_packed
 from raft.data.tokens.token_rows import TokenRow
@@ -33,12 +33,11 @@ from raft.engine.engine import Engine
 from raft.engine.losses import micro_batches, next_token_loss
 from raft.models.adapter_loading import merged_weights
 from raft.models.loading import DTYPES
-from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.backend_interface import Backend
 from raft.rollout.decoding.capacity import with_vllm_memory
+from raft.rollout.decoding.native_backend import NativeBackend, load_backend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import Backend, SamplingParams
 
 EOS = 2  # token ID
 GRADIENT_LIMIT = {"bf16": 0.1, "fp32": 0.01}  # relative; rounding to bf16 causes about 0.03

@@ -4,7 +4,7 @@ from dataclasses import dataclass, field
 from typing import ClassVar
 
 from raft.core.argument import argument
-from raft.core.precision import StoredDtype
+from raft.core.devices import StoredDtype
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.episodes.config import ActingConfig
 

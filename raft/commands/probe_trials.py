@@ -50,9 +50,9 @@ from raft.rewards.source import with_all_columns
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.decoding.backend_config import VLLM_TEMPERATURES
 from raft.rollout.episodes.agent import Agent, check_calls
-from raft.rollout.episodes.episodes import acting
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.length_limits import given_limits
-from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Guide, Prompt, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
@@ -164,7 +164,7 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
         longest = max(longest, min(limit, sampler.context - response_limit))
     max_new_tokens = max(response_limit, sampler.context - longest)
     extended_limit = min(LONGER * response_limit, max_new_tokens)
-    prober = Prober(config, acting(sampler, agent, limit), rewards, judges, held_out=held_out)
+    prober = Prober(config, with_episodes(sampler, agent, limit), rewards, judges, held_out=held_out)
     with sampler.running(longest + extended_limit, count * n):
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
         check_first_rewards(config, main.samples)

@@ -16,8 +16,7 @@ from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of
 from raft.core.hub import is_connection_error
-from raft.core.model_identity import COPY_FILE
-from raft.core.precision import EXACT
+from raft.core.model_identity import COPY_FILE, EXACT
 from raft.core.terminal import note
 from raft.core.text_files import is_leftover
 from raft.data import seen_prompts

@@ -19,7 +19,7 @@ from raft.data.rows import format_counts
 from raft.models.pretrained import MODEL_FLAG, model_in, silence_libraries
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent, check_calls, load_agent
-from raft.rollout.episodes.episodes import acting
+from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
@@ -50,7 +50,7 @@ def main(config: SampleConfig) -> str:
     journal = output.with_name(f"{output.name}.journal")
     with use_journal(Journal(journal)):
         draw = Draw(step.seed, iteration=step.iteration)
-        samples = acting(sampler, agent, prompt_limit).sample(prompts, k, config.sampling.for_training(), draw)
+        samples = with_episodes(sampler, agent, prompt_limit).sample(prompts, k, config.sampling.for_training(), draw)
         check_calls(samples, draw)
     if not samples:
         shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again

@@ -29,7 +29,15 @@ from raft.data.rows import format_counts
 from raft.functional.selection import select, select_pairs
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rewards.references import CONTRADICTION
-from raft.rollout.discards import LOW_TIE, OUTDONE, discard_low_ties, is_cut_off, rewards_for_pairs, set_aside, settle
+from raft.rollout.discards import (
+    LOW_TIE,
+    OUTDONE,
+    discard_low_ties,
+    is_cut_off,
+    resolve_cut_off,
+    rewards_for_pairs,
+    set_aside_truncated,
+)
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of, turns_as_json
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
@@ -95,7 +103,7 @@ def _select(config: SelectConfig) -> str:
     if config.discard.discard_unfinished is None:
         _discard_cut_off(samples, rows)
         if any("score" in row for row in rows):
-            settle(samples, prompts, strategy, batch_size, per_prompt)
+            resolve_cut_off(samples, prompts, strategy, batch_size, per_prompt)
     if config.discard.discards_wrong(strategy):
         if strategy == "top":  # all responses compete with each other
             _discard_ties(samples, rows, [None] * len(samples), batch_size)
@@ -143,7 +151,7 @@ def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) 
             sample.discarded = sample.discarded or row["discarded"]
             sample.reward = sample.low_reward = None
         elif model_ends_responses and not is_from_run:
-            set_aside([sample])
+            set_aside_truncated([sample])
 
 
 def _discard_ties(

@@ -17,13 +17,12 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.steps_config import SampledModel
 from raft.core.argument import argument
 from raft.core.config import Inputs, RunConfig, check_at_least, require
+from raft.core.config_files import flags_of, flattened, load_yaml, own_settings
 from raft.core.deciding import Default, derive
 from raft.core.errors import UserError, did_you_mean
 from raft.core.origins import ORIGINS_KEY, Given, as_recorded, origin_of
 from raft.core.resources import located
-from raft.core.shared_files import flags_of, flattened, own_settings
 from raft.core.terminal import note, warn_once
-from raft.core.text_files import load_yaml
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.references import answer_column, flag_strings
 from raft.rollout.length_limits import LENGTH_LIMITS

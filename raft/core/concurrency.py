@@ -1,4 +1,4 @@
-"""Run work in threads, in forked processes, or in the event loop for the user's ``async`` code."""
+"""Run work concurrently: in threads, in forked processes, or in the event loop for the user's ``async`` code."""
 
 import asyncio
 import gc
@@ -17,14 +17,11 @@ from multiprocessing.connection import Connection, Pipe
 from queue import SimpleQueue
 from typing import Any, NoReturn
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Threads that take work from a shared iterator.
-
 _interrupted: ContextVar[threading.Event | None] = ContextVar("interrupted", default=None)
 
 
 class SharedIterator:
-    """A thread-safe iterator; any thread can close it for all."""
+    """An iterator from which several threads take numbers. Any thread can close it for all threads."""
 
     def __init__(self, numbers: Iterator[int]) -> None:
         self.numbers, self.lock, self.closed = numbers, threading.Lock(), False
@@ -84,9 +81,6 @@ def is_interrupted() -> bool:
     return interrupted is not None and interrupted.is_set()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Spread slow pure-Python work over several cores with forked processes.
-
 MAX_PROCESSES = 8  # more forks would wait for the parent, which reads all their results
 MIN_PARTS_PER_FORK = 4  # per fork; with fewer parts, starting a fork does not pay off
 
@@ -99,20 +93,23 @@ def map_in_forks[T](work: Callable[[Any], T], parts: Sequence[Any]) -> Iterator[
     """
     yield from map(work, parts[:1])
     parts = parts[1:]
-    num_forks = min(num_cores(), MAX_PROCESSES, len(parts) // MIN_PARTS_PER_FORK) if sys.platform == "linux" else 0
+    num_forks = min(num_cores(), MAX_PROCESSES, len(parts) // MIN_PARTS_PER_FORK)
+    if sys.platform != "linux" or num_forks < 2:  # a single fork would not be faster
+        yield from map(work, parts)
+        return
     with ExitStack() as stack:
         pipes: list[Connection] = []
         with suppress(OSError):  # no memory for another process
-            while len(pipes) < num_forks > 1:  # a single fork would not be faster
-                pipes.append(_start(work, parts[len(pipes) :: num_forks], pipes, stack))
+            for fork in range(num_forks):
+                pipes.append(_start_fork(work, parts[fork::num_forks], pipes, stack))
         for i, part in enumerate(parts):
             received = []
-            with suppress(EOFError, OSError, IndexError):
-                received.append(pipes[i % max(num_forks, 1)].recv())
+            with suppress(EOFError, OSError, IndexError):  # the fork has died, or has never started
+                received.append(pipes[i % num_forks].recv())
             yield received[0] if received else work(part)
 
 
-def _start[T](
+def _start_fork[T](
     work: Callable[[Any], T], parts: Sequence[Any], earlier_pipes: list[Connection], stack: ExitStack
 ) -> Connection:
     """Fork a process that computes ``parts``. Return the pipe on which its results arrive."""
@@ -121,14 +118,15 @@ def _start[T](
     with sender, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about other threads: the fork needs none of their locks
         if not (pid := os.fork()):
-            _serve(work, parts, sender, [*earlier_pipes, receiver])
-    stack.callback(_end, pid)
+            _work_in_fork(work, parts, sender, [*earlier_pipes, receiver])
+    stack.callback(_kill_fork, pid)
     return receiver
 
 
-def _serve[T](
+def _work_in_fork[T](
     work: Callable[[Any], T], parts: Sequence[Any], pipe: Connection, inherited_pipes: list[Connection]
 ) -> NoReturn:
+    """Send the result of each part to the parent, and exit without running the parent's clean-up."""
     try:
         gc.freeze()  # garbage collection would copy every page of the parent
         os.environ["TOKENIZERS_PARALLELISM"] = "false"  # a fork does not have the parent's thread pool
@@ -140,15 +138,12 @@ def _serve[T](
         os._exit(0)
 
 
-def _end(pid: int) -> None:
+def _kill_fork(pid: int) -> None:
     """Kill a fork, and wait for it to exit."""
     with suppress(ProcessLookupError, ChildProcessError):
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Run the user's code: one thread per episode, and one shared event loop for all ``async`` calls.
 
 _LOOP_START_LOCK = threading.Lock()
 # Maps a phrase in an error message to the reason why the code that raised it needs the main thread.
@@ -164,8 +159,10 @@ def needs_main_thread(outcome: object) -> str | None:
     ``outcome`` is the exception that the code raised, or the error text that the code returned after catching it.
     """
     text = str(outcome) if isinstance(outcome, str | BaseException) else ""
-    reason = next((reason for error_phrase, reason in _MAIN_THREAD_ERRORS.items() if error_phrase in text), None)
-    return reason or (needs_main_thread(outcome.__cause__) if isinstance(outcome, BaseException) else None)
+    for error_phrase, reason in _MAIN_THREAD_ERRORS.items():
+        if error_phrase in text:
+            return reason
+    return needs_main_thread(outcome.__cause__) if isinstance(outcome, BaseException) else None
 
 
 @cache
@@ -176,11 +173,11 @@ def _event_loop(pid: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
-class Late(Exception):
+class CallTimedOut(Exception):
     """An ``async`` call was cancelled after its time limit."""
 
 
-def completed(result: Any, timeout: float | None = None) -> Any:
+def await_if_coroutine(result: Any, timeout: float | None = None) -> Any:
     """Return ``result``, after awaiting it if it is a coroutine.
 
     All coroutines run in the same event loop, because async clients and locks are bound to one loop.
@@ -194,7 +191,8 @@ def completed(result: Any, timeout: float | None = None) -> Any:
         try:
             return await result, None
         except asyncio.CancelledError as error:
-            return None, Late() if timer and loop.time() + 0.001 >= timer.when() else error
+            has_timed_out = timer is not None and loop.time() + 0.001 >= timer.when()  # a timer may fire 1 ms early
+            return None, CallTimedOut() if has_timed_out else error
         except SystemExit as error:  # it would end the loop
             return None, error
         finally:
@@ -212,13 +210,13 @@ def completed(result: Any, timeout: float | None = None) -> Any:
 def run_here(job: Callable[[], Any]) -> Future[Any]:
     """Run a job in this thread, and return a finished future with its result or exception."""
     future: Future[Any] = Future()
-    settle(future, job)
+    run_into_future(future, job)
     if isinstance(error := future.exception(), KeyboardInterrupt):
         raise error
     return future
 
 
-def settle(future: Future[Any], job: Callable[[], Any]) -> None:
+def run_into_future(future: Future[Any], job: Callable[[], Any]) -> None:
     """Run a job, and store its result or exception in ``future``."""
     try:
         future.set_result(job())
@@ -231,20 +229,20 @@ class Worker:
 
     def __init__(self) -> None:
         self._jobs: SimpleQueue[Callable[[], None] | None] | None = None
-        self._last: Future[Any] | None = None
+        self._last_job: Future[Any] | None = None
         self.has_moved = False  # whether a stuck job has forced a switch to a new thread
 
     def submit(self, job: Callable[[], Any]) -> Future[Any]:
         """Start a job. If the previous job is still running, use a new thread, because Python cannot stop a thread."""
-        if self._last and not self._last.done():
+        if self._last_job and not self._last_job.done():
             self.close()
             self.has_moved = True
         if self._jobs is None:
             self._jobs = SimpleQueue()
             threading.Thread(target=self._serve, args=(self._jobs,), daemon=True).start()
         future: Future[Any] = Future()
-        self._last, context = future, copy_context()
-        self._jobs.put(lambda: context.run(settle, future, job))
+        self._last_job, context = future, copy_context()
+        self._jobs.put(lambda: context.run(run_into_future, future, job))
         return future
 
     def close(self) -> None:

@@ -8,8 +8,8 @@ from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, Protocol
 
 from raft.core.argument import argument
+from raft.core.devices import Dtype
 from raft.core.errors import UserError
-from raft.core.precision import Dtype
 
 Template = Literal["auto", "chat", "human_assistant", "raw", "lmflow"]
 HeadInit = Literal["transformers", "zero", "small", "fitted"]

@@ -1,4 +1,7 @@
-"""Process group: ranks, collectives and dynamic work distribution. Also works with a single process."""
+"""The process group: ranks, collective operations, and the distribution of work. Also works with a single process.
+
+The *store* is torch's key-value store, which all ranks can read and write without waiting for each other.
+"""
 
 import os
 import socket
@@ -14,17 +17,17 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from raft.core import gpu
+from raft.core import devices
 from raft.core.config import DDP_TIMEOUT
-from raft.core.errors import UserError, place
+from raft.core.errors import UserError, describe_rank
 
 MEET_WITHIN_MINUTES = 10
 SAME_ERROR_WITHIN_SECONDS = 5
 _timeout = timedelta(seconds=DDP_TIMEOUT)
 _pre_collective_callbacks: list[Callable[[], None]] = []  # the callbacks of the active helping() blocks
-_background_groups: list[Any] = []  # holds the process group of gather_aside(), once it exists
+_background_groups: list[Any] = []  # holds the process group of make_background_gather(), once it exists
 _num_runs = 0  # part of every key in the store; see renew_counters()
-_is_alone = False
+_is_alone = False  # whether the code runs inside alone()
 
 
 def initialize(timeout_minutes: float = DDP_TIMEOUT / 60) -> None:
@@ -36,14 +39,9 @@ def initialize(timeout_minutes: float = DDP_TIMEOUT / 60) -> None:
     if dist.is_initialized():
         return
     _timeout = timedelta(minutes=timeout_minutes)
-    for name, value in {
-        "RANK": "0",
-        "LOCAL_RANK": "0",
-        "WORLD_SIZE": "1",
-        "MASTER_ADDR": "127.0.0.1",
-    }.items():
+    for name, value in (("RANK", "0"), ("LOCAL_RANK", "0"), ("WORLD_SIZE", "1"), ("MASTER_ADDR", "127.0.0.1")):
         os.environ.setdefault(name, value)
-    gpu.check_usable()
+    devices.check_usable()
     if torch.cuda.is_available():
         torch.cuda.set_device(local_rank())
     elif int(os.environ["WORLD_SIZE"]) > 1:
@@ -75,9 +73,11 @@ def _check_same_device(store: dist.Store) -> None:
     if rank() == 0:
         store.set("raft_backend", process_group_backend())
     elif store.get("raft_backend").decode() != process_group_backend():
-        this_node_has, first_node_has = ("a", "none") if torch.cuda.is_available() else ("no", "one")
-        mismatch = f"{socket.gethostname()} has {this_node_has} usable GPU, but the first node has {first_node_has}."
-        raise UserError(f"{mismatch} {gpu.problem() or 'Run raft doctor on both.'}")
+        if torch.cuda.is_available():
+            mismatch = f"{socket.gethostname()} has a usable GPU, but the first node has none."
+        else:
+            mismatch = f"{socket.gethostname()} has no usable GPU, but the first node has one."
+        raise UserError(f"{mismatch} {devices.problem() or 'Run raft doctor on both.'}")
 
 
 def _schedule_as_batch() -> None:
@@ -105,8 +105,8 @@ def _meet() -> Any:
         if "EADDRINUSE" in str(error):
             raise UserError(f"MASTER_PORT: {address} is in use. Choose another port on all nodes.") from error
         raise UserError(
-            f"MASTER_ADDR, MASTER_PORT: {place()} did not meet all other ranks at {address}: {reason} Set the same "
-            "address and port on all nodes, and check that they can reach it."
+            f"MASTER_ADDR, MASTER_PORT: {describe_rank()} did not meet all other ranks at {address}: {reason} Set the "
+            "same address and port on all nodes, and check that they can reach it."
         ) from error
 
 
@@ -117,7 +117,7 @@ def process_group_backend() -> str:
 def shutdown() -> None:
     """Leave the process group."""
     if dist.is_initialized():
-        # torch 2.7 could deadlock here: Gloo's thread needs the GIL to release the last collective, while
+        # torch can deadlock here: Gloo's thread needs the GIL to release the last collective, while
         # destroy_process_group holds the GIL and waits for that thread. Sleeping releases the GIL first.
         time.sleep(0.1 if dist.get_world_size() > 1 else 0)
         _background_groups.clear()
@@ -165,7 +165,7 @@ def device() -> torch.device:
 
 
 @contextmanager
-def helping(help_others: Callable[[], None]) -> Iterator[None]:
+def before_each_collective(help_others: Callable[[], None]) -> Iterator[None]:
     """Call ``help_others`` before each collective operation in this block, where this rank may wait for others.
 
     ``help_others`` must return only when all ranks have called it. ``raft.models.sharding`` uses it to supply this
@@ -183,8 +183,8 @@ def _call_pre_collective_callback() -> None:
         _pre_collective_callbacks[-1]()
 
 
-def highest(number: int) -> int:
-    """Return the maximum of a number over ranks. Skips the callback of :func:`helping`, so the callback can use it."""
+def max_without_callback(number: int) -> int:
+    """Compute :func:`all_reduce_max`, for use inside the callback of :func:`before_each_collective`."""
     if world_size() == 1:
         return number
     maximum = torch.tensor(number)
@@ -227,7 +227,7 @@ def _gather_by_broadcast[T](value: T, group: Any = None) -> list[T]:
     return values
 
 
-def gather_aside[T]() -> Callable[[T], list[T]]:
+def make_background_gather[T]() -> Callable[[T], list[T]]:
     """Return an :func:`all_gather` with its own process group, for a background thread. Call this on all ranks."""
     if world_size() == 1:
         return lambda value: [value]
@@ -236,16 +236,19 @@ def gather_aside[T]() -> Callable[[T], list[T]]:
     return partial(_gather_by_broadcast, group=_background_groups[0])
 
 
-def map_shares[T](work: Callable[[Sequence[Any]], Sequence[T]], items: Sequence[Any], *, least: int = 512) -> list[T]:
+def map_shares[T](
+    work: Callable[[Sequence[Any]], Sequence[T]], items: Sequence[Any], *, min_items: int = 512
+) -> list[T]:
     """Split the items over the ranks, and return all results on every rank. All ranks must pass the same items.
 
-    With fewer than ``least`` items, every rank processes all items. A UserError on any rank is raised on all ranks.
+    With fewer than ``min_items`` items, every rank processes all items. A UserError on any rank is raised on all ranks.
     """
-    if world_size() == 1 or len(items) < least:
+    if world_size() == 1 or len(items) < min_items:
         return [*work(items)]
+    start, end = len(items) * rank() // world_size(), len(items) * (rank() + 1) // world_size()
     local_outcome: Sequence[T] | UserError
     try:
-        local_outcome = work(items[len(items) * rank() // world_size() : len(items) * (rank() + 1) // world_size()])
+        local_outcome = work(items[start:end])
     except UserError as error:
         local_outcome = error
     results: list[T] = []
@@ -277,7 +280,9 @@ def _all_reduce(values: torch.Tensor, operation: Any) -> torch.Tensor:
 
 def all_reduce_max(value: int) -> int:
     """Maximum of a number over ranks."""
-    return int(reduce_max(torch.tensor(value)).item())
+    if world_size() > 1:
+        _call_pre_collective_callback()
+    return max_without_callback(value)
 
 
 def take_chunks(name: str, num_chunks: int) -> Iterator[int]:
@@ -305,9 +310,9 @@ def end_chunks(name: str) -> None:
 
 
 def is_error_of_all(message: str) -> bool:
-    """Wait briefly to learn whether all ranks fail with this message.
+    """Wait briefly to learn whether all ranks fail with this message, so that only one rank needs to print it.
 
-    This counts in the store, because the other ranks may be stuck in a collective operation.
+    The ranks count themselves in the store, because some of them may be stuck in a collective operation.
     """
     if not dist.is_initialized():
         return True

@@ -11,11 +11,11 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 
-from raft.core import gpu
+from raft.core import devices
 from raft.core.errors import UserError
 
 ACCELERATOR_TOOLS = ("nvidia-smi", "xpu-smi", "hl-smi", "npu-smi")
-NOTEBOOK_BACKENDS = {"inline": "matplotlib_inline", "ipympl": "ipympl", "widget": "ipympl"}
+NOTEBOOK_BACKENDS = {"inline": "matplotlib_inline", "ipympl": "ipympl", "widget": "ipympl"}  # and their packages
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 LONGEST_TIMEOUT = 2_000_000  # seconds; the system counts a timeout in milliseconds, with 31 bits
 
@@ -27,28 +27,29 @@ def set_defaults() -> None:
     # peft imports bitsandbytes for any adapter, and on some CPUs that import recommends further packages.
     logging.getLogger("bitsandbytes.backends.cpu").setLevel(logging.ERROR)
     # A notebook passes its backend on to commands, whose environment may lack it; matplotlib then fails to import.
-    backend = os.environ.get("MPLBACKEND", "")
+    backend = os.environ.get("MPLBACKEND", "")  # such as "inline" or "module://matplotlib_inline.backend_inline"
     module = NOTEBOOK_BACKENDS.get(backend) or backend.partition("module://")[2].partition(".")[0]
     if module and find_spec(module) is None:
         os.environ["MPLBACKEND"] = "agg"
     # On a CPU every large tensor gets fresh memory, and with 4 KiB pages the page faults take a fifth of a step.
-    has_accelerator = gpu.is_present() or Path("/dev/kfd").exists() or any(map(shutil.which, ACCELERATOR_TOOLS))
+    has_accelerator = devices.is_present() or Path("/dev/kfd").exists() or any(map(shutil.which, ACCELERATOR_TOOLS))
     if sys.platform == "linux" and not has_accelerator and HUGE_PAGES.exists():
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
     limit_hub_timeout()
 
 
 def limit_hub_timeout() -> None:
-    """Lower an endless ``HF_HUB_ETAG_TIMEOUT``, as mirrors of the hub recommend it, to one that httpx2 can wait for."""
+    """Lower ``HF_HUB_ETAG_TIMEOUT`` to the longest time that a socket can wait. Mirrors recommend far larger values."""
     name = "HF_HUB_ETAG_TIMEOUT"
-    if (seconds := os.environ.get(name, "")).isdecimal() and int(seconds) > LONGEST_TIMEOUT:
+    seconds = os.environ.get(name, "")
+    if seconds.isdecimal() and int(seconds) > LONGEST_TIMEOUT:
         os.environ[name] = str(LONGEST_TIMEOUT)
         if constants := sys.modules.get("huggingface_hub.constants"):  # it has already read the variable
             setattr(constants, name, LONGEST_TIMEOUT)
 
 
 @contextmanager
-def lasting_objects() -> Iterator[None]:
+def freezing_gc() -> Iterator[None]:
     """Exempt every object that exists after this block from garbage collection.
 
     Importing torch and transformers creates millions of objects, and scanning them takes a quarter of the import time.
@@ -60,17 +61,17 @@ def lasting_objects() -> Iterator[None]:
     finally:
         gc.freeze()
         gc.enable()
-        atexit.register(_let_triton_end)
+        atexit.register(_unfreeze_for_triton)
 
 
-def _let_triton_end() -> None:
+def _unfreeze_for_triton() -> None:
     """Let Python free the objects of Triton at exit. Otherwise Triton prints 26 lines about leaks after the verdict."""
     if "triton" in sys.modules:
         gc.unfreeze()
 
 
 @contextmanager
-def growing_heap() -> Iterator[None]:
+def without_full_gc() -> Iterator[None]:
     """Skip full garbage collections in a block that creates many long-lived objects, such as rows or modules."""
     young, middle, old = gc.get_threshold()
     gc.set_threshold(young, middle, 10**9)

@@ -26,7 +26,7 @@ class AlreadyComplete(Exception):
         self.path = path
 
 
-def place() -> str:
+def describe_rank() -> str:
     """Describe this process for a message, as in "rank 0 on node1"."""
     return f"rank {os.environ.get('RANK', '0')} on {os.environ.get('SLURMD_NODENAME') or socket.gethostname()}"
 

@@ -24,7 +24,7 @@ from urllib.request import getproxies_environment
 from raft import __version__
 from raft.core import signals
 from raft.core.concurrency import is_interrupted
-from raft.core.errors import UserError, place
+from raft.core.errors import UserError, describe_rank
 from raft.core.terminal import visible, warn_once, without_passwords
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ CONNECT_SECONDS = 1.5  # time for a server to accept a connection at the start o
 UNPARSED = "Failed to parse"  # llama.cpp's error if the model writes invalid UTF-8
 MAX_REPLY_BYTES = 1 << 20
 SHORTEST_SECRET = 8  # characters; "EMPTY" and "ollama" are placeholders
+_KV_CACHE_FULL = re.compile(r"(?i)status 500.*(context|memory|kv cache)")  # llama.cpp's errors under too many requests
 _KNOWN_SERVERS: dict[str, int | None] = {}  # retries by host:port, for servers that a resumed run used before
 
 
@@ -67,7 +68,8 @@ def expect_servers(settings: str, retries: int | None = None) -> None:
     Their addresses are known to be correct, so a resumed run waits for these servers as the original run would.
     """
     _KNOWN_SERVERS.clear()
-    _KNOWN_SERVERS.update(dict.fromkeys(re.findall(r"https?://([^\s/,'\"]+)", settings), retries))
+    hosts_with_ports = re.findall(r"https?://([^\s/,'\"]+)", settings)
+    _KNOWN_SERVERS.update(dict.fromkeys(hosts_with_ports, retries))
 
 
 def check_reachable(address: str, flag: str) -> None:
@@ -226,7 +228,8 @@ class HttpClient:
             raise Unanswered(f"{attempts.no_response} for {minutes:.0f} minutes: {failure}.") from failure
 
         is_quick_retry = attempts.num_failed <= (QUICK_RETRIES if attempts.retries is None else attempts.retries)
-        if isinstance(failure, TimedOut) and attempts.retries != self.settings.retries and not self._repeats_timeouts:
+        overrides_retries = attempts.retries != self.settings.retries
+        if isinstance(failure, TimedOut) and overrides_retries and not self._repeats_timeouts:
             is_quick_retry = False
         waits_for_restart = attempts.retries is None and self._has_answered
         if not is_quick_retry and not waits_for_restart:
@@ -240,14 +243,15 @@ class HttpClient:
         return seconds
 
     def _timeout(self) -> float:
-        """Return the timeout of the next attempt, in seconds."""
+        """Return the timeout of the next attempt, in seconds. A subclass can adapt it to the server's speed."""
         return self.settings.timeout
 
     def _hang_message(self) -> str | None:
-        """Return the end of an error message if the server is known to hang."""
+        """Return the end of an error message if the server hangs. Only subclasses that watch their server can tell."""
         return None
 
     def _note_silence(self, seconds: float) -> None:
+        """Warn that a request has been running for long. Subclasses that watch their server call this."""
         _say(f"warning: {self.flag}: no answer for {seconds:.0f} s. The model is slow, or it hangs. Still waiting.")
 
     def _warn_of_downtime(self, failure: TransientError, seconds: float) -> None:
@@ -256,8 +260,9 @@ class HttpClient:
             now = time.monotonic()
             if self._last_notice is None or now - self._last_notice >= SECONDS_PER_NOTICE:
                 self._last_notice = now
-                left = max(LONGEST_WAIT - seconds, 0) or self.settings.timeout
-                text = f"warning: {self.flag}: the server does not answer: {failure}. Waiting up to {left:.0f} s more."
+                seconds_left = max(LONGEST_WAIT - seconds, 0) or self.settings.timeout
+                text = f"warning: {self.flag}: the server does not answer: {failure}."
+                text += f" Waiting up to {seconds_left:.0f} s more."
                 if isinstance(failure, TimedOut) and self.flag.startswith(("--reward", "--judge")):
                     text += " If it is only slow, lower --reward_requests or raise --reward_timeout."
                 _say(text)
@@ -278,7 +283,7 @@ class HttpClient:
         try:
             yield
         except TransientError as error:
-            if max_running > 1 and re.match(r"(?i)status 500.*(context|memory|kv cache)", str(error)):
+            if max_running > 1 and _KV_CACHE_FULL.match(str(error)):
                 self._max_running, error.pause = min(self._max_running, max_running // 2), 0.0
                 overloaded = f"{max_running} requests together are too much for the server; sending fewer"
                 warn_once(f"{self.flag}: {overloaded}", in_trials=True)
@@ -404,7 +409,7 @@ def _sleep(seconds: float) -> None:
 
 def _say(text: str) -> None:
     """Print to stderr on any rank, because this rank may be the only one that waits."""
-    where = "" if os.environ.get("RANK", "0") == "0" else f" ({place()})"
+    where = "" if os.environ.get("RANK", "0") == "0" else f" ({describe_rank()})"
     print(visible(without_passwords(text)) + where, file=sys.stderr, flush=True)
 
 
@@ -426,13 +431,8 @@ def _describe_cause(error: BaseException) -> str:
     return f"{type(cause).__name__} ({cause})" if str(cause) else type(cause).__name__
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the proxy for an address. Only HTTPS may use a proxy, as a tunnel, so the proxy never sees keys or texts.
-#
-# httpx2 can read the same variables, but it would also send plain HTTP and requests for this machine to the proxy.
-
-
 def is_loopback(host: str) -> bool:
+    """Whether a host is this machine."""
     with suppress(ValueError):
         return ip_address(host).is_loopback or ip_address(host).is_unspecified
     return f".{host}".endswith(".localhost")
@@ -446,7 +446,10 @@ def is_local(host: str) -> bool:
 
 
 def proxy_for(address: SplitResult) -> SplitResult | None:
-    """Follow ``HTTPS_PROXY``, ``HTTP_PROXY``, ``ALL_PROXY`` and ``NO_PROXY``, in upper or lower case.
+    """Find the proxy for an address from ``HTTPS_PROXY``, ``HTTP_PROXY``, ``ALL_PROXY`` and ``NO_PROXY``, in any case.
+
+    Only HTTPS may use a proxy, as a tunnel, so the proxy never sees keys or texts. httpx2 can read the same variables,
+    but it would also send plain HTTP and requests for this machine to the proxy.
 
     Raises:
         UserError: if a proxy applies to the address, but cannot be used for it.

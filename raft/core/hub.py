@@ -26,7 +26,8 @@ def check_available(name: str, kind: Literal["models", "datasets"], where: str) 
     caller_uses_hub = "huggingface_hub" in sys.modules  # as in a notebook, whose later downloads must still work
     reason = unreachable()
     obstacle = f"the hub cannot be asked for it ({reason})." if reason else cache_problem()
-    if obstacle and not os.path.exists(cache_directory() / f"{kind}--{name.replace('/', '--')}"):
+    is_cached = os.path.exists(cache_directory() / f"{kind}--{name.replace('/', '--')}")
+    if obstacle and not is_cached:
         hint = nearest_path(name) if Path(name).parent.is_dir() else ""
         raise UserError(f"{where}: {name} does not exist here{hint}, and {obstacle}")
     if reason and not caller_uses_hub:
@@ -36,12 +37,12 @@ def check_available(name: str, kind: Literal["models", "datasets"], where: str) 
         os.environ[OFFLINE] = "1"  # for child processes
 
 
-def file_of(model: str, name: str, *, unless_absent: str = "") -> Path | None:
+def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | None:
     """Download one file of a hub model that loading does not fetch. Return None if it is absent or the request fails.
 
     Args:
-        unless_absent: the text of a remedy. If set, a failed download raises UserError with this text, unless the file
-            is known not to exist.
+        unless_absent: set this for a file that must not be missed. If the request fails, and the file may exist, the
+            function raises UserError with this text as the remedy.
     """
     from huggingface_hub import hf_hub_download, try_to_load_from_cache
     from huggingface_hub.errors import HFValidationError
@@ -72,7 +73,7 @@ def is_connection_error(error: Exception) -> bool:
 
 def file_in(model: str, name: str) -> Path | None:
     """Return a file of a model in a directory or on the hub; None if the model has no such file."""
-    file = Path(model, name) if Path(model).is_dir() else file_of(model, name)
+    file = Path(model, name) if Path(model).is_dir() else download_file(model, name)
     return file if file and file.is_file() else None
 
 
@@ -80,7 +81,9 @@ def folder_of(model: str) -> Path:
     """Return a model's directory. For a hub model, return the cache folder with the files downloaded so far."""
     from huggingface_hub import try_to_load_from_cache
 
-    for name in () if Path(model).is_dir() else ("config.json", "tokenizer_config.json"):
+    if Path(model).is_dir():
+        return Path(model)
+    for name in ("config.json", "tokenizer_config.json"):
         with suppress(ValueError):  # not a name of the hub
             if isinstance(file := try_to_load_from_cache(model, name), str):
                 return Path(file).parent

@@ -10,19 +10,29 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
-from raft.core.gpu import describe_refusal
+from raft.core.devices import describe_refusal
 from raft.core.terminal import warn_once
 
 if TYPE_CHECKING:
     import torch
 
 _ROOT = Path("/")
-# For cgroup v2 and v1: the folder, the files of the limit and of the usage, and the prefix of the file cache's entries.
-_CGROUPS = (
-    ("", "memory.max", "memory.current", ""),
-    ("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+
+
+class _CgroupFiles(NamedTuple):
+    """The place where a version of Linux's control groups reports the memory of a container or job."""
+
+    folder: str
+    limit_file: str
+    usage_file: str
+    stat_prefix: str  # of the file cache's entries in memory.stat
+
+
+_CGROUP_VERSIONS = (
+    _CgroupFiles("", "memory.max", "memory.current", ""),
+    _CgroupFiles("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
 )
 
 
@@ -135,7 +145,8 @@ def peak_memory() -> int:
     torch = sys.modules.get("torch")
     if torch is not None and torch.cuda.is_initialized():
         return int(torch.cuda.max_memory_reserved())
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
+    bytes_per_unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * bytes_per_unit
 
 
 def resident_memory() -> int:
@@ -169,15 +180,16 @@ def _cgroup_limits() -> Iterator[tuple[int, Callable[[], int]]]:
     file = _ROOT / "proc/self/cgroup"
     groups = [Path(line.rpartition(":/")[2]) for line in file.read_text().splitlines()] if file.is_file() else []
     paths = {Path(), *groups, *(parent for group in groups for parent in group.parents)}  # SLURM nests its limit
-    for path, (controller, limit_file, usage_file, prefix) in product(paths, _CGROUPS):
-        folder = _ROOT / "sys/fs/cgroup" / controller / path
-        if limit := _number_in(folder / limit_file):
-            yield limit, partial(_used_in_cgroup, folder, usage_file, prefix)  # lazy, because reading the usage is slow
+    for path, files in product(paths, _CGROUP_VERSIONS):
+        folder = _ROOT / "sys/fs/cgroup" / files.folder / path
+        if limit := _number_in(folder / files.limit_file):
+            yield limit, partial(_used_in_cgroup, folder, files)  # lazy, because reading the usage is slow
 
 
-def _used_in_cgroup(folder: Path, usage_file: str, prefix: str) -> int:
-    cached = sum(_number_in(folder / "memory.stat", f"{prefix}{age}_file") for age in ("active", "inactive"))
-    return max(0, _number_in(folder / usage_file) - cached)
+def _used_in_cgroup(folder: Path, files: _CgroupFiles) -> int:
+    entries = (f"{files.stat_prefix}active_file", f"{files.stat_prefix}inactive_file")
+    file_cache = sum(_number_in(folder / "memory.stat", entry) for entry in entries)
+    return max(0, _number_in(folder / files.usage_file) - file_cache)
 
 
 def _number_in(path: Path, name: str = "") -> int:

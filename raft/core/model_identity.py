@@ -29,13 +29,24 @@ from raft.core.errors import UserError, brief
 from raft.core.terminal import note, once_per_command, warn_once
 from raft.core.text_files import entries
 
+EXACT = "exact"  # the subdirectory of an exported model with its fp32 weights before rounding
+
 COPY_FILE = "raft_merged.json"  # a merged copy's reference to itself
 _ORIGIN_FILE = "raft_origin.json"  # maps the digest of merged weights to their adapter's digest
 PIECE = 4096  # bytes that are read at the start, the middle and the end of each tensor
-OF_SETTINGS = ("config.", "generation_config.", "tokenizer", "chat_template", "vocab", "merges.", "special_tokens")
+SETTINGS_FILE_PREFIXES = (
+    "config.",
+    "generation_config.",
+    "tokenizer",
+    "chat_template",
+    "vocab",
+    "merges.",
+    "special_tokens",
+)
 _ADAPTER_CONFIG, _BASE_KEY = "adapter_config.json", "base_model_name_or_path"
 _RUN_MODELS = ("final", "best")  # the folders in which a run saves its models
-_COPY_NAME = re.compile(r".+-merged-[0-9a-f]{8}")
+_COPY_NAME = re.compile(r".+-merged-[0-9a-f]{8}")  # the folder of a merged copy, such as sft-merged-1a2b3c4d
+# torchrun and the scripts set these variables. A child process that inherited them would act as a rank of the run.
 _LAUNCHER_VARIABLES = re.compile(r"(LOCAL_)?(RANK|WORLD_SIZE)|MASTER_\w+|RAFT_CALLER_DIR")
 _flags: ContextVar[Mapping[str, Any]] = ContextVar("flags")  # set by merging_with()
 _note_once = once_per_command(note)
@@ -80,7 +91,9 @@ class Reference:
         return _are_equal(self, Reference.to(str(folder)))
 
     def find(self, holder: Path, *, restores: bool = False) -> str | None:
-        """Locate the model for the adapter or run in ``holder``.
+        """Locate the model for the adapter or run in ``holder``; None if it is nowhere to be found.
+
+        The search tries the stored path, the same path under the holder's parents, and the runs next to the holder.
 
         Args:
             restores: merge a deleted copy again, next to the run.
@@ -93,10 +106,14 @@ class Reference:
             return str(location)
         if not (restores and self.adapter and _COPY_NAME.fullmatch(name)):
             return None
-        if os.path.lexists(copy := runs_folder / name):
+        return self._restore(self.adapter, runs_folder / name, holder)
+
+    def _restore(self, source_adapter: Reference, copy: Path, holder: Path) -> str:
+        """Merge this deleted copy again, into the folder ``copy``. Return the path to load."""
+        if os.path.lexists(copy):
             if not self.is_at(copy):  # otherwise another process has just merged it
                 if _digest_of_model(copy) != self.weights:
-                    raise _stale_copy_error(copy, self.adapter.path)
+                    raise _stale_copy_error(copy, source_adapter.path)
                 warn_of_change(str(copy), holder)
             return str(copy)
 
@@ -105,10 +122,10 @@ class Reference:
                 return source_path
             raise UserError(
                 f"{holder} needs {self.path}, which is missing. It is a merged copy of {model.path}, which is "
-                f"missing or has changed. Put that copy or the original into {runs_folder}."
+                f"missing or has changed. Put that copy or the original into {copy.parent}."
             )
 
-        adapter = require_source(self.adapter, holder)
+        adapter = require_source(source_adapter, holder)
         base = require_source(self.base, Path(adapter)) if self.base else None
         if _flags.get({}).get("plans"):
             _note_once(f"{copy} is missing: the run merges it again, and this plan uses the shapes of its base")
@@ -128,7 +145,7 @@ def _are_equal(stored: Reference | None, other: Reference | None) -> bool:
 
 
 def is_output(name: str) -> bool:
-    """Whether a name ends like that of a model that the toolkit writes."""
+    """Whether a path ends like that of a model that the toolkit writes: ``final``, ``best`` or a merged copy."""
     return Path(name).name in _RUN_MODELS or bool(_COPY_NAME.fullmatch(Path(name).name))
 
 
@@ -139,10 +156,14 @@ def places_of(path: str, holder: Path, *, shortened: bool = True) -> Iterator[Pa
         shortened: also try the path without its leading folders, which may have been renamed.
     """
     parts, parents = Path(path).parts, Path(os.path.abspath(holder)).parents
-    min_parts = 2 if Path(path).name in _RUN_MODELS or Path(path).parent.name == "exports" else 1
     yield Path(path)
     yield from (folder / path for folder in holder.absolute().parents)
-    for folder in dict.fromkeys((*parents, *holder.resolve().parents)) if shortened else ():
+    if not shortened:
+        return
+    # Every run has a "final", so such a name identifies a model only together with its parent.
+    is_common_name = Path(path).name in _RUN_MODELS or Path(path).parent.name == "exports"
+    min_parts = 2 if is_common_name else 1
+    for folder in dict.fromkeys((*parents, *holder.resolve().parents)):
         yield from (folder.joinpath(*parts[start:]) for start in range(len(parts) - min_parts + 1))
 
 
@@ -159,19 +180,19 @@ def _runs_folder_of(holder: Path) -> Path:
 
 
 def _models_in(parent: Path) -> Iterator[Path]:
+    """Yield the folders in which a model may lie: each subfolder of ``parent``, and its ``final`` and ``best``."""
     with suppress(OSError):
         yield from (folder / name for folder in entries(parent) for name in ("", *_RUN_MODELS))
 
 
-# ------------------------------------------------------------------ merged copies
-
-
 @contextmanager
 def merging_with(flags: Mapping[str, Any], **facts: bool) -> Iterator[None]:
-    """Pass a command's flags to the merge of a deleted copy, which any look-up of a model can start.
+    """Make a command's flags available in this block, in case looking up a model must merge a deleted copy again.
 
     Args:
-        facts: ``plans`` if the command needs only shapes, and ``joins`` if other ranks wait for this one.
+        flags: the merge reads ``trust_remote_code`` and ``ddp_timeout``.
+        facts: ``plans=True`` skips the merge, because ``raft plan`` needs only the shapes of the base.
+            ``joins=True`` joins the process group before the merge, because other ranks wait for this rank.
     """
     token = _flags.set({**_flags.get({}), **flags, **facts})
     try:
@@ -241,7 +262,8 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
 
         distributed.initialize(flags.get("ddp_timeout", distributed.DDP_TIMEOUT) / 60)
     options = ["--model_name_or_path", base] if base else []
-    options += ["--trust_remote_code"] * bool(flags.get("trust_remote_code"))
+    if flags.get("trust_remote_code"):
+        options.append("--trust_remote_code")
     command = ["raft", "merge", "--adapter", adapter, *options, "--dtype", dtype, "--output_dir"]
     variables = {name: value for name, value in os.environ.items() if not _LAUNCHER_VARIABLES.fullmatch(name)}
     # The caller's sys.path finds this installation, even if the working directory has a run named "raft".
@@ -264,9 +286,6 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
         lock.unlink(missing_ok=True)
     except OSError as error:
         raise UserError(f"{folder} is missing, and `{shlex.join([*command, str(folder)])}` fails: {error}") from None
-
-
-# ------------------------------------------------------------------ digests
 
 
 def digest_of_origin(folder: Path) -> str:
@@ -303,6 +322,7 @@ def _tensor_digests(path: Path, version: tuple[int, int], num_bytes: int) -> lis
     """Digest three pieces of each tensor, since a full read takes minutes. ``version`` invalidates the cache."""
     digests = []
     with path.open("rb") as file:
+        # A safetensors file has the header's length in 8 bytes, then the header as JSON, and then the tensors.
         data_start = 8 + int.from_bytes(file.read(8), "little")
         header = json.loads(file.read(data_start - 8) if data_start <= num_bytes else b"")
         for name in header.keys() - {"__metadata__"}:
@@ -331,7 +351,7 @@ def _digest_of_settings(folder: Path) -> str:
     """Digest the config, tokenizer, code and reward contract. The path of an adapter's base is ignored."""
     hasher = xxhash.xxh3_64()
     for file in sorted(entries(folder)):
-        is_setting = file.name.startswith((*OF_SETTINGS, "added_tokens.", "reward_model.json", "modeling_"))
+        is_setting = file.name.startswith((*SETTINGS_FILE_PREFIXES, "added_tokens.", "reward_model.json", "modeling_"))
         with suppress(UserError, OSError):
             if file.name == _ADAPTER_CONFIG:
                 hasher.update(json.dumps(text_files.read_json_object(file) | {_BASE_KEY: ""}, sort_keys=True).encode())

@@ -22,9 +22,10 @@ _current_extra: ContextVar[Extra | None] = ContextVar("extra", default=None)
 
 @dataclass
 class Extra:
-    """One attempt at optional work, including the background jobs that it adds to the run's ``Backlog``.
+    """One attempt at optional work, including the background jobs that it starts, such as the writing of files.
 
     Attributes:
+        name: the work's name in the warning, such as "a default checkpoint".
         is_joint: all ranks do the work together.
         is_asked: the user has explicitly requested the work, so errors are raised.
         clean_up: called after a failure.
@@ -92,11 +93,11 @@ def failing_together(gather: Callable[[Any], list[Any]] | None = None) -> Iterat
     """
     from raft.core import distributed  # reading a run directory needs no torch
 
-    def first_error(own: Exception | None) -> Exception | None:
-        """Share this rank's error, ``own``, and return the error of the lowest rank that has one."""
-        if gather is None and not distributed.all_reduce_max(0 if own is None else 1):
+    def first_error(local_error: Exception | None) -> Exception | None:
+        """Share this rank's error, ``local_error``, and return the error of the lowest rank that has one."""
+        if gather is None and not distributed.all_reduce_max(0 if local_error is None else 1):
             return None
-        return next(filter(None, (gather or distributed.all_gather)(own)), None)
+        return next(filter(None, (gather or distributed.all_gather)(local_error)), None)
 
     if gather is None and distributed.world_size() == 1:
         yield
@@ -113,7 +114,7 @@ def failing_together(gather: Callable[[Any], list[Any]] | None = None) -> Iterat
 
 
 def is_known_to_all(error: BaseException | None) -> bool:
-    """Whether all ranks raise an error at this point."""
+    """Whether all ranks raise an error at this point, because it comes from :func:`failing_together`."""
     from raft.core import distributed
 
     if error is None:

@@ -18,8 +18,8 @@ from functools import cache, wraps
 from itertools import filterfalse
 from typing import Any, Literal, cast
 
+from raft.core.config_files import flattened
 from raft.core.resources import named
-from raft.core.shared_files import flattened
 
 Origin = Literal["user", "file", "run", "default"]
 """The source of a setting.

@@ -30,7 +30,7 @@ def install_command(extra: str) -> str:
 def install_libraries(*names: str) -> str:
     """Format the command that installs some libraries, with the toolkit's bounds."""
     requirements = {text for extra, texts in read_requirements().items() if extra != TESTED for text in texts}
-    by_name = {re.split(r"[^\w-]", text)[0]: text for text in sorted(requirements)}
+    by_name = {_package_name(text): text for text in sorted(requirements)}
     return f"{installer()} {shlex.join(by_name.get(name, name) for name in names)}"
 
 
@@ -43,15 +43,17 @@ def installer(*, for_torch: bool = False) -> str:
     python = shlex.quote(sys.executable)
     if _version("pip"):
         return f"{python} -m pip install" if for_torch else "pip install"
-    if shutil.which("uv"):  # by default, uv would take every package that PyTorch's index has only from there
-        return "uv pip install" + f" --python {python} --index-strategy unsafe-best-match" * for_torch
-    return f"{python} -m ensurepip && {python} -m pip install"
+    if not shutil.which("uv"):
+        return f"{python} -m ensurepip && {python} -m pip install"
+    if for_torch:  # by default, uv would take every package that PyTorch's index has only from there
+        return f"uv pip install --python {python} --index-strategy unsafe-best-match"
+    return "uv pip install"
 
 
 def unmet_requirements(requirements: list[str]) -> list[str]:
     """Return the requirements that are missing or have the wrong version, as in ``torch>=2.13 (found 2.7)``."""
     if not find_spec("packaging"):  # a new environment, in which only the names can be checked
-        return [text for text in requirements if ";" not in text and not _version(re.split(r"[^\w-]", text)[0])]
+        return [text for text in requirements if ";" not in text and not _version(_package_name(text))]
     from packaging.requirements import Requirement
 
     unmet = []
@@ -66,6 +68,11 @@ def unmet_requirements(requirements: list[str]) -> list[str]:
     return unmet
 
 
+def _package_name(requirement: str) -> str:
+    """Return ``torch`` for ``torch>=2.13``."""
+    return re.split(r"[^\w-]", requirement)[0]
+
+
 def _version(package: str) -> str | None:
     try:
         return metadata.version(package)
@@ -75,7 +82,7 @@ def _version(package: str) -> str | None:
 
 def read_requirements(root: Path = ROOT) -> dict[str, list[str]]:
     """Return requirements such as ``torch>=2.10`` by extra; the core requirements have the key ``""``."""
-    if (root / "setup.py").is_file():
+    if (root / "setup.py").is_file():  # parse the file's constants without running it
         nodes = [
             node for node in ast.parse((root / "setup.py").read_text("utf-8")).body if isinstance(node, ast.Assign)
         ]

@@ -89,7 +89,8 @@ def held_out_of(path: str) -> str | None:
 
     For example, ``raft:sums`` gives ``raft:held_out_sums``. Several names may be separated by commas.
     """
-    if path.startswith(GYM) and all(part.strip().startswith(GYM) or "=" in part for part in path.split(",")):
+    is_generated = all(part.strip().startswith(GYM) or "=" in part for part in path.split(","))  # tasks and options
+    if path.startswith(GYM) and is_generated:
         return ",".join(f"{GYM}{task.strip(', ')},split=test" for task in path.split(GYM)[1:])
     names = [part.strip().replace(PREFIX, f"{PREFIX}held_out_") for part in path.split(",")]
     return ",".join(names) if all(name.removeprefix(PREFIX) in FILES for name in names) else None

@@ -18,10 +18,10 @@ from typing import Any
 
 REPEATED_WITHIN = 5.0  # under torchrun, a second signal within N seconds is only the forwarded copy of the first
 
-_number = 0  # the first signal that this process has received; 0 if none
-_run = ""  # directory of the run that can be stopped
+_first_signal = 0  # the first signal that this process has received; 0 if none
+_run_directory = ""  # directory of the run that can be stopped
 _since = 0.0  # when the first signal arrived, by time.monotonic
-_in_call = False  # whether the code runs inside in_python_call()
+_in_python_call = False  # whether the code runs inside in_python_call()
 _old_handlers: dict[int, Any] = {}
 
 
@@ -35,7 +35,7 @@ class Stopped(Exception):
 
     def __init__(self, number: int) -> None:
         super().__init__(f"stopped by {signal.Signals(number).name}")
-        self.run = _run
+        self.run = _run_directory
         self.code = 128 + number
 
 
@@ -45,9 +45,9 @@ def listen(run: str = "") -> None:
     Args:
         run: directory of the run that a signal would stop.
     """
-    global _run
+    global _run_directory
     forget()
-    _run = run
+    _run_directory = run
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else []
     for signal_number in (signal.SIGTERM, signal.SIGINT, *hangup):
         try:
@@ -58,8 +58,8 @@ def listen(run: str = "") -> None:
 
 def forget() -> None:
     """Restore the signal handlers from before :func:`listen`."""
-    global _number
-    _number = 0
+    global _first_signal
+    _first_signal = 0
     while _old_handlers:
         signal_number, handler = _old_handlers.popitem()
         signal.signal(signal_number, handler)
@@ -68,17 +68,17 @@ def forget() -> None:
 @contextmanager
 def in_python_call() -> Iterator[None]:
     """Raise KeyboardInterrupt on a second SIGINT, so that the caller's process, such as a notebook, survives."""
-    global _in_call
-    was_in_call, _in_call = _in_call, True  # a reward function may call raft.score
+    global _in_python_call
+    was_in_call, _in_python_call = _in_python_call, True  # a reward function may call raft.score
     try:
         yield
     finally:
-        _in_call = was_in_call
+        _in_python_call = was_in_call
 
 
 def requested() -> int:
     """Number of the signal that this process received, or 0."""
-    return _number
+    return _first_signal
 
 
 def _drop_output() -> None:
@@ -90,11 +90,11 @@ def _drop_output() -> None:
 
 
 def _handle_signal(signum: int, frame: FrameType | None) -> None:
-    global _number, _since
+    global _first_signal, _since
     if signum == signal.SIGHUP:
         _drop_output()
-    if not _number:
-        _number, _since = signum, time.monotonic()
+    if not _first_signal:
+        _first_signal, _since = signum, time.monotonic()
         if os.environ.get("RANK", "0") == "0":
             text = (
                 f"\n{signal.Signals(signum).name}: stopping after the current chunk, batch or step; repeat to abort\n"
@@ -104,8 +104,10 @@ def _handle_signal(signum: int, frame: FrameType | None) -> None:
         return  # both the shell and the kernel send one
     elif signum == signal.SIGTERM and "CROSS_RANK" in os.environ:
         return  # deepspeed/launcher/launch.py follows every signal with SIGTERM, and with SIGKILL after 30 seconds
-    elif time.monotonic() - _since > (REPEATED_WITHIN if "TORCHELASTIC_RUN_ID" in os.environ else 0.0):
-        if _in_call and signum == signal.SIGINT:
+    elif "TORCHELASTIC_RUN_ID" in os.environ and time.monotonic() - _since <= REPEATED_WITHIN:
+        return  # torchrun has forwarded the first signal
+    else:
+        if _in_python_call and signum == signal.SIGINT:
             raise KeyboardInterrupt("aborted by SIGINT. Repeat the call with resume=True to continue.")
         signal.signal(signum, signal.SIG_DFL)
         os.kill(os.getpid(), signum)

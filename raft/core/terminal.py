@@ -14,11 +14,7 @@ from functools import cache
 from itertools import chain, zip_longest
 from typing import Any, cast
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Track which warnings the current command has printed, and hold warnings back while test texts are scored.
-
-
-_caches: list[Any] = []
+_caches: list[Any] = []  # the cached functions that start_command() clears
 _is_trial = ContextVar("is_trial", default=False)
 
 
@@ -45,11 +41,11 @@ def python_warnings_once() -> Iterator[None]:
 
     Python forgets what it has shown whenever a library changes the filters, and for each new import of a file.
     """
-    original_show, shown = warnings.showwarning, set[tuple[str, str, int]]()
+    original_show, seen = warnings.showwarning, set[tuple[str, str, int]]()
 
     def show_once(message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None) -> None:
-        if (key := (str(message), filename, lineno)) not in shown:
-            shown.add(key)
+        if (key := (str(message), filename, lineno)) not in seen:
+            seen.add(key)
             original_show(message, category, filename, lineno, file, line)
 
     warnings.showwarning = show_once
@@ -78,15 +74,12 @@ def is_trial() -> bool:
     return _is_trial.get()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Escape control characters, hide passwords, lay out columns, and print notes and warnings.
-
 # Characters that a terminal interprets: C0 (including escape) and C1 controls except tab and newline, and bidi marks.
 _CONTROLS = chain(
     range(9), range(11, 32), range(127, 160), (0x061C, 0x200E, 0x200F), range(0x202A, 0x202F), range(0x2066, 0x206A)
 )
 _ESCAPES = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROLS}
-_PASSWORD = re.compile(r"(?<=://)[^/\s@]*:[^/\s]*@")
+_PASSWORD = re.compile(r"(?<=://)[^/\s@]*:[^/\s]*@")  # the user:password@ of a URL
 _COLUMN_SEPARATOR = "  │  "
 
 

@@ -1,4 +1,4 @@
-"""Counts the tokens that endpoints report, since users pay for them. Does not import torch."""
+"""Count the requests and tokens that HTTP endpoints report, because users pay for them. Does not import torch."""
 
 import os
 import sys
@@ -10,12 +10,12 @@ from typing import Any
 
 from raft.core.terminal import visible
 
-GROUP = "endpoints/"
-Usage = dict[str, Counter[str]]  # by model: the amounts that docs/metrics.md lists
+GROUP = "endpoints/"  # the prefix of the metrics
+Usage = dict[str, Counter[str]]  # by model: the amounts that docs/metrics.md lists, such as "requests"
 
 _lock = threading.Lock()
-_total: Usage = {}
-_unlogged: Usage = {}
+_total: Usage = {}  # since the command started
+_unlogged: Usage = {}  # since the last call of new_metrics()
 _num_commands = 0  # commands in progress; they nest if a reward function calls raft.score
 
 
@@ -48,23 +48,29 @@ def showing_usage() -> Iterator[None]:
         _total.clear()
         _unlogged.clear()
     _num_commands += 1
-    usage, rank_suffix = _total, f" on rank {os.environ['RANK']}" if os.environ.get("WORLD_SIZE", "1") != "1" else ""
+    is_outermost = _num_commands == 1
     try:
         yield
-        if _num_commands == 1:
-            usage, rank_suffix = _sum_over_ranks(_total), ""
-            usage = usage if os.environ.get("RANK", "0") == "0" else {}
+        total = _sum_over_ranks(_total) if is_outermost else {}
+    except BaseException:  # the other ranks may not get here, so no sum is possible
+        if is_outermost:
+            has_several_ranks = os.environ.get("WORLD_SIZE", "1") != "1"
+            _print_usage(_total, f" on rank {os.environ['RANK']}" if has_several_ranks else "")
+        raise
     finally:
         _num_commands -= 1
-        for model, amounts in usage.items() if not _num_commands else ():
-            if amounts["requests"] or amounts["lost"] or amounts["reused"]:
-                print(
-                    visible(f"used at the endpoint of {model}{rank_suffix}: {_format_usage(amounts)}"), file=sys.stderr
-                )
+    if os.environ.get("RANK", "0") == "0":
+        _print_usage(total)
+
+
+def _print_usage(usage: Usage, rank_suffix: str = "") -> None:
+    for model, amounts in usage.items():
+        if amounts["requests"] or amounts["lost"] or amounts["reused"]:
+            print(visible(f"used at the endpoint of {model}{rank_suffix}: {_format_usage(amounts)}"), file=sys.stderr)
 
 
 def _sum_over_ranks(usage: Usage) -> Usage:
-    distributed = sys.modules.get("raft.core.distributed")
+    distributed = sys.modules.get("raft.core.distributed")  # a command that has not imported it has one rank
     if not (usage and distributed and distributed.dist.is_initialized()):
         return {model: amounts.copy() for model, amounts in usage.items()}
     total: Usage = {}
@@ -75,13 +81,16 @@ def _sum_over_ranks(usage: Usage) -> Usage:
 
 
 def _format_usage(amounts: Counter[str]) -> str:
-    text = f"{amounts['requests']:,} request{'s' * (amounts['requests'] != 1)}"
+    text = "1 request" if amounts["requests"] == 1 else f"{amounts['requests']:,} requests"
     if amounts["prompt_tokens"] or amounts["completion_tokens"]:
         text += f", {amounts['prompt_tokens']:,} prompt tokens, {amounts['completion_tokens']:,} completion tokens"
     elif amounts["requests"]:
         text += ", for which it reported no tokens"
-    text += f" ({amounts['reasoning_tokens']:,} of them for reasoning)" if amounts["reasoning_tokens"] else ""
-    text += f", cost {amounts['cost']:.4g} by its own count" if amounts["cost"] else ""
-    text += f"; {amounts['timed_out']:,} timed out, and their tokens are unknown" if amounts["timed_out"] else ""
-    text += f"; reused answers: {amounts['reused']:,} (to ask again, add ,cache=false)" if amounts["reused"] else ""
-    return text + (f"; {amounts['lost']:,} got no answer" if amounts["lost"] else "")
+    remarks = {
+        "reasoning_tokens": " ({:,} of them for reasoning)",
+        "cost": ", cost {:.4g} by its own count",
+        "timed_out": "; {:,} timed out, and their tokens are unknown",
+        "reused": "; reused answers: {:,} (to ask again, add ,cache=false)",
+        "lost": "; {:,} got no answer",
+    }
+    return text + "".join(remark.format(amounts[kind]) for kind, remark in remarks.items() if amounts[kind])

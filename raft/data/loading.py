@@ -6,7 +6,7 @@ from functools import partial
 from heapq import nlargest
 from typing import Any, NoReturn, Protocol
 
-from raft.core.environment import growing_heap
+from raft.core.environment import without_full_gc
 from raft.core.errors import UserError
 from raft.core.resources import PREFIX, named
 from raft.core.terminal import note
@@ -117,7 +117,7 @@ def load_rows(
     # Only --dataset_path must have all the columns that --columns names.
     checked_path = dataset_path if flag == "--dataset_path" and not only else None
     try:
-        with growing_heap():
+        with without_full_gc():
             parsed = _parse_all(values(), reader, kinds, max_rows=max_rows, only=only, checked_path=checked_path)
             rows = _apply_file_fixes(parsed, reader, kinds, say)
     except UserError as error:

@@ -22,17 +22,17 @@ from safetensors.torch import load_file, save_file
 
 from raft.core import distributed
 from raft.core.errors import AlreadyComplete, UnusableCheckpoint, UserError
-from raft.core.internals.of_deepspeed import (
+from raft.core.internals.deepspeed_checkpoints import (
     has_other_stage,
-    ignore_warnings,
     load_other_stage,
     loading_only_data,
     loss_scalers,
     read_trained_names,
     resharded_load,
+    save_states,
     saving_by,
 )
-from raft.core.internals.of_deepspeed.checkpoint_files import save_states
+from raft.core.internals.of_deepspeed import ignore_warnings
 from raft.core.memory import free_memory
 from raft.core.optional_work import failing_together
 from raft.core.text_files import entries
@@ -71,7 +71,7 @@ def save_checkpoint(
     final = checkpoints / (f"{number:06d}-{num_steps:06d}" if within else f"{number:06d}")
     temporary = final.with_name(f"{final.name}.part")
     files, state = StateFiles(defers=run.backlog.defers), deepcopy(state)
-    gather: Any = distributed.gather_aside() if files.defers else distributed.all_gather
+    gather: Any = distributed.make_background_gather() if files.defers else distributed.all_gather
 
     def finish_writing() -> None:
         with _deleted_after_error(temporary):

@@ -22,9 +22,9 @@ from torch import nn
 
 from raft.core import distributed
 from raft.core.config import TrainingConfig
+from raft.core.internals.deepspeed_checkpoints import allow_any_folder_name
 from raft.core.internals.of_deepspeed import (
     abandon_backward,
-    allow_any_folder_name,
     clear_offloaded_sums,
     enable_overflow_check,
     force_overflow,

@@ -19,8 +19,8 @@ from torch import nn
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import import_silently
+from raft.core.model_identity import EXACT
 from raft.core.optional_work import failing_together
-from raft.core.precision import EXACT
 from raft.core.text_files import entries
 from raft.data.chat.markup import end_tokens, stop_strings, writes_tags
 from raft.data.chat.served_tools import HERMES, TAGS, TOOL_FORM

@@ -16,8 +16,8 @@ from torch.utils.checkpoint import checkpoint
 from raft.core import distributed
 from raft.core.config import PreferenceLossConfig
 from raft.core.internals.of_deepspeed import full_shape, is_partitioned
+from raft.core.internals.of_peft import has_patched_tokens
 from raft.core.internals.patching import patched
-from raft.core.internals.peft_layers import has_rows_apart
 from raft.core.memory import halve_on_oom
 from raft.data.tokens.batching import Batch, Batching, shard_rows
 from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, PreferencePair, TokenRow
@@ -90,7 +90,7 @@ def _in_place_of_head(
     head = model.get_output_embeddings()
     # models.forward sets this attribute. It is false if the model changes the head's output, as Gemma 2 does.
     head_gives_logits = getattr(head, "raft_gives_logits", False)
-    calls_no_module = type(head) is torch.nn.Linear or has_rows_apart(head)
+    calls_no_module = type(head) is torch.nn.Linear or has_patched_tokens(head)
     if is_partitioned(head.weight) and calls_no_module and head_gives_logits:
         # ZeRO-3 gathers the head's weights at each call, which hangs if the ranks have different numbers of chunks.
         # The chunks therefore run inside one call of the head, which returns their result in place of the logits.

@@ -11,10 +11,9 @@ from typing import Any
 from urllib.parse import urljoin
 
 from raft.core import hub, text_files
+from raft.core.config_files import flattened
 from raft.core.errors import UserError
-from raft.core.model_identity import is_output
-from raft.core.precision import EXACT
-from raft.core.shared_files import flattened
+from raft.core.model_identity import EXACT, is_output
 from raft.data.files.raw_rows import FORMATS, suffix_of
 from raft.evaluation.onpolicy_summary import summarize
 from raft.evaluation.verdict.measures import cells, laid_out
@@ -187,7 +186,7 @@ def _metadata_of(model: str) -> dict[str, Any]:
     from huggingface_hub import ModelCard
     from yaml import YAMLError
 
-    card = hub.file_of(model, "README.md") if is_hub_name(model) else Path(model) / "README.md"
+    card = hub.download_file(model, "README.md") if is_hub_name(model) else Path(model) / "README.md"
     if card is None or not card.is_file():
         return {}
     try:

@@ -15,7 +15,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.messages import Message
 from raft.functional.statistics import mean_interval, plausible_range, ratio_interval, wilson_interval
 from raft.models.endpoints.chat import NEUTRAL
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.server_checks import (
     PromptCheck,
@@ -161,7 +161,7 @@ class ServerCheck:
     def probe(self, *, as_ordinary_client: bool = False) -> None:
         """Send a few test requests. With ``as_ordinary_client``, rely on the server's default settings."""
         from_rank_0(partial(self._probe, as_ordinary_client=as_ordinary_client))
-        self.endpoint._count_prompts()
+        self.endpoint.record_token_counts()
 
     def _probe(self, *, as_ordinary_client: bool) -> None:
         sent, client = [messages for messages, _ in self.prompts], copy(self.endpoint)
@@ -177,7 +177,7 @@ class ServerCheck:
 
     def findings(self, served: Sequence[Sample]) -> list[str]:
         """Return a sentence for each difference. ``served`` has the server's answer to each prompt."""
-        self.endpoint._gather_counts()
+        self.endpoint.gather_token_counts()
         return from_rank_0(partial(self._findings, served))
 
     def _findings(self, served: Sequence[Sample]) -> list[str]:

@@ -24,12 +24,10 @@ from raft.core.internals.of_peft import (
     matrix_of,
     prepare_peft,
     splits_tied,
+    wrapped_parameters,
 )
 from raft.core.internals.of_torch import postpone
 from raft.core.internals.of_transformers import renamed_weights, without_downloaded_kernels
-from raft.core.internals.peft_layers import (
-    wrapped_parameters,
-)
 from raft.core.memory import is_out_of_memory
 from raft.core.terminal import warn_once
 from raft.functional.rounding import narrow

@@ -11,7 +11,7 @@ import torch
 
 from raft.core.internals.of_deepspeed import is_partitioned
 from raft.core.internals.of_torch import packed_weights
-from raft.core.internals.of_transformers import accepted, attention_name, unwrapped
+from raft.core.internals.of_transformers import accepted_arguments, attention_name, unwrapped
 from raft.core.memory import halve_on_oom, is_out_of_memory
 from raft.data.tokens.batching import Batch, Batching, collate, measuring_groups
 from raft.data.tokens.token_rows import TokenRow, pack
@@ -29,7 +29,7 @@ def read_outputs[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Ba
     B is the batch size, and V the vocabulary size. V is 1 for values and scores.
     """
     with attention_along(model, batch.tree):
-        if is_recurrent(model) or not accepted(model, logits_to_keep=1):
+        if is_recurrent(model) or not accepted_arguments(model, logits_to_keep=1):
             return reader(_without_left_padding(model, batch), batch)
         output = model(
             input_ids=batch.input_ids,
@@ -65,7 +65,7 @@ def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
     rows = torch.arange(len(ids), device=ids.device)[:, None]
     head = unwrapped(model).get_output_embeddings()
     with head.register_forward_pre_hook(lambda _, inputs: (inputs[0][rows, columns],), prepend=True):
-        options = accepted(model, position_ids=positions)
+        options = accepted_arguments(model, position_ids=positions)
         logits: torch.Tensor = model(input_ids=ids, attention_mask=mask, use_cache=False, **options).logits
     return logits if logits.shape[1] <= len(batch.columns) else logits[rows, columns]  # if the head is not called
 

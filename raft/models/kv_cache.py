@@ -8,7 +8,7 @@ import torch
 from transformers import Cache, DynamicLayer
 
 from raft.core.internals.of_transformers import (
-    accepted,
+    accepted_arguments,
     cache_of,
     has_recurrent_layers,
     is_stateful,
@@ -128,7 +128,9 @@ def is_recurrent(model: Any) -> bool:
 def has_kv_cache(model: Any) -> bool:
     """Whether a language model in eval mode has a KV cache and no other state. Tested once per model."""
     if model not in _HAS_KV_CACHE:
-        has_current_api = accepted(model, logits_to_keep=1)  # remote code without it predates the current cache API
+        has_current_api = accepted_arguments(
+            model, logits_to_keep=1
+        )  # remote code without it predates the current cache API
         _HAS_KV_CACHE[model] = (
             bool(has_current_api) and not is_recurrent(model) and rows_are_independent(_probe_cache(model, 2))
         )

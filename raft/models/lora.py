@@ -19,13 +19,11 @@ from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.internals.of_peft import (
     QUANTIZED_LAYERS,
-    prepare_peft,
-    set_dropout,
-)
-from raft.core.internals.peft_layers import (
     adapted_weights,
     patch_trainable_tokens,
+    prepare_peft,
     routed_experts,
+    set_dropout,
     spell_out_all_linear,
     without_gathering,
 )

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raft.core import hub, text_files
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError, reason_of
-from raft.core.internals.of_transformers import wants_hub_kernels, with_older_names, without_downloaded_kernels
+from raft.core.internals.of_transformers import import_remote_code, wants_hub_kernels, without_downloaded_kernels
 from raft.core.model_identity import is_output
 from raft.core.resources import named
 from raft.core.terminal import once_per_command
@@ -55,7 +55,7 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
         _announce_code(name)
     try:
         with without_downloaded_kernels(options.get("attn_implementation")):
-            return with_older_names(lambda: auto_class.from_pretrained(name, **options))
+            return import_remote_code(lambda: auto_class.from_pretrained(name, **options))
     except MemoryError:
         raise
     except Exception as error:  # libraries raise unrelated types for invalid files
@@ -74,7 +74,7 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
 def check_model_path(name: str, flag: str) -> None:
     """Raise UserError unless ``name`` is a model directory or a hub name; suggest the models of a run directory."""
     looks_local = Path(name).exists() or name.startswith((".", "/", "output_models/")) or name.count("/") != 1
-    looks_local = looks_local or (is_output(name) and not hub.file_of(name, "config.json"))  # such as rm/final
+    looks_local = looks_local or (is_output(name) and not hub.download_file(name, "config.json"))  # such as rm/final
     if looks_local and not Path(name).is_dir():
         hint = "" if "/" in name else _HUB_HINT
         hint += " `raft prepare` writes it." if name.endswith(PREPARED) else ""

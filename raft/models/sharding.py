@@ -3,7 +3,7 @@
 A rank never holds more than its shard and one full layer. Ranks may run different numbers of passes, and even different
 models. Before each layer, every rank announces the layer that it needs, and all ranks gather the layer with the highest
 number. The ranks that need that layer continue, and the others only contribute their shards. A rank that waits in a
-collective operation needs no layer, but still contributes (``raft.core.distributed.helping``).
+collective operation needs no layer, but still contributes (``raft.core.distributed.before_each_collective``).
 """
 
 import ctypes
@@ -16,10 +16,10 @@ from torch import nn
 
 from raft.core import distributed
 from raft.core.internals.of_deepspeed import full_shape, gather, is_partitioned, release, shard_of
+from raft.core.internals.of_peft import has_patched_tokens
 from raft.core.internals.of_transformers import (
     deepspeed_settings,
 )
-from raft.core.internals.peft_layers import has_rows_apart
 
 _M_MMAP_THRESHOLD = -3  # of mallopt(3)
 _layers: list[list[nn.Parameter]] = []  # of all sharded models, in the same order on every rank
@@ -98,7 +98,7 @@ def layer_by_layer(model: nn.Module | None) -> Iterator[None]:
             before, after = _hooks(len(_layers))
             stack.callback(module.register_forward_pre_hook(before).remove)
             stack.callback(module.register_forward_hook(after, always_call=True).remove)
-        stack.enter_context(distributed.helping(_contribute_shards))
+        stack.enter_context(distributed.before_each_collective(_contribute_shards))
         stack.callback(_layers.__delitem__, slice(start, None))
         yield
         distributed.barrier()  # other ranks may still need this rank's shards
@@ -108,7 +108,7 @@ def _layers_of(module: nn.Module) -> Iterator[nn.Module]:
     """Divide a module into transformer layers, which are in a list, and other modules with parameters of their own."""
     containers = [child for child in module.children() if isinstance(child, nn.ParameterList | nn.ParameterDict)]
     has_parameters = any(next(part.parameters(recurse=False), None) is not None for part in (module, *containers))
-    if has_parameters or has_rows_apart(module):
+    if has_parameters or has_patched_tokens(module):
         yield module
         return
     for child in module.children():
@@ -145,7 +145,7 @@ def _contribute_shards() -> None:
 
 def _gather_next(needed: int) -> int:
     """Gather the layer with the highest number that a rank needs, and return its number; 0 if no rank needs one."""
-    layer_number = distributed.highest(needed)
+    layer_number = distributed.max_without_callback(needed)
     if layer_number:
         parameters = _layers[layer_number - 1]
         gather(parameters)

@@ -17,9 +17,9 @@ from safetensors.torch import load_file
 from torch import nn
 
 from raft.core import distributed
+from raft.core.devices import Dtype, StoredDtype
 from raft.core.errors import UserError
 from raft.core.internals.of_peft import add_adapter, add_adapters_before_rounding
-from raft.core.precision import Dtype, StoredDtype
 from raft.models.adapter_loading import check_loaded_keys
 from raft.models.adapter_settings import (
     ADAPTER_WEIGHTS,

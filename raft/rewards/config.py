@@ -6,8 +6,8 @@ from typing import Any, Literal
 from raft.core.argument import argument
 from raft.core.config import check_at_least, require
 from raft.core.deciding import settings_of
+from raft.core.devices import Dtype
 from raft.core.origins import is_given
-from raft.core.precision import Dtype
 from raft.core.resources import located, named
 from raft.rewards.combination import Combination, parse_combination
 from raft.rewards.spec import RewardSpec, parse_specs

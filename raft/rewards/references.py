@@ -12,8 +12,8 @@ from itertools import combinations
 from typing import Any
 
 from raft.core.config import require
+from raft.core.config_files import with_callers_paths
 from raft.core.errors import UserError
-from raft.core.shared_files import with_callers_paths
 from raft.core.terminal import trial, warn_once
 from raft.data.cells import Role
 from raft.data.nested_values import AS_JSON, field_at

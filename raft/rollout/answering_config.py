@@ -4,7 +4,7 @@ from dataclasses import dataclass, fields
 
 from raft.core.argument import argument
 from raft.core.config import ModelConfig, Template, require, template_settings_argument
-from raft.core.precision import Dtype
+from raft.core.devices import Dtype
 
 
 @dataclass(frozen=True)

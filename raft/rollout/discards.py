@@ -1,4 +1,13 @@
-"""Decide which responses a selection discards: truncated responses, ties at a low score, and aborted samples."""
+"""Decide which responses must not be selected for training: truncated responses, ties at a low score, aborted samples.
+
+* Favouring a *cut-off* (truncated) response teaches the model not to stop, so it never beats a finished one. Selection
+  discards it, and the other algorithms rank it last. If all responses are truncated, their rewards decide.
+* A bad response must not be selected merely because all its competitors are as bad. A checker marks wrong responses. A
+  plain reward function that returns 0 or 1 does not, but ties at a low score reveal them.
+* A sample is *aborted* if the model wrote something that prevents continuing or encoding it. It counts as truncated.
+
+A discarded sample has its reason in ``discarded``, and its reward in ``low_reward``.
+"""
 
 import math
 from collections import Counter
@@ -15,14 +24,15 @@ from raft.functional.selection import Rewards
 from raft.rewards.discard_rules import NO_EOS
 from raft.rollout.samples import Sample
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Default handling of truncated ("cut-off") responses, in runs and in ``raft select``.
-#
-# Favouring a truncated response teaches the model not to stop, so a truncated response never beats a finished one.
-# Selection discards it, and the other algorithms rank it last. If all responses are truncated, their rewards decide.
+# Values of Sample.discarded.
+OUTDONE = "much worse than a cut-off response"
+LOW_TIE = "tied at a low score"
+# Causes in Sample.aborted.
+UNREAD = "a turn that cannot be read"
+REJECTED = "a turn that the chat template rejects"
+UNANSWERED = "a turn that the server rejects"
 
 _MIN_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
-OUTDONE = "much worse than a cut-off response"
 MANY_CUT_OFF = 0.25  # fraction of the responses
 MIN_EXCESS = 0.1  # truncation rate of the selected responses minus the truncation rate of all responses
 MIN_CUT_OFF_COUNT = 2
@@ -70,20 +80,21 @@ def with_cut_off_last(samples: Sequence[Sample], prompts: Sequence[Hashable], re
         if not finished:
             continue
         has_wrong = any(samples[i].correct is False for i in finished) or any(
-            samples[i].correct is None and ties.has(values[i], prompt) for i in finished
+            samples[i].correct is None and ties.is_low_tie(values[i], prompt) for i in finished
         )
-        values[[i for i in group if is_cut_off(samples[i])]] = values[group].min() - (0.0 if has_wrong else margin)
+        truncated = [i for i in group if is_cut_off(samples[i])]
+        values[truncated] = values[group].min() - (0.0 if has_wrong else margin)
     return values
 
 
-def set_aside(samples: Iterable[Sample]) -> None:
+def set_aside_truncated(samples: Iterable[Sample]) -> None:
     """Discard the truncated samples. Their rewards move to ``low_reward``, and still count in the mean."""
     for sample in samples:
         if is_cut_off(sample) and not sample.discarded:
-            sample.discarded, sample.low_reward, sample.reward = NO_EOS, sample.reward, None
+            _discard(sample, NO_EOS)
 
 
-def settle(
+def resolve_cut_off(
     samples: Sequence[Sample],
     prompts: Sequence[Hashable],
     strategy: str,
@@ -92,7 +103,7 @@ def settle(
     *,
     skips: bool = True,
 ) -> None:
-    """Decide for each group of competing samples which discards of :func:`set_aside` stand.
+    """Decide for each group of competing samples which discards of :func:`set_aside_truncated` stand.
 
     * A group without a finished sample gets its truncated samples back.
     * Finished samples that score far below the truncated ones are discarded too. If the reward prefers truncated
@@ -112,26 +123,29 @@ def settle(
 
     for group in by_group.values():
         _restore(sample for sample in group if sample.discarded == OUTDONE)
-        members, cut_in_thoughts = list[Sample](), list[Sample]()
-        for sample in group:
-            (cut_in_thoughts if _is_cut_in_thoughts(sample) else members).append(sample)
-        if members and strategy != "random":
-            set_aside(cut_in_thoughts)
+        competing = [sample for sample in group if not _is_cut_in_thoughts(sample)]
+        if competing and strategy != "random":
+            set_aside_truncated(filter(_is_cut_in_thoughts, group))
         else:
-            members = group
-        truncated = [sample for sample in members if sample.discarded == NO_EOS and sample.low_reward is not None]
-        finished = [sample.reward for sample in members if sample.reward is not None]
-        if strategy == "random" or not finished:
+            competing = group
+        truncated = [sample for sample in competing if sample.discarded == NO_EOS and sample.low_reward is not None]
+        finished_rewards = [sample.reward for sample in competing if sample.reward is not None]
+        if strategy == "random" or not finished_rewards or not truncated:
             _restore(truncated)
-        elif truncated and not _reaches(
-            _mean_of_best(finished, num_kept), needed := _required_reward(members, truncated, num_kept)
-        ):
-            if not skips:
-                _restore(truncated)
-                continue
-            for sample in members:
-                if sample.reward is not None and not _reaches(sample.reward, needed):
-                    sample.discarded, sample.low_reward, sample.reward = OUTDONE, sample.reward, None
+            continue
+        required = _required_reward(competing, truncated, num_kept)
+        if _reaches(_mean_of_best(finished_rewards, num_kept), required):
+            continue
+        if not skips:
+            _restore(truncated)
+            continue
+        for sample in competing:
+            if sample.reward is not None and not _reaches(sample.reward, required):
+                _discard(sample, OUTDONE)
+
+
+def _discard(sample: Sample, reason: str) -> None:
+    sample.discarded, sample.low_reward, sample.reward = reason, sample.reward, None
 
 
 def _restore(samples: Iterable[Sample]) -> None:
@@ -168,14 +182,6 @@ def favours_cut_off(samples: Sequence[Sample], *, pushes_down: bool) -> bool:
     return not pushes_down or sum(selected_cut) / len(selected_cut) >= sum(are_cut) / len(are_cut) + MIN_EXCESS
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Ties at a low score: a selection must not train on a bad response merely because all its competitors are as bad.
-#
-# A checker marks wrong responses. A plain reward function that returns 0 or 1 does not, but low ties reveal them.
-
-LOW_TIE = "tied at a low score"
-
-
 class LowTies:
     """The ties among the scores of a batch, where NaN stands for no score.
 
@@ -185,26 +191,26 @@ class LowTies:
 
     def __init__(self, samples: Sequence[Sample], scores: Iterable[float], groups: Sequence[Hashable]) -> None:
         self._by_group: dict[Hashable, list[float]] = {}
-        self._responses: dict[float, set[tuple[Hashable, str]]] = {}
+        self._responses_by_score: dict[float, set[tuple[Hashable, str]]] = {}
         for sample, score, group in zip(samples, scores, groups, strict=True):
-            if score == score:  # not NaN
+            if not math.isnan(score):
                 self._by_group.setdefault(group, []).append(score)
-                self._responses.setdefault(score, set()).add((group, sample.response))
+                self._responses_by_score.setdefault(score, set()).add((group, sample.response))
         self._counts = Counter(score for group_scores in self._by_group.values() for score in group_scores)
-        lowest, highest = min(self._responses, default=0), max(self._responses, default=0)
-        self._limit = (lowest + highest) / 2 if lowest < highest else 0
+        lowest, highest = min(self._responses_by_score, default=0), max(self._responses_by_score, default=0)
+        self._low_limit = (lowest + highest) / 2 if lowest < highest else 0
         if highest > 0:  # one heavy penalty must not make 0 a good score
-            self._limit = max(self._limit, 0)
+            self._low_limit = max(self._low_limit, 0)
 
-    def has(self, score: float, group: Hashable) -> bool:
+    def is_low_tie(self, score: float, group: Hashable) -> bool:
         """Whether ``score`` is a low tie: it is low, and several responses of this group have it."""
-        if score > self._limit or self._counts[score] < 2:
+        if score > self._low_limit or self._counts[score] < 2:
             return False
-        if len(self._responses) <= 2:  # with a binary reward, a tie with other prompts' responses suffices
+        if len(self._responses_by_score) <= 2:  # with a binary reward, a tie with other prompts' responses suffices
             return True
         scores = self._by_group[group]
         # Identical responses tie under any reward, so their tie counts only if they beat no other response.
-        return scores.count(score) > 1 and (len(self._responses[score]) > 1 or score == min(scores))
+        return scores.count(score) > 1 and (len(self._responses_by_score[score]) > 1 or score == min(scores))
 
 
 def discard_low_ties(
@@ -221,25 +227,17 @@ def discard_low_ties(
     ties = LowTies(samples, scores, groups)
     members: dict[Hashable, list[tuple[float, Sample]]] = {}
     for sample, score, group in zip(samples, scores, groups, strict=True):
-        if score == score and not sample.discarded:
+        if not math.isnan(score) and not sample.discarded:
             members.setdefault(group, []).append((score, sample))
     for group, scored in members.items():
         selected = sorted((score for score, _ in scored), reverse=True)[:num_kept]
-        tied = next((score for score in selected if ties.has(score, group)), None)
+        tied = next((score for score in selected if ties.is_low_tie(score, group)), None)
         for score, sample in scored:
             if tied is not None and score <= tied and not sample.correct:
-                sample.discarded, sample.low_reward, sample.reward = LOW_TIE, sample.reward, None
+                _discard(sample, LOW_TIE)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Aborted samples: the model wrote something that prevents continuing or encoding them. They count as truncated.
-
-UNREAD = "a turn that cannot be read"
-REJECTED = "a turn that the chat template rejects"
-UNANSWERED = "a turn that the server rejects"
-
-
-def because(cause: str, error: Exception | str) -> str:
+def abort_reason(cause: str, error: Exception | str) -> str:
     """Format a cause and its error as the value of ``Sample.aborted``."""
     detail = error if isinstance(error, str) else f"{type(error).__name__}: {error}"
     return f"{cause}: {detail[:300]}".encode(errors="replace").decode()

@@ -8,8 +8,8 @@ import torch
 from raft.data.tokens.batching import Batching, padded
 from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import policy_statistics, split_at_rope_switch
-from raft.rollout.decoding.generate import generate
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.native_backend import generate
+from raft.rollout.generation import SamplingParams
 
 
 def sampled_kl(

@@ -11,7 +11,7 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import longest_and_sampled_rows
 from raft.data.rows import Row
 from raft.data.split import spread
-from raft.rollout.parameters import GeneratedResponse
+from raft.rollout.generation import GeneratedResponse
 
 LENGTH_LIMITS = ("prompt_max_length", "output_max_length")
 _NUM_MEASURED = 1000  # prompts

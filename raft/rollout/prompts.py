@@ -25,15 +25,23 @@ Parts = tuple[Sequence[int], list[str], str]  # a prompt's tokens, the template'
 @array_fields(tokens="int32")
 @dataclass(frozen=True)
 class Prompt:
-    """A prompt as messages and as token IDs. Its ``prompt_id`` stays the same when other prompts are filtered out."""
+    """A prompt as messages and as token IDs.
+
+    Attributes:
+        prompt_id: stays the same when other prompts are filtered out.
+        extra: the other columns of its row.
+        tail: the template's text after the last message, such as the header of the assistant's turn.
+        source: file and line.
+        guided, guided_tokens: the prompt with a :class:`Guide` applied. Only sampling uses them.
+    """
 
     prompt_id: str
     messages: tuple[Message, ...]
     tokens: list[int]
     extra: dict[str, object]
-    tail: str | None = ""  # template text after the last message: see ``raft.rewards.source.Candidate``
-    source: str = ""  # file and line
-    guided: tuple[Message, ...] = ()  # the messages with a Guide applied, used only for sampling
+    tail: str | None = ""
+    source: str = ""
+    guided: tuple[Message, ...] = ()
     guided_tokens: list[int] | None = None
 
     @property
@@ -50,13 +58,14 @@ class Prompt:
 
     def extended(self, text: str, template: ConversationTemplate | None) -> Prompt:
         """Append a text to the last message, and remove the ``PROMPT_PLACEHOLDER`` placeholder from that message."""
-        messages, guided = (
-            (*turns[:-1], turns[-1] | {"content": turns[-1]["content"].replace(PROMPT_PLACEHOLDER, "") + text})
-            if turns
-            else ()
-            for turns in (self.messages, self.guided)
-        )
-        return replace(self, messages=messages, guided=guided).encoded(template)
+
+        def with_text(messages: tuple[Message, ...]) -> tuple[Message, ...]:
+            if not messages:
+                return ()
+            *earlier, last = messages
+            return (*earlier, last | {"content": last["content"].replace(PROMPT_PLACEHOLDER, "") + text})
+
+        return replace(self, messages=with_text(self.messages), guided=with_text(self.guided)).encoded(template)
 
 
 def prompt_of(row: Row, template: ConversationTemplate | None = None) -> Prompt:
@@ -82,10 +91,12 @@ class Guide:
 
     def before(self, messages: Sequence[Message]) -> tuple[Message, ...]:
         """Add the guide's system text and examples at the start of a conversation."""
-        existing = [turn for turn in messages[:1] if turn["role"] == "system"]
-        first = existing[0] if existing else {"role": "system", "content": ""}
-        system = [first | {"content": f"{first['content']}\n\n{self.system}".lstrip()}] if self.system else existing
-        return (*system, *self.examples, *messages[len(existing) :])
+        system = [message for message in messages[:1] if message["role"] == "system"]  # at most one message
+        turns = messages[len(system) :]
+        if self.system:
+            original = system[0] if system else {"role": "system", "content": ""}
+            system = [original | {"content": f"{original['content']}\n\n{self.system}".lstrip()}]
+        return (*system, *self.examples, *turns)
 
     def applied(self, prompt: Prompt, template: ConversationTemplate | None) -> Prompt:
         """Return a copy of the prompt with ``guided`` and ``guided_tokens`` set. An empty guide changes nothing."""
@@ -108,9 +119,14 @@ def encode_prompts(
 ) -> tuple[list[Prompt], Tally]:
     """Encode prompts; drop and count those over ``max_length`` tokens (the paper's limit is 256).
 
-    A prompt's ID is its ``prompt_id`` column, or else its file and line. Prompts without a system message get
-    ``system``, if it is given. ``together``: all ranks call this, and each encodes its share. ``is_default``: the
-    user has not set the limit.
+    A prompt's ID is its ``prompt_id`` column, or else its file and line.
+
+    Args:
+        flag: the flag that named the data, for errors.
+        system: the system message for prompts that have none.
+        together: whether all ranks call this, so that each can encode a share.
+        compact: store the tokens as arrays, which take less memory.
+        is_default: whether ``max_length`` is a default, for the error message.
 
     Raises:
         UserError: if no prompt is left.
@@ -131,7 +147,10 @@ def encode_prompts(
     rows = [row for row in (row.with_system(system) for row in rows) if not is_rejected(row, template, counts)]
     if together:
         from raft.core import distributed  # imports torch, which raft preview must not
-    encoded = distributed.map_shares(encode, rows) if together else encode(rows)
+
+        encoded = distributed.map_shares(encode, rows)
+    else:
+        encoded = encode(rows)
     for row, parts in zip(rows, encoded, strict=True):
         if parts is None:
             counts.add(TOO_LONG, row.source)
@@ -145,19 +164,22 @@ def encode_prompts(
         raise UserError(f"{flag}: the chat template rejects every prompt. Remove --invalid_rows skip to see why.")
     if not prompts:
         limit = f"{'the default limit of' if is_default else '--prompt_max_length'} {max_length} tokens"
-        remedy = " Raise it with --prompt_max_length." * is_default
+        remedy = " Raise it with --prompt_max_length." if is_default else ""
         raise UserError(f"{flag}: every prompt is longer than {limit}.{remedy} Prompts that were read: {len(rows)}.")
     return prompts, counts
 
 
 def prompt_tail(template: ConversationTemplate, messages: Sequence[Message]) -> str:
-    """Return the template's text after the last message, found by a probe text that no template contains."""
+    """Return the template's text after the last message, such as the header of the assistant's turn.
+
+    The last message is replaced by a marker text that no template contains, and the result is what follows the marker.
+    """
     return _tail(template, json.dumps([*messages[:-1], {**messages[-1], "content": PROBE}]), run_time())
 
 
 @lru_cache(maxsize=8)
 def _tail(template: ConversationTemplate, probed: str, *cache_key: object) -> str:
-    """Render the probe once for all prompts that differ only in their last message."""
+    """Render once for all prompts that differ only in their last message. ``cache_key`` has the templates' date."""
     return template.render_prompt(json.loads(probed)).rpartition(PROBE)[2]
 
 

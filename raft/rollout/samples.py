@@ -28,7 +28,7 @@ from raft.functional.statistics import (
     value_per_cluster,
 )
 from raft.rewards.source import NO_SCORE, Candidate, Verdicts
-from raft.rollout.parameters import Exit
+from raft.rollout.generation import Exit
 from raft.rollout.prompts import Prompt
 
 POLICY = "policy"
@@ -124,7 +124,7 @@ class Sample:
         sampled_with: the sampling settings that changed the model's distribution. None if there are no such settings,
             and for the candidates and held-out responses of a run.
         aborted: why the sample could not be continued or encoded, as ``cause: details``. It then counts as truncated.
-        example_ids: in a second try, the IDs of the prompts whose solutions were prepended as few-shot examples.
+        example_ids: for a retry with few-shot examples, the IDs of the prompts whose solutions were prepended.
         called_in_tokens: the tool calls parsed from the sampled tokens, if any. The decoded text may lack parts.
         is_written: whether the user wrote the response, in a file of ``--candidates``.
         exits: the likeliest alternative tokens, if the run may branch from them. They are not stored.
@@ -191,9 +191,8 @@ class Sample:
 
     @property
     def _called(self) -> Called | None:
-        """A single response with its calls, if it makes any."""
-        # A file may have a list of texts.
-        messages = [item for item in self.prompt.messages if isinstance(item, Mapping)]
+        """The text and the tool calls of a single response; None if the response makes no call."""
+        messages = [item for item in self.prompt.messages if isinstance(item, Mapping)]  # a file may have plain texts
         return self.as_candidate()._called if uses_tools(messages) else None
 
     @property
@@ -399,9 +398,7 @@ def _episode(turns: Sequence[Any] | None, mask: list[bool], where: str) -> Episo
         raise UserError(f'{where}: "episode": found {brief(turns)}, expected a list of messages.') from None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tolerant reading of a row of samples.jsonl, which any version or a user may have written.
-
+# A row of samples.jsonl may come from any version, or from a user.
 _TEXT, _LIST, _OBJECT, _INTEGER = (str, "a string"), (list, "a list"), (dict, "an object"), (int, "an integer")
 _REWARD = (int, float, NoneType), "a number or null"
 TYPES: dict[str, tuple[Any, str]] = {
@@ -433,7 +430,7 @@ TYPES: dict[str, tuple[Any, str]] = {
     "selected": (bool, "true or false"),
     "retry": (bool, "true or false"),
     "example_ids": _LIST,
-    "branched_at": (int, "an integer"),
+    "branched_at": _INTEGER,
 }
 """For each key, the types of its value and their name in errors."""
 
@@ -511,22 +508,22 @@ def _verdicts(stored: Any) -> Verdicts:
     return [verdict for verdict in objects if verdict.keys() >= {"criterion", "weight", "met"}]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Statistics by prompt. A prompt counts as one independent observation, however often an evaluation repeats it.
-
 Score = Callable[[Sample], float | None]
 
 
-def unit_of(sample: Sample) -> Hashable:
-    """Return a key for a sample's prompt. Each episode gets a unique key, since its environment can hide state."""
+def observation_key(sample: Sample) -> Hashable:
+    """Return a key for a sample's prompt. Statistics count samples with the same key as one independent observation.
+
+    Each episode gets a unique key, since its environment can hide state.
+    """
     messages = sample.prompt.messages
     return spelling_key(messages) if messages and sample.episode is None else object()
 
 
 def per_prompt(samples: Iterable[Sample], score: Score) -> list[float]:
     """Return one value for each distinct prompt with a score. The values have the same mean as the scores."""
-    scored = [(unit_of(sample), value) for sample in samples if (value := score(sample)) is not None]
-    return value_per_cluster(scored)
+    scored = ((sample, score(sample)) for sample in samples)
+    return value_per_cluster([(observation_key(sample), value) for sample, value in scored if value is not None])
 
 
 def differences_per_prompt(pairs: Iterable[tuple[Sample, Sample]], score: Score) -> list[float]:
@@ -535,19 +532,19 @@ def differences_per_prompt(pairs: Iterable[tuple[Sample, Sample]], score: Score)
     for before, after in pairs:
         old, new = score(before), score(after)
         if old is not None and new is not None and not math.isnan(new - old):
-            differences.append((unit_of(before), new - old))
+            differences.append((observation_key(before), new - old))
     return difference_per_prompt(differences)
 
 
 def accuracy_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
     """Estimate the 95% interval of the accuracy; None without verdicts."""
-    verdicts = [(unit_of(sample), sample.correct) for sample in samples if sample.correct is not None]
+    verdicts = [(observation_key(sample), sample.correct) for sample in samples if sample.correct is not None]
     return share_interval(verdicts) if verdicts else None
 
 
 def reward_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
     """Estimate the 95% interval of the mean reward: Wilson's for a binary reward, else a bootstrap."""
-    rewards = [(unit_of(sample), sample.reward) for sample in samples if sample.reward is not None]
+    rewards = [(observation_key(sample), sample.reward) for sample in samples if sample.reward is not None]
     levels, by_prompt = {reward for _, reward in rewards}, value_per_cluster(rewards)
     if len(by_prompt) < MIN_PAIRS or len(levels) != 2:
         return mean_interval(by_prompt)

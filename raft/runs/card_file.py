@@ -13,7 +13,7 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from raft.core.precision import EXACT
+from raft.core.model_identity import EXACT
 from raft.core.terminal import note
 from raft.core.text_files import entries
 from raft.runs.files import write_text

@@ -14,7 +14,7 @@ import xxhash
 
 import raft
 from raft.core import distributed
-from raft.core.errors import UserError, place
+from raft.core.errors import UserError, describe_rank
 from raft.core.text_files import entries
 from raft.runs.files import existing_part
 from raft.runs.run_directory import TRIAL, package_versions
@@ -39,7 +39,7 @@ def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
     refuse_difference(settings, other_setting)
     _check_shared(run)
     distributed.barrier()
-    clocks = distributed.all_gather((time.time(), place()))
+    clocks = distributed.all_gather((time.time(), describe_rank()))
     (min_time, earliest), (max_time, latest) = min(clocks), max(clocks)
     if distributed.is_main() and max_time - min_time > MAX_CLOCK_DIFFERENCE:  # no result depends on the time
         print(f"warning: the clocks of {earliest} and {latest} differ by {max_time - min_time:.0f} seconds")
@@ -56,7 +56,7 @@ def refuse_difference(values: Mapping[str, Any], describe: Callable[[str, Any, A
         values: of this rank.
         describe: (name, value of rank 0, other value, place of the other rank) -> the error.
     """
-    (expected, _), *others = distributed.all_gather((dict(values), place()))
+    (expected, _), *others = distributed.all_gather((dict(values), describe_rank()))
     for actual, where in others:
         for name in {**expected, **actual}:
             if expected.get(name) != actual.get(name):
@@ -94,7 +94,7 @@ def _check_shared(run: Path) -> None:
         while not (is_visible := (parent / name).exists()) and time.monotonic() < deadline:
             time.sleep(0.1)
         # The places of the ranks that do not see the file.
-        ranks = [where for sees, where in distributed.all_gather((is_visible, place())) if not sees]
+        ranks = [where for sees, where in distributed.all_gather((is_visible, describe_rank())) if not sees]
     if ranks:
         raise UserError(
             f"--output_dir: {run} is not shared: {ranks[0]} does not see the files of rank 0 there. Choose a directory "

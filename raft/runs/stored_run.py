@@ -14,12 +14,12 @@ from typing import Any, Literal
 import xxhash
 
 from raft.core import origins
+from raft.core.config_files import KeyPath, flattened, load_yaml, load_yaml_with_lines, with_callers_paths
 from raft.core.errors import UserError
 from raft.core.model_identity import Reference, places_of, warn_of_change
 from raft.core.resources import located
-from raft.core.shared_files import flattened, with_callers_paths
 from raft.core.terminal import warn_once
-from raft.core.text_files import KeyPath, entries, load_yaml, load_yaml_with_lines
+from raft.core.text_files import entries
 from raft.runs import upgrade
 
 # ------------------------------------------------------------------ place

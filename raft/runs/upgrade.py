@@ -21,11 +21,11 @@ from pathlib import Path
 from typing import Any, Literal
 
 from raft.core import text_files
+from raft.core.config_files import flattened, load_yaml
 from raft.core.errors import UserError
 from raft.core.origins import ORIGINS_KEY, is_of_run, recorded_names, restamped
 from raft.core.resources import FILES, PREFIX, ROOT, located
-from raft.core.shared_files import flattened
-from raft.core.text_files import entries, load_yaml
+from raft.core.text_files import entries
 from raft.runs.card_file import has_checksum, without_names
 from raft.runs.files import write_json, write_jsonl
 

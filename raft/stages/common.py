@@ -19,17 +19,17 @@ from raft.algorithms.loop.anchoring import KL_COEFFICIENT, describe_anchor
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.processes import check_processes
 from raft.algorithms.loop.time_limit import with_more_iterations
-from raft.core import distributed, gpu, signals
+from raft.core import devices, distributed, signals
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
+from raft.core.config_files import flattened
 from raft.core.deciding import decided, is_open, settings_of, with_defaults
+from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.origins import origin_of, with_derived
-from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
 from raft.core.resources import located
-from raft.core.shared_files import flattened
 from raft.core.terminal import warn_once
 from raft.data.chat import jinja_template
 from raft.engine.checkpoint import check_resumable
@@ -86,7 +86,7 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
 
     config = _resolve_settings(config, run)
     if distributed.is_main():
-        print(f"device: {gpu.describe(distributed.world_size())}; dtype: {config.model.dtype}")
+        print(f"device: {devices.describe(distributed.world_size())}; dtype: {config.model.dtype}")
         if run.resumes and (upgrading := upgrade.announcement(run.path)):
             print(upgrading)
         for line in unused_flags(config):

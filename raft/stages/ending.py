@@ -10,10 +10,10 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.config import StageConfig
+from raft.core.config_files import flattened
 from raft.core.errors import UserError
 from raft.core.optional_work import extra
 from raft.core.requirements import install_libraries
-from raft.core.shared_files import flattened
 from raft.engine.engine import Engine
 from raft.engine.export import try_saving
 from raft.engine.retention import after_final

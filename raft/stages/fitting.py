@@ -33,7 +33,7 @@ from raft.engine.settings import deepspeed_config
 from raft.models.adapter_loading import load_merged_config
 from raft.models.pretrained import is_encoder
 from raft.rollout.decoding.backend_config import refuse_for_vllm
-from raft.rollout.decoding.vllm_start import NATIVE, check_vllm
+from raft.rollout.decoding.vllm_process import NATIVE, check_vllm
 from raft.runs.run_directory import RunDirectory, environment
 from raft.runs.upgrade import ENVIRONMENT
 from raft.stages.planning.cache import remembering

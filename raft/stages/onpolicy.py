@@ -29,7 +29,7 @@ from raft.evaluation.run_warnings import held_out_warning, prompt_metrics, stall
 from raft.evaluation.unsolved import describe_unsolved, write_unsolved
 from raft.evaluation.verdict.costs import WhyWorse
 from raft.rewards.references import learned_sources
-from raft.rollout.decoding.vllm_start import shut_down_vllm
+from raft.rollout.decoding.vllm_process import shut_down_vllm
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal

@@ -29,8 +29,8 @@ from raft.engine.loop import rows_per_step
 from raft.engine.losses import evaluation_batches, micro_batches
 from raft.engine.sums import LossFn, Sums
 from raft.models.config_json import max_context_length
-from raft.rollout.decoding.generate import generate
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.native_backend import generate
+from raft.rollout.generation import SamplingParams
 from raft.stages.offline.checks import TOO_LARGE, Forgetting, fits_whole
 from raft.stages.sft_config import SFTConfig
 

@@ -13,7 +13,7 @@ from typing import Any
 from raft import __version__
 from raft.algorithms.loop.config import SamplingConfig
 from raft.core import distributed
-from raft.core.environment import growing_heap
+from raft.core.environment import without_full_gc
 from raft.core.model_identity import digest_of_origin
 from raft.core.optional_work import extra
 from raft.core.origins import is_given
@@ -206,7 +206,7 @@ class KeptTokens:
             self.path.unlink(missing_ok=True)
 
     def _read(self, key: str) -> Encoding | None:
-        with self.path.open("rb") as file, growing_heap():
+        with self.path.open("rb") as file, without_full_gc():
             header, counts = json.loads(file.readline()), Tally()
             if header["key"] != key:
                 return None

@@ -12,7 +12,7 @@ from benchmarks.same_run import differences
 from raft.algorithms.loop import branches as search_module
 from raft.algorithms.loop.branches import Search, SpecialTokens
 from raft.cli import main as cli
-from raft.rollout.parameters import Exit, SamplingParams
+from raft.rollout.generation import Exit, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers import model_sampler
 from raft.rollout.samples import Sample

@@ -16,8 +16,8 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.policy_gradient import PolicyGradient
 from raft.algorithms.raft import Raft
 from raft.cli.arguments import parse
+from raft.core.config_files import flattened
 from raft.core.errors import UserError
-from raft.core.shared_files import flattened
 from raft.rewards.builtin_rules import RULES, RuleRow
 from raft.runs.files import read_jsonl
 from tests.docs.test_architecture_examples import SCRIPTS

@@ -27,7 +27,7 @@ from raft.data.split import spread
 from raft.functional.selection import reward_above
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rewards.rewards import Scored
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl

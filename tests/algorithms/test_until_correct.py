@@ -8,7 +8,7 @@ import torch
 
 from benchmarks.same_run import differences
 from raft.cli import main as cli
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.algorithms.test_policy_gradient import LEAN, flags, rows_of, undrawn, weights  # noqa: F401
 from tests.conftest import run_raft

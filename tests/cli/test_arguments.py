@@ -10,8 +10,8 @@ from hypothesis import strategies as st
 
 from raft.cli.arguments import from_dict, help_text, parse
 from raft.core.argument import argument, to_dict, to_yaml
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError, did_you_mean
-from raft.core.text_files import load_yaml
 from raft.stages.sft_config import SFTConfig
 
 

@@ -14,7 +14,7 @@ from benchmarks.same_run import differences
 from raft.algorithms.loop.config import AlignConfig
 from raft.core.argument import with_flags
 from raft.core.config import TrainingConfig
-from raft.core.shared_files import flattened
+from raft.core.config_files import flattened
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import align, reward_modeling, sft
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig

@@ -9,7 +9,7 @@ from raft.cli.commands import COMMANDS
 from raft.cli.flags import schema_of
 from raft.cli.help import help_text
 from raft.core.argument import to_dict
-from raft.core.shared_files import flattened
+from raft.core.config_files import flattened
 
 SNAPSHOT = Path(__file__).with_name("defaults.txt")
 DATA = "--dataset_path rows.jsonl"

@@ -10,7 +10,7 @@ from raft.cli.commands import COMMANDS
 from raft.cli.flags import schema_of
 from raft.cli.help import flag_sections, help_text
 from raft.core.argument import to_dict
-from raft.core.shared_files import flattened
+from raft.core.config_files import flattened
 
 DOCS = Path(__file__).parents[2] / "docs"
 ADVICE = {  # the page and the heading whose table says which flags to set

@@ -16,10 +16,10 @@ from typing import Any
 import pytest
 
 from raft.cli import main as cli
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
 from raft.core.terminal import visible, without_passwords
-from raft.core.text_files import load_yaml
 from raft.data.loading import load_rows
 from raft.evaluation.onpolicy_summary import write_before_after
 from raft.rewards.remote_scorer import TOKEN_VARIABLE, RemoteSource, decode_request, decode_response, read_token

@@ -10,8 +10,8 @@ from raft.cli import migration_rules as rules
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
 from raft.cli.migrate import Translation, lines_of, translate
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
-from raft.core.text_files import load_yaml
 
 LLAMA_FACTORY = """
 model_name_or_path: meta-llama/Meta-Llama-3-8B-Instruct

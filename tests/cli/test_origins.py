@@ -22,9 +22,8 @@ from raft.commands.probe import write_settings
 from raft.commands.task_configs import EvaluateConfig, ProbeConfig
 from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, TrainingConfig
+from raft.core.config_files import flattened, load_yaml
 from raft.core.origins import given_settings, is_given, origin_of, with_derived
-from raft.core.shared_files import flattened
-from raft.core.text_files import load_yaml
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.sft_config import SFTConfig

@@ -11,8 +11,8 @@ from datasets import Dataset
 
 import raft
 from raft.core.config import ModelConfig
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
-from raft.core.text_files import load_yaml
 from raft.rewards.functions.loading import register, registered
 from raft.stages.sft_config import SFTConfig, SupervisedDataConfig
 from tests.conftest import SENTENCES, run_ranks, skip_curves

@@ -13,8 +13,8 @@ import yaml
 import raft
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
+from raft.core.config_files import flattened
 from raft.core.origins import _checksum, origin_of
-from raft.core.shared_files import flattened
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import dpo
 from tests.processes import ROOT

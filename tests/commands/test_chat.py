@@ -22,7 +22,7 @@ from raft.commands.model_configs import ChatConfig
 from raft.core.errors import UserError
 from raft.data.loading import load_rows
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.responder import Answer, load_responder
 from raft.rollout.samplers.saved_model import find_sources
 from raft.runs.files import read_jsonl

@@ -12,7 +12,7 @@ import raft
 from raft.cli.main import main
 from raft.data.chat.tool_calls import Call, schemas_of, with_calls
 from raft.data.rows import Row
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import prompt_of
 from raft.rollout.samplers.interface import TurnDraw, text_samples
 from raft.rollout.samplers.kinds import KINDS, SamplerOptions, load_sampler

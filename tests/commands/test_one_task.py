@@ -11,9 +11,9 @@ from transformers import AutoTokenizer
 
 import raft
 from raft.cli.main import main
+from raft.core.config_files import flattened
 from raft.core.errors import UserError
 from raft.core.resources import located
-from raft.core.shared_files import flattened
 from raft.rewards.sql.rule import Sql
 from raft.rollout.episodes.episodes import Episodes
 from raft.rollout.samplers.model_sampler import ModelSampler

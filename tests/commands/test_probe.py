@@ -10,8 +10,8 @@ from transformers import AutoConfig, AutoTokenizer
 
 import raft
 from raft.cli.main import main
+from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
-from raft.core.text_files import load_yaml
 from raft.evaluation import plots
 from raft.evaluation.probe import advice, report
 from raft.functional import selection

@@ -9,7 +9,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.other_programs.test_services import said, server  # noqa: F401

@@ -12,10 +12,10 @@ from torch.nn import functional
 
 from raft.cli.main import main
 from raft.commands import doctor
-from raft.core import distributed, environment, gpu
+from raft.core import devices, distributed, environment
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import import_deepspeed
-from raft.rollout.decoding.steps import HostSyncs
+from raft.rollout.decoding.decoders import HostSyncs
 from raft.stages.planning.activations import counting
 from tests.conftest import ROOT
 
@@ -40,14 +40,17 @@ def machine(tmp_path, monkeypatch):
     return install
 
 
-@pytest.mark.skipif(not torch.__version__.startswith(gpu.BUILDS[0].torch), reason="another torch has other builds")
+@pytest.mark.skipif(not torch.__version__.startswith(devices.BUILDS[0].torch), reason="another torch has other builds")
 def test_the_table_of_builds_is_that_of_the_pinned_torch():
-    assert f"\ntorch=={gpu.BUILDS[0].torch}" in (ROOT / "constraints.txt").read_text()
-    for build in gpu.BUILDS:
+    assert f"\ntorch=={devices.BUILDS[0].torch}" in (ROOT / "constraints.txt").read_text()
+    for build in devices.BUILDS:
         own = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{build.name[2:4]}.{build.name[4]}"]
         assert {machine: set(kernels) for machine, kernels in build.kernels.items()} == own
         for kernel, card in itertools.product({*itertools.chain(*own.values())}, torch.cuda.DEVICE_REQUIREMENT):
-            assert gpu.has_kernels([kernel], card) == (card in torch.cuda.DEVICE_REQUIREMENT[kernel]), (kernel, card)
+            assert devices.has_kernels([kernel], card) == (card in torch.cuda.DEVICE_REQUIREMENT[kernel]), (
+                kernel,
+                card,
+            )
 
 
 @pytest.mark.parametrize(
@@ -70,7 +73,7 @@ def test_the_table_of_builds_is_that_of_the_pinned_torch():
 )
 def test_the_scripts_learn_the_build_that_fits_without_any_package(machine, driver, cards, code, expected):
     machine(driver, *cards)
-    done = subprocess.run([sys.executable, "-S", "-m", "raft.core.gpu"], cwd=ROOT, capture_output=True, text=True)
+    done = subprocess.run([sys.executable, "-S", "-m", "raft.core.devices"], cwd=ROOT, capture_output=True, text=True)
     assert (done.returncode, (done.stdout + done.stderr).strip().partition(": choose")[0]) == (code, expected)
 
 
@@ -97,14 +100,14 @@ def test_the_advice_fits_an_environment_of_uv_with_vllm(machine, tmp_path, monke
     (tmp_path / "uv").touch(0o755)
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr("raft.core.requirements._version", lambda package: None)  # no pip
-    assert f"Run: uv pip install --python {sys.executable} " in gpu.problem()
-    assert " torch==2.14.0+cu126 " in gpu.problem()
+    assert f"Run: uv pip install --python {sys.executable} " in devices.problem()
+    assert " torch==2.14.0+cu126 " in devices.problem()
 
 
 def test_the_error_of_nvidia_smi_is_quoted(machine, tmp_path):
     machine("550.54.15", "8.0")
     (tmp_path / "nvidia-smi").write_text("#!/bin/sh\necho Driver/library version mismatch; exit 18\n")
-    assert gpu.problem().startswith('nvidia-smi fails with "Driver/library version mismatch".')
+    assert devices.problem().startswith('nvidia-smi fails with "Driver/library version mismatch".')
 
 
 @pytest.mark.parametrize(("order", "cards"), [("FASTEST_FIRST", (70, 89)), ("PCI_BUS_ID", (89,))])
@@ -114,24 +117,24 @@ def test_a_number_selects_a_card_only_in_the_order_of_nvidia_smi(machine, tmp_pa
     (tmp_path / "nvidia-smi").write_text(script)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setenv("CUDA_DEVICE_ORDER", order)
-    assert gpu.find_gpus().capabilities == cards
+    assert devices.find_gpus().capabilities == cards
 
 
 def test_a_hidden_gpu_is_no_fault(machine, monkeypatch):
     machine("550.54.15", "8.0")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
-    assert gpu.problem() is None
+    assert devices.problem() is None
 
 
 def test_without_nvidia_smi_the_kernel_module_names_the_driver(machine, tmp_path, monkeypatch):
     (file := tmp_path / "version").write_text(
         "NVRM version: NVIDIA UNIX x86_64 Kernel Module  535.104.05  Sat Aug 19\n"
     )
-    monkeypatch.setattr(gpu, "VERSION_FILE", file)
-    monkeypatch.setattr(gpu, "SIGNS", (str(file),))
+    monkeypatch.setattr(devices, "VERSION_FILE", file)
+    monkeypatch.setattr(devices, "SIGNS", (str(file),))
     monkeypatch.setattr("shutil.which", lambda name, path=None: None)
     monkeypatch.setattr("torch.version.cuda", None)
-    assert gpu.problem().endswith(f"is built without CUDA. Run: {sys.executable} -m pip install {CU126}")
+    assert devices.problem().endswith(f"is built without CUDA. Run: {sys.executable} -m pip install {CU126}")
 
 
 def test_only_torch_sends_deepspeed_to_the_cpu(machine, monkeypatch):
@@ -157,10 +160,10 @@ def with_card(monkeypatch, name, capability):
 def test_a_card_without_kernels_is_refused(machine, monkeypatch):
     machine("580.65.06", "7.0")
     with_card(monkeypatch, "L4", (8, 9))
-    gpu.check_usable()
+    devices.check_usable()
     with_card(monkeypatch, "V100", (7, 0))
     with pytest.raises(UserError, match=r"has no kernels for the V100\. Run: .*\+cu126"):
-        gpu.check_usable()
+        devices.check_usable()
 
 
 def test_a_card_that_another_process_holds_is_refused_and_a_rank_opens_only_its_own(machine, monkeypatch):
@@ -173,10 +176,10 @@ def test_a_card_that_another_process_holds_is_refused_and_a_rank_opens_only_its_
     monkeypatch.setattr(torch.cuda, "mem_get_info", memory)
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "2")
     monkeypatch.setenv("LOCAL_RANK", "0")
-    gpu.check_usable()
+    devices.check_usable()
     monkeypatch.setenv("LOCAL_RANK", "1")
     with pytest.raises(UserError, match=r"GPU 1 .*busy or unavailable\).*nvidia-smi.*CUDA_VISIBLE_DEVICES"):
-        gpu.check_usable()
+        devices.check_usable()
     assert next(doctor._device()).status == "fail"
 
 

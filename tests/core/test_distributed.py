@@ -121,7 +121,7 @@ def counted(collective):
 
 c10d.all_gather, c10d.broadcast = counted(c10d.all_gather), counted(c10d.broadcast)
 values = ["a" * 5_000_000, None, "c" * 2_000_000]
-for all_gather in (distributed.all_gather, distributed.gather_aside()):
+for all_gather in (distributed.all_gather, distributed.make_background_gather()):
     assert all_gather(values[distributed.rank()]) == values
 print(sum(sizes))
 """

@@ -24,14 +24,14 @@ def test_huge_pages_are_the_default_only_without_a_gpu(has_gpu, given, expected,
 
 def test_garbage_is_collected_again_after_a_failed_import(monkeypatch):
     monkeypatch.setattr(gc, "freeze", lambda: None)
-    with pytest.raises(ImportError, match="enabled: False"), environment.lasting_objects():
+    with pytest.raises(ImportError, match="enabled: False"), environment.freezing_gc():
         raise ImportError(f"enabled: {gc.isenabled()}")
     assert gc.isenabled()
 
 
 @pytest.mark.skipif(not find_spec("triton"), reason="only torch for GPUs has Triton")
 def test_a_process_that_has_imported_triton_ends_silently():
-    script = "from raft.core.environment import lasting_objects\nwith lasting_objects():\n    import triton"
+    script = "from raft.core.environment import freezing_gc\nwith freezing_gc():\n    import triton"
     assert subprocess.run([sys.executable, "-c", script], capture_output=True, check=True).stderr == b""
 
 

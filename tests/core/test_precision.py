@@ -8,7 +8,7 @@ from raft.algorithms.loop.setup import micro_batches_per_step
 from raft.algorithms.registry import algorithm_of
 from raft.cli.arguments import parse
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
-from raft.core.precision import has_native_bf16, resolve_dtype
+from raft.core.devices import has_native_bf16, resolve_dtype
 from raft.engine.build import build_policy
 
 

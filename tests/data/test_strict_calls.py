@@ -10,9 +10,9 @@ import raft
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import UNREADABLE, Call, with_tools
 from raft.data.messages import PREFILL
-from raft.rollout.episodes.episodes import Playing
+from raft.rollout.episodes.episodes import RunningEpisode
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers.model_sampler import with_calls_read
+from raft.rollout.samplers.model_sampler import with_calls_parsed
 from raft.rollout.samples import Sample
 
 KINDS = {"port": {"type": "string"}, "days": {"type": "integer"}}
@@ -161,9 +161,9 @@ def test_a_prefill_is_the_start_of_a_turn_in_the_models_own_form(tiny_model, pre
     messages = (ASKED[0] | {PREFILL: prefill},)
     prompt = Prompt("0", messages, template.encode_prompt(messages), {}, prefill)
     sample = Sample(0, 0, prompt, text, template.tokenizer.encode(f"{text}<|im_end|>", add_special_tokens=False))
-    episode = Playing(prompt, None, [0], 0, 999)
-    episode.take(sample, template)
-    turns = [*episode.turns, *with_calls_read(sample, template).turns]
+    episode = RunningEpisode(prompt, None, [0], 0, 999)
+    episode.add_answer(sample, template)
+    turns = [*episode.turns, *with_calls_parsed(sample, template).turns]
     assert [turn.calls[0].name for turn in turns] == [name, name]
     tokens, _ = template.encode([*messages, episode.turns[0].as_message()])  # as for the episode of a teacher
     assert template.tokenizer.decode(tokens).count("<tool_call>") == 1

@@ -15,7 +15,7 @@ from raft.data.tokens.encoding import encode_rows
 from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.builtin_rules import Characters, Length, Regex
 from raft.rewards.rules.json_fields import Json
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import make_samples
 from raft.rollout.samples import Sample

@@ -14,7 +14,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raft.core.errors import UserError
-from raft.core.internals.of_deepspeed.resharding import copy_flat_range, reshard_stage_1_2, reshard_stage_3
+from raft.core.internals.deepspeed_checkpoints import copy_flat_range, reshard_stage_1_2, reshard_stage_3
 from raft.engine import checkpoint
 from raft.engine.checkpoint import (
     check_resumable,

@@ -14,7 +14,7 @@ from raft.models.adapter_loading import merged_weights
 from raft.models.auto import load_causal_lm
 from raft.models.classes import matching_stored_weights
 from raft.models.lora import attach
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests import families
 from tests.families import raft

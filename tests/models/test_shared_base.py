@@ -13,8 +13,8 @@ from safetensors.torch import load_file, save_file
 from torch import nn
 
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
+from raft.core.devices import Dtype, StoredDtype
 from raft.core.errors import UserError
-from raft.core.precision import Dtype, StoredDtype
 from raft.data.tokens.batching import padded
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.build import build_policy

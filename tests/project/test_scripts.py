@@ -53,7 +53,7 @@ case "$1 $2 $3" in
             mkdir -p "${0%/bin/python}/lib/python3.14/site-packages/${4/==/-}.dist-info"
         fi
         if [[ "$*" == *" -e "* ]]; then touch "${0%/python}/raft" && rm -f "${0%/python}/emptied"; fi ;;
-    "-m raft.core.gpu "*) echo "${BUILD:-}"; [ "${BUILD:-}" != none ] ;;
+    "-m raft.core.devices "*) echo "${BUILD:-}"; [ "${BUILD:-}" != none ] ;;
     "-m raft "*)
         printf '%s\\0' "${@:3}" >"$RECORD"
         echo "threads ${OMP_NUM_THREADS:-unset}" >>"$LOG" ;;

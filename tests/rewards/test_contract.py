@@ -38,7 +38,9 @@ def test_round_trip(tmp_path: Path) -> None:
 
 
 def test_contract_of_a_model_on_the_hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raft.core.hub.file_of", lambda model, name, **_: {"me/reward": tmp_path / name}.get(model))
+    monkeypatch.setattr(
+        "raft.core.hub.download_file", lambda model, name, **_: {"me/reward": tmp_path / name}.get(model)
+    )
     RewardContract(max_length=99).save(tmp_path)
     assert RewardContract.load("me/reward") == RewardContract(max_length=99)
     assert RewardContract.load("me/other") is None

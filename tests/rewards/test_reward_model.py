@@ -8,8 +8,8 @@ import pytest
 import torch
 from transformers import AutoModelForSequenceClassification, AutoTokenizer, LlamaModel
 
+from raft.core.devices import Dtype
 from raft.core.errors import UserError
-from raft.core.precision import Dtype
 from raft.data.tokens.encoding import encode_scored
 from raft.models.scoring import ScoringModel
 from raft.rewards.models.contract import RewardContract

@@ -22,11 +22,11 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models.adapter_loading import merged_weights
 from raft.models.lora import attach
-from raft.rollout.decoding.backend import Backend, NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.native_backend import Backend, NativeBackend, load_backend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.vllm_start import shut_down_vllm
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.decoding.vllm_process import shut_down_vllm
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.runs.journal import Journal, use_journal
 from tests.conftest import build_tokenizer
 from tests.rollout import fake_vllm

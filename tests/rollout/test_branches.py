@@ -7,9 +7,9 @@ import torch
 from torch.nn.utils.rnn import pad_sequence
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding import native_backend as sampler
 from raft.rollout.decoding.shared_prompts import BranchingDecoder
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 
 PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
 LENGTH = 12

@@ -8,9 +8,9 @@ import torch
 from raft.core.config import ModelConfig
 from raft.models.auto import load_causal_lm
 from raft.models.tokenizer import load_tokenizer
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from tests import families
 
 BEGINNING = [5 + 7 * i % 90 for i in range(200)]
@@ -64,8 +64,8 @@ def test_a_window_that_no_text_reaches_is_full_attention(family, window, tmp_pat
     assert_greedy(model, responses)
     assert sampled(model, backend, batch_size=8)[0] == responses
     with backend.sampling_from(nullcontext(model)):
-        has_slots = backend._streams_up_to(203 + 5)
-        assert not backend.has_slots_for_episodes()
+        has_slots = backend.streams(203 + 5)
+        assert not backend.streams()
     assert has_slots == (window == 208 and family != "Gemma 4 (text)")  # its layers have heads of two sizes
 
 

@@ -13,8 +13,8 @@ from raft.core.internals import of_torch
 from raft.core.memory import resident_memory
 from raft.functional.sampling import draw_tokens
 from raft.rollout.decoding import prefill, shared_prompts
-from raft.rollout.decoding.backend import NativeBackend
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.generation import SamplingParams
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.data.chat.markup import end_tokens, markup_of
-from raft.rollout.decoding.generate import generate, response_texts
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.native_backend import generate
+from raft.rollout.generation import SamplingParams, response_texts
 
 END_OF_TEXT, IM_START, IM_END = 0, 1, 2
 

@@ -13,7 +13,7 @@ from transformers import (
     LlamaForCausalLM,
 )
 
-from raft.rollout.decoding.steps import has_usual_heads
+from raft.rollout.decoding.decoders import has_usual_heads
 from tests.conftest import NEWER_TRANSFORMERS
 
 SHAPE: dict[str, Any] = {"vocab_size": 32, "hidden_size": 32, "num_hidden_layers": 2, "num_attention_heads": 4}

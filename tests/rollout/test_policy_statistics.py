@@ -17,9 +17,9 @@ from raft.data.tokens.batching import padded
 from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import perplexity, policy_statistics, reference_policy
 from raft.models.lora import attach
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from tests.conftest import build_model
 
 ROWS = [

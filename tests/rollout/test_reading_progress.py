@@ -8,9 +8,9 @@ import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.core import distributed, progress
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.runs.journal import Journal, use_journal
 from tests.rollout.test_turn_slots import play, policy  # noqa: F401
 

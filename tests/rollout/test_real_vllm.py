@@ -16,11 +16,11 @@ from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
 from raft.core.config import ModelConfig
-from raft.rollout.decoding.backend import load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.native_backend import load_backend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.vllm_start import shut_down_vllm
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.vllm_process import shut_down_vllm
+from raft.rollout.generation import SamplingParams
 from tests.rollout.fake_vllm import settings_of_process
 from tests.rollout.test_backends import HAS_VLLM, directories, greedy, models, tokenizer  # noqa: F401
 

@@ -10,9 +10,9 @@ from raft.models.auto import load_causal_lm
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
 from raft.models.tokenizer import load_tokenizer
-from raft.rollout.decoding import generate as sampler
-from raft.rollout.decoding import other_decoders
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding import decoders
+from raft.rollout.decoding import native_backend as sampler
+from raft.rollout.generation import SamplingParams
 from tests import families
 
 PROMPTS, ROWS, LIMITS = [[5, 6, 7], [*range(10, 40)], [9, 8, 7, 6], [30, 31, 32]], [0, 1, 1, 2, 3], [6, 1, 2, 4, 6]
@@ -33,10 +33,10 @@ def last_logits(model, ids):
 @pytest.mark.parametrize("family", ["LFM2", "Qwen3.5", "Qwen3-Next", "Granite 4", "Nemotron-H", "Mamba"])
 def test_batches_equal_single_texts(family, tmp_path, monkeypatch):
     model, tokenizer = load(family, tmp_path)
-    assert other_decoders.decoder_kind(model) is other_decoders.JoinedDecoder
+    assert decoders.decoder_kind(model) is decoders.JoinedDecoder
     greedy = SamplingParams(temperature=0.0, max_tokens=6)
     results = []
-    for kind in (other_decoders.JoinedDecoder, other_decoders.GroupedDecoder, other_decoders.UncachedDecoder):
+    for kind in (decoders.JoinedDecoder, decoders.GroupedDecoder, decoders.UncachedDecoder):
         monkeypatch.setattr(sampler, "decoder_kind", lambda model, kind=kind: kind)
         results.append(sampler.generate(model, PROMPTS, ROWS, torch.zeros(5, 6), greedy, tokenizer, limits=LIMITS))
     assert results[0] == results[1] == results[2]
@@ -51,8 +51,8 @@ def test_batches_equal_single_texts(family, tmp_path, monkeypatch):
 
 def test_a_cache_that_gives_other_logits_is_not_used(tmp_path, monkeypatch, capsys):
     model, _ = load("LFM2", tmp_path)
-    monkeypatch.setattr(other_decoders, "cache_argument", lambda model, cache: {})
-    assert other_decoders.decoder_kind(model) is other_decoders.UncachedDecoder
+    monkeypatch.setattr(decoders, "cache_argument", lambda model, cache: {})
+    assert decoders.decoder_kind(model) is decoders.UncachedDecoder
     assert "without a cache" in capsys.readouterr().err
 
 

@@ -11,7 +11,7 @@ from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate
 from raft.models.config_json import max_context_length
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.responder import Responder, fit, load_responder, load_template
 from raft.rollout.samplers.saved_model import find_sources, read_config, sampler_names, short_names
 from tests.adapters import build_adapter

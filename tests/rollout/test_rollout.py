@@ -14,10 +14,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, LlamaConfig
 from raft.data.tokens.batching import padded
 from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import response_logprobs, target_logits
-from raft.rollout.decoding import generate as sampler
-from raft.rollout.decoding.backend import NativeBackend
-from raft.rollout.decoding.rollout import default_rollout_batch_size, plan_chunks, rollout
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.decoding.capacity import default_rollout_batch_size
+from raft.rollout.decoding.native_backend import NativeBackend, generate
+from raft.rollout.decoding.rollout import plan_chunks, rollout
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import make_samples
 from tests.conftest import run_ranks
@@ -30,9 +30,9 @@ from functools import cache
 from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core import distributed
 from contextlib import nullcontext
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.generate import SamplingParams
+from raft.rollout.decoding.native_backend import SamplingParams
 
 TEXTS = ["Hello", "Bread needs flour, water, salt and time", "dog runs", "I cannot", "the lazy dog jumps over it"]
 
@@ -193,7 +193,7 @@ class Repeats:
 
 def test_every_response_belongs_to_its_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
     sampler = Repeats()
-    monkeypatch.setattr("raft.rollout.decoding.backend.generate", sampler)
+    monkeypatch.setattr("raft.rollout.decoding.native_backend.generate", sampler)
     prompts = [[i] * length for i, length in enumerate([3, 8, 1, 8, 5, 2, 2])]
     found = rollout(
         NativeBackend(None), prompts, num_samples=3, sampling=SamplingParams(max_tokens=6), rollout_batch_size=4,
@@ -231,9 +231,9 @@ def test_a_chunk_is_halved_on_oom_with_the_same_samples(
     def small(model: Any, prompts: Any, rows: Any, *others: Any, **options: Any) -> list[GeneratedResponse]:
         if len(rows) > 4:
             raise torch.OutOfMemoryError("CUDA out of memory")
-        return sampler.generate(model, prompts, rows, *others, **options)
+        return generate(model, prompts, rows, *others, **options)
 
-    monkeypatch.setattr("raft.rollout.decoding.backend.generate", small)
+    monkeypatch.setattr("raft.rollout.decoding.native_backend.generate", small)
     assert draw() == expected
     assert "out of memory with 9 responses per batch; retrying with 5" in capsys.readouterr().err
 

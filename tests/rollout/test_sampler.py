@@ -11,12 +11,12 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core.errors import UserError
 from raft.data.tokens.prefix_tree import prefix_tree
 from raft.models.kv_cache import is_plain_kv
-from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding import native_backend as sampler
 from raft.rollout.decoding import prefill
-from raft.rollout.decoding.generate import generate, response_texts
+from raft.rollout.decoding.decoders import CudaGraphDecoder, CudaGraphs, EagerDecoder
+from raft.rollout.decoding.native_backend import generate
 from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
-from raft.rollout.decoding.steps import CudaGraphDecoder, CudaGraphs, EagerDecoder
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.generation import GeneratedResponse, SamplingParams, response_texts
 
 Loaded = tuple[Any, Any]
 TEXTS = ["Hello", "Bread needs flour, water, salt and time. Bake it until it is brown.", "dog runs", "I cannot help"]
@@ -84,7 +84,7 @@ def test_packed_prompts_give_the_same_responses(talkative: Loaded, monkeypatch: 
         lambda module, args, kwargs: shapes.append(tuple(kwargs["input_ids"].shape)), with_kwargs=True
     )
     for packs in (True, False):
-        monkeypatch.setattr(prefill, "packs", lambda *_, packs=packs: packs)
+        monkeypatch.setattr(prefill, "can_pack", lambda *_, packs=packs: packs)
         found.append(draw(talkative, prompts, rows, numbers))
     handle.remove()
     assert found[0] == found[1]
@@ -485,4 +485,4 @@ def test_non_finite_logits_end_sampling_with_an_error(
 @pytest.fixture(autouse=True)
 def _no_probe(monkeypatch):
     """These tests count and script forward passes, and their models all have a KV cache."""
-    monkeypatch.setattr("raft.rollout.decoding.generate.has_kv_cache", lambda model: True)
+    monkeypatch.setattr("raft.rollout.decoding.native_backend.has_kv_cache", lambda model: True)

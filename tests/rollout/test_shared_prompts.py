@@ -5,10 +5,10 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.rollout.decoding import shared_prompts
-from raft.rollout.decoding.generate import generate
+from raft.rollout.decoding.native_backend import generate
 from raft.rollout.decoding.prefill import prefill
 from raft.rollout.decoding.shared_prompts import SharedPromptDecoder, can_share_prompts
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 
 PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
 

@@ -13,12 +13,11 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core import signals
 from raft.core.config import ModelConfig
 from raft.rollout.decoding import shared_prompts, slots
-from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.generate import uniforms_of
+from raft.rollout.decoding.native_backend import NativeBackend, load_backend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.vllm_start import VLLM
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.vllm_process import VLLM
+from raft.rollout.generation import SamplingParams, uniforms_of
 from raft.runs.journal import Journal, use_journal
 from tests.rollout import fake_vllm
 

@@ -7,10 +7,10 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Phi3Config, Phi3ForCausalLM
 
-from raft.rollout.decoding import generate
-from raft.rollout.decoding.backend import NativeBackend
-from raft.rollout.decoding.steps import CudaGraphs
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding import native_backend
+from raft.rollout.decoding.decoders import CudaGraphs
+from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.generation import SamplingParams
 
 
 def sample(model, tokenizer, prompts, sampling, num_slots=None):
@@ -35,7 +35,7 @@ def test_a_retry_has_the_memory_of_the_batch_that_failed(num_slots, tiny_model, 
             raise torch.OutOfMemoryError
 
     monkeypatch.setattr(CudaGraphs, "allocate", allocating)
-    monkeypatch.setattr(generate, "can_graph", lambda *_: True)  # the buffers of a GPU
+    monkeypatch.setattr(native_backend, "can_graph", lambda *_: True)  # the buffers of a GPU
     model = AutoModelForCausalLM.from_pretrained(tiny_model).eval()
     model.register_forward_pre_hook(forward)
     prompts = [[5, 6, 7 + i] for i in range(64)]

@@ -5,9 +5,8 @@ from typing import Any
 import pytest
 from transformers import AutoTokenizer
 
-from raft.rollout.decoding.generate import response_texts
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
-from raft.rollout.samplers.model_sampler import TextStream
+from raft.rollout.generation import GeneratedResponse, SamplingParams, response_texts
+from raft.rollout.samplers.model_sampler import TextStream, rest_of
 
 
 @pytest.fixture(scope="module")
@@ -16,7 +15,7 @@ def tokenizer(tiny_model: str) -> Any:
 
 
 def stream(tokenizer: Any, text: str, stop: tuple[str, ...] = (), reason: Any = "eos") -> tuple[list[str], str, str]:
-    """The pieces before ``finish``, all pieces joined, and the text of the full response."""
+    """The streamed pieces, these joined with the rest that follows at the end, and the text of the full response."""
     tokens = tokenizer(text).input_ids
     pieces: list[str] = []
     found = TextStream(tokenizer, stop, pieces.append)
@@ -24,8 +23,7 @@ def stream(tokenizer: Any, text: str, stop: tuple[str, ...] = (), reason: Any = 
         found.add(token)
     before = list(pieces)
     whole = response_texts(GeneratedResponse(tokens, reason), SamplingParams(stop=stop), tokenizer)[0]
-    found.finish(whole)
-    return before, "".join(pieces), whole
+    return before, found.shown + rest_of(whole, found.shown), whole
 
 
 @pytest.mark.parametrize(
@@ -82,5 +80,4 @@ def test_text_that_a_tokenizer_revises_is_not_taken_back() -> None:
     for token in ("so", " .", " What"):
         found.add(token)
     assert pieces == ["so", " ."]
-    found.finish("so. What")
-    assert pieces == ["so", " .", ". What"]
+    assert rest_of("so. What", found.shown) == ". What"

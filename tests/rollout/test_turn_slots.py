@@ -9,15 +9,15 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.data.chat.templates import ConversationTemplate
 from raft.rewards.functions.loading import register
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.slots import Slots
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.config import ActingConfig
-from raft.rollout.episodes.episodes import acting
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.runs.journal import Journal, use_journal
 
 
@@ -37,8 +37,8 @@ def three_turns(messages, number):
 
 def play(policy, slots, reply=three_turns, on_ended=None):
     template, model = policy
-    live = LiveModel(Running(NativeBackend(template.tokenizer), slots), lambda: nullcontext(model), 10**6)
-    sampler = acting(ModelSampler(template, live), Agent(ActingConfig(reply=register(reply), max_turns=8)))
+    live = LiveModel(ReadyBackend(NativeBackend(template.tokenizer), slots), lambda: nullcontext(model), 10**6)
+    sampler = with_episodes(ModelSampler(template, live), Agent(ActingConfig(reply=register(reply), max_turns=8)))
     prompts = [Prompt("", ({"role": "user", "content": f"Question {i}"},), [], {"number": i}) for i in range(5)]
     params, draw = SamplingParams(max_tokens=400, stop=("e", "o")), Draw(on_ended=on_ended)
     return sampler.sample([one.encoded(template) for one in prompts], 2, params, draw)
@@ -59,7 +59,7 @@ def counted(policy, slots):
 def in_rounds(policy):
     """The same for a backend without such slots, which reads every turn with all turns before it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NativeBackend, "has_slots_for_episodes", lambda backend: False)
+        patch.setattr(NativeBackend, "streams", lambda backend: False)
         return counted(policy, 16)
 
 

@@ -17,9 +17,9 @@ from safetensors.torch import load_file
 
 from raft.algorithms.loop import sampler_setup, setup
 from raft.cli.main import main
-from raft.core.gpu import BUILDS
+from raft.core.devices import BUILDS
 from raft.rollout.decoding import backend_config
-from raft.rollout.decoding.vllm_start import shut_down_vllm
+from raft.rollout.decoding.vllm_process import shut_down_vllm
 from raft.rollout.samplers import saved_model
 from tests.conftest import ROOT
 from tests.rollout import fake_vllm

@@ -18,8 +18,8 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.cli.arguments import parse
 from raft.cli.main import main
 from raft.core import hub
+from raft.core.config_files import flattened
 from raft.core.errors import UserError
-from raft.core.shared_files import flattened
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.processes import ROOT, Forked
 from tests.releases.layouts import make

@@ -77,7 +77,7 @@ def prepare_defaults() -> None:
     import torch
 
     from raft.algorithms.loop import sampler_setup
-    from raft.rollout.decoding.backend import NativeBackend
+    from raft.rollout.decoding.native_backend import NativeBackend
     from tests.rollout import fake_vllm
     from tests.second_device.doctor import LASTING
     from tests.second_device.places import counts, device, state

@@ -18,7 +18,7 @@ from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
 
-from raft.core.environment import lasting_objects
+from raft.core.environment import freezing_gc
 from tests.processes import spare_time
 from tests.second_device import doctor
 from tests.second_device.cases import AFTER_A_TRIAL, CASES, prepare_defaults
@@ -137,7 +137,7 @@ def prepare_later_cases() -> None:
     """Import DeepSpeed, and let it find out which of its ops this machine can compile."""
     import deepspeed
 
-    from raft.core.internals.of_deepspeed.importing import import_muon_uncompiled
+    from raft.core.internals.of_deepspeed import import_muon_uncompiled
 
     assert deepspeed.ops.__compatible_ops__
     import_muon_uncompiled()
@@ -152,14 +152,14 @@ def main(model: str, folder: str, *chosen: str) -> None:
     # A new process is slow until it has filled its caches. But ranks that fail wait, and the doctor's patches last.
     # A chat must do without the process group of a training.
     alone = [name for name in names if ALL_CASES[name].num_ranks > 1 or name in (*doctor.CASES, "chat")]
-    with lasting_objects():
+    with freezing_gc():
         install()
         prepare_first_case()
     run_planted(Path(folder))
     for card_name in CARDS:
         together = [name for name in names if name not in alone and card_name in ALL_CASES[name].cards]
         launch(together, card_name, model, Path(folder))
-    with lasting_objects():
+    with freezing_gc():
         prepare_later_cases()
     for name in alone:
         for card_name in ALL_CASES[name].cards:

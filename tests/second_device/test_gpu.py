@@ -17,9 +17,9 @@ from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
-from raft.rollout.decoding import generate as sampler
-from raft.rollout.decoding.steps import CudaGraphs
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding import native_backend as sampler
+from raft.rollout.decoding.decoders import CudaGraphs
+from raft.rollout.generation import SamplingParams
 from tests.conftest import build_tokenizer
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU, or RAFT_TEST_GPU is not 1")

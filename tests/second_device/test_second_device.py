@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from raft.cli.main import main
-from raft.core.gpu import BUILDS
+from raft.core.devices import BUILDS
 from tests.conftest import ROOT, skip_reports
 from tests.second_device import doctor
 from tests.second_device.cases import BOTH, CASES, TRIAL, write_data, write_models

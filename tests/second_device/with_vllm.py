@@ -10,9 +10,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.rollout.decoding import vllm_backend
-from raft.rollout.decoding.backend import load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.native_backend import load_backend
+from raft.rollout.generation import SamplingParams
 from tests.rollout import fake_vllm
 from tests.second_device.installation import install
 from tests.second_device.places import refusals

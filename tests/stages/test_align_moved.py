@@ -7,7 +7,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from raft.core.text_files import load_yaml
+from raft.core.config_files import load_yaml
 from raft.runs.files import read_jsonl
 from tests.conftest import run_ranks
 
@@ -17,7 +17,7 @@ from raft.cli import main as cli
 from raft.core import distributed
 from raft.evaluation import curves
 from raft.evaluation.page import page
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.run_directory import RunDirectory
 
 curves.draw_align_curves, page.write_page = (lambda directory, **_: None), (lambda runs: None)

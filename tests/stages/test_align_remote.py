@@ -17,7 +17,7 @@ import pytest
 from benchmarks.same_run import differences
 from raft.cli import main as cli
 from raft.core import http_client
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_reports
 from tests.rewards.sources import Answer, Gone, by_length, server, slowly

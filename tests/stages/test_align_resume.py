@@ -24,8 +24,8 @@ from raft.cli import main as cli
 from raft.engine.engine import Engine
 from raft.rewards.config import DEFAULT_MODEL
 from raft.rewards.models import reward_model
-from raft.rollout.decoding import backend
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding import native_backend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl
 from tests.conftest import skip_curves
 from tests.engine.test_checkpoint import complete_checkpoints
@@ -433,7 +433,7 @@ def test_batches_are_halved_when_memory_runs_out(
 
         return original(once, num_rows, **options)
 
-    counted(monkeypatch, backend, "generate", 1 + 2, exhaust)  # the first call is for the held-out responses
+    counted(monkeypatch, native_backend, "generate", 1 + 2, exhaust)  # the first call is for the held-out responses
     monkeypatch.setattr(reward_model, "halve_on_oom", halve_on_oom)
     assert run() == 0
     said = capfd.readouterr().err

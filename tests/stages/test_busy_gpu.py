@@ -17,7 +17,7 @@ from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.stopping import decide
 from raft.core.errors import UserError
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.capacity import Room, num_slots, slot_bytes, with_vllm_memory
+from raft.rollout.decoding.capacity import GpuMemory, num_slots, slot_bytes, with_vllm_memory
 from raft.stages import onpolicy
 from raft.stages.planning.activations import counting
 from tests.rollout import fake_vllm
@@ -46,7 +46,7 @@ def test_slots_follow_the_free_memory(seven_billion):
     assert slot == 57344 * (4096 + 1024) + 40 * 151936
 
     def slots(total, held, num_processes=1, num_samples=4096):
-        room = Room(total * GIB, held * GIB)
+        room = GpuMemory(total * GIB, held * GIB)
         return num_slots(seven_billion, room, slot, num_samples=num_samples, num_processes=num_processes)
 
     assert slots(80, 15) == slots(80, 15, 8) == 160  # 49 GiB hold 175, and a graph takes multiples of 32
@@ -58,7 +58,7 @@ def test_slots_follow_the_free_memory(seven_billion):
 
 @pytest.mark.parametrize(("total", "held", "fraction"), [(80, 16, 0.6), (80, 60, 0.28), (16, 15, 0.9)])
 def test_vllm_gets_the_spare_memory_and_room_for_its_weights(seven_billion, total, held, fraction):
-    room = Room(total * GIB, held * GIB)
+    room = GpuMemory(total * GIB, held * GIB)
     for flag, expected in ((None, fraction), (0.5, 0.5)):
         backend = with_vllm_memory(BackendConfig(vllm_gpu_memory_utilization=flag), room, seven_billion, torch.bfloat16)
         assert backend.vllm_gpu_memory_utilization == expected
@@ -70,12 +70,12 @@ def recorded(group, name):
 
 def test_a_run_prints_its_slots_and_keeps_them_when_it_resumes_with_more_memory(monkeypatch, capsys):
     monkeypatch.setattr(sampler_setup, "slot_bytes", lambda *_: GIB)
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: Room(10 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(10 * GIB, 2 * GIB))
     align(f"{ONE_STEP} --use_lora")
     line = "--inference_batch_size_per_device 6: a response needs 1024 MiB, and the GPU has 6.0 GiB to spare"
     assert line in capsys.readouterr().out
     assert recorded("backend", "merge_for_sampling") == "false", "the slots have taken all"
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: Room(80 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(80 * GIB, 2 * GIB))
     align(f"{ONE_STEP} --use_lora --resume", 2)
     assert recorded("sampling", "inference_batch_size_per_device") == 6
 
@@ -85,7 +85,7 @@ def test_auto_tries_vllm_for_a_small_model_if_the_run_is_long(num_iterations, is
     def stop(run):
         raise UserError("loaded")
 
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: Room(80 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(80 * GIB, 2 * GIB))
     monkeypatch.setattr(sampler_setup, "VLLM_FROM_TOKENS", 10_000)
     monkeypatch.setattr(sampler_setup, "find_spec", lambda name: True)
     monkeypatch.setattr(onpolicy, "started", stop)

@@ -8,7 +8,7 @@ import pytest
 
 import raft
 from raft.cli.main import main
-from raft.rollout.decoding import generate as sampler
+from raft.rollout.decoding import native_backend as sampler
 
 PACKAGE = Path(raft.__file__).parent
 

@@ -13,10 +13,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
 from raft.rewards.source import RewardSource
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.decoding.slots import Stream
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.runs.files import read_jsonl
 from tests.conftest import run_raft

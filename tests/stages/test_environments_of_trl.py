@@ -17,8 +17,8 @@ from raft.data.chat.served_tools import as_served
 from raft.rewards.functions.loading import register
 from raft.rollout.episodes.agent import Agent, check_calls
 from raft.rollout.episodes.config import ActingConfig
-from raft.rollout.episodes.episodes import acting
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw
 from raft.rollout.samples import Sample
@@ -43,7 +43,7 @@ class Caller:
 def results(calls=2, **flags):
     agent = Agent(ActingConfig(**flags))
     prompt = Prompt("", tuple(agent.equipped([{"role": "user", "content": "Q"}], {})), [], {})
-    samples = acting(Caller(calls), agent).sample([prompt], 4, SamplingParams(), Draw())
+    samples = with_episodes(Caller(calls), agent).sample([prompt], 4, SamplingParams(), Draw())
     return [turn.content for one in samples for turn in one.turns if turn.role == "tool"], samples
 
 

@@ -18,14 +18,14 @@ from raft.data.loading import load_rows
 from raft.data.tokens.encoding import encode_preferences, encode_rows, encode_scored_pairs
 from raft.examples.calculator import calc
 from raft.rewards.functions.loading import register
-from raft.rollout.decoding.backend import Backend
+from raft.rollout.decoding.native_backend import Backend
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.config import ActingConfig, schemas_for
-from raft.rollout.episodes.episodes import acting
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
 from tests.algorithms.test_policy_gradient import LEAN
@@ -88,7 +88,7 @@ class Script(Backend):
 def play(template, *turns, tool=calc, budget=500, count=1, **flags):
     agent, policy = Agent(ActingConfig([register(tool)], **flags)), Script(template, *turns)
     messages = agent.equipped(TURNS[:1], {})
-    sampler = acting(ModelSampler(template, LiveModel(Running(policy, count), nullcontext, 10**9)), agent)
+    sampler = with_episodes(ModelSampler(template, LiveModel(ReadyBackend(policy, count), nullcontext, 10**9)), agent)
     prompt = Prompt("", messages, [], {}).encoded(template)
     return sampler.sample([prompt], count, SamplingParams(max_tokens=budget), Draw())[0], policy
 

@@ -17,7 +17,7 @@ from raft.core import memory
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.terminal import start_command
 from raft.engine import build
-from raft.rollout.decoding.capacity import Room
+from raft.rollout.decoding.capacity import GpuMemory
 from raft.stages.planning import cache
 from raft.stages.planning import memory as estimate
 from tests.stages.test_fitting import LEANEST, LOOP, NOTHING, chosen, gpu_of, plan, raft  # noqa: F401
@@ -95,7 +95,7 @@ def test_unified_memory_is_what_the_host_has_free_and_is_not_offloaded(machine, 
         return json.loads(capsys.readouterr().out)["chosen"]["deepspeed"]
 
     machine(1, host=20, is_integrated=True)  # CUDA counts the page cache as used
-    assert Room.measured() == Room(total=24 * GIB, held=4 * GIB)
+    assert GpuMemory.measured() == GpuMemory(total=24 * GIB, held=4 * GIB)
     machine(9.5, host=9.5)
     assert chosen_stage() == "raft:zero2_offload"
     machine(9.5, host=9.5, is_integrated=True)

@@ -15,7 +15,7 @@ from raft.algorithms.loop.setup import micro_batches_per_step
 from raft.algorithms.registry import algorithm_of
 from raft.cli.arguments import parse
 from raft.cli.main import main
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 
 CODE = """

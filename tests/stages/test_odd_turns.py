@@ -27,11 +27,11 @@ from raft.rewards.functions.loading import register
 from raft.rewards.models.pair_reader import PairReader
 from raft.rollout.episodes.agent import Agent, check_calls
 from raft.rollout.episodes.config import ActingConfig
-from raft.rollout.episodes.episodes import acting
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.stages.test_episodes import CALL, END, ROW, TURNS, Script
 
@@ -75,7 +75,7 @@ def play(template, turns):
     """Play an episode of a model that writes these texts, each with an EOS."""
     agent, policy, tokenizer = Agent(ActingConfig([register(calc)])), Script(template), template.tokenizer
     policy.turns = [tokenizer.encode(turn + END, add_special_tokens=False) for turn in [*turns, "Six"]]
-    sampler = acting(ModelSampler(template, LiveModel(Running(policy, 1), nullcontext, 10**9)), agent)
+    sampler = with_episodes(ModelSampler(template, LiveModel(ReadyBackend(policy, 1), nullcontext, 10**9)), agent)
     prompt = Prompt("", agent.equipped(TURNS[:1], {}), [], {}).encoded(template)
     (sample,) = sampler.sample([prompt], 1, PARAMS, Draw())
     written = [token for turn in policy.turns[: len(policy.seen)] for token in turn]

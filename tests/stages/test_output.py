@@ -129,11 +129,11 @@ def test_a_policy_gradient_warns_if_it_favours_cut_off_responses(command, talkat
 def test_episodes_at_the_last_turn(command, tiny_model, monkeypatch, turn, flags, count):
     from transformers import AutoTokenizer
 
-    from raft.rollout.parameters import GeneratedResponse
+    from raft.rollout.generation import GeneratedResponse
 
     tokens = AutoTokenizer.from_pretrained(tiny_model)(f"{turn}<|im_end|>").input_ids
     monkeypatch.setattr(
-        "raft.rollout.decoding.backend.NativeBackend.generate",
+        "raft.rollout.decoding.native_backend.NativeBackend.generate",
         lambda self, prompts, rows, *others: [GeneratedResponse(tokens, "eos") for _ in rows],
     )
     sizes = "--max_turns 2 --output_max_length 120 --num_eval_prompts 2 --raft_batch_size 2 --num_samples_per_prompt 2"

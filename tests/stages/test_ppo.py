@@ -23,7 +23,7 @@ from raft.core.errors import UserError
 from raft.engine.engine import Engine
 from raft.models import forward
 from raft.rewards.config import RewardConfig
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.adapters import build_adapter
 from tests.conftest import build_model, skip_reports, two_words

@@ -13,7 +13,7 @@ from transformers import AutoTokenizer
 
 from raft.algorithms.loop.algorithm import has_stalled
 from raft.algorithms.loop.correctness import pass_at
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
 from tests.algorithms.test_policy_gradient import LEAN

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.core.text_files import load_yaml
+from raft.core.config_files import load_yaml
 from raft.runs.files import write_jsonl
 from raft.stages import fitting
 from raft.stages.planning.machine import Machine

@@ -9,8 +9,8 @@ import yaml
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli import main as cli
+from raft.rollout.generation import GeneratedResponse
 from raft.rollout.length_limits import response_limit
-from raft.rollout.parameters import GeneratedResponse
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401
 from tests.stages.runs import run_until

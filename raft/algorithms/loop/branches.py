@@ -17,7 +17,7 @@ from raft.algorithms.loop.solutions import TRAINING_COST, unsolved_prompts
 from raft.data.chat.markup import end_tokens
 from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.rewards.discard_rules import WRONG
-from raft.rollout.parameters import LONG_RESPONSE, Exit, SamplingParams
+from raft.rollout.generation import LONG_RESPONSE, Exit, SamplingParams
 from raft.rollout.samples import POLICY, Sample, first_tries
 
 NUM_ROUNDS = 2

@@ -32,11 +32,11 @@ from raft.functional.words import composed
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import WRONG
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.discards import REJECTED, because, has_malformed_call, warn_of_aborted
+from raft.rollout.discards import REJECTED, abort_reason, has_malformed_call, warn_of_aborted
 from raft.rollout.episodes.agent import Agent
-from raft.rollout.episodes.episodes import acting
+from raft.rollout.episodes.episodes import with_episodes
+from raft.rollout.generation import SamplingParams
 from raft.rollout.length_limits import given_limits
-from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers.interface import Draw, Sampler, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, short_name
@@ -89,7 +89,7 @@ class Candidates:
             if not aborted:
                 tokens, loss_mask = encode_turns(prompt.messages, sample.turns, self.template)
         except UserError as error:
-            aborted = because(REJECTED, str(error))
+            aborted = abort_reason(REJECTED, str(error))
         if aborted or len(tokens) > max_tokens:
             sample = replace(sample, finish_reason="length", aborted=aborted)
         if sample.episode:
@@ -185,7 +185,7 @@ def load_candidates(
         sources[name] = Candidates(
             name=name,
             k=sampler.responses_per_prompt(prompts, config.pool.candidates_per_prompt),
-            sampler=acting(sampler, agent),
+            sampler=with_episodes(sampler, agent),
             template=template,
             teacher_thoughts=config.pool.teacher_thoughts,
         )

@@ -36,7 +36,7 @@ from raft.algorithms.loop.rounds import (
 )
 from raft.algorithms.loop.scoring import PROMPTS_IN_A_RUN, Scorer, apply_discard_rules, assign_rewards, holes_of
 from raft.algorithms.loop.second_try import SecondTry
-from raft.core.environment import growing_heap
+from raft.core.environment import without_full_gc
 from raft.engine.engine import Engine
 from raft.rewards.functions.trl_and_verl import trainer_state_context
 from raft.rewards.references import learned_sources_by_name
@@ -86,7 +86,7 @@ class Collector:
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
         first_prompts = self.take_prompts(phase, [])
-        with ExitStack() as stack, growing_heap():
+        with ExitStack() as stack, without_full_gc():
             # An endpoint starts on its candidates now, and works on them while the policy samples.
             for source in phase.candidates:
                 stack.enter_context(source.asking(list(first_prompts.values()), config.sampling.for_training(), draw))

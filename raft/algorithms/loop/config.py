@@ -48,7 +48,7 @@ from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.episodes.config import ActingConfig
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 
 
 @dataclass(frozen=True)

@@ -8,13 +8,7 @@ from collections.abc import Sequence
 
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
-from raft.rollout.discards import (
-    MANY_CUT_OFF,
-    favours_cut_off,
-    is_cut_off,
-    set_aside,
-    settle,
-)
+from raft.rollout.discards import MANY_CUT_OFF, favours_cut_off, is_cut_off, resolve_cut_off, set_aside_truncated
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, first_tries
 
@@ -38,7 +32,7 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
             num_ended, len(policy_samples), is_raw=template == "raw"
         )
     if avoids_cut_off(config, progress):
-        set_aside(samples)
+        set_aside_truncated(samples)
 
 
 def avoids_cut_off(config: OnPolicyConfig, progress: Progress) -> bool:
@@ -65,12 +59,12 @@ def resolve_cut_off_responses(
         skips: also discard finished responses that score far below a cut-off one.
     """
     if avoids_cut_off(config, progress):
-        set_aside(samples)
+        set_aside_truncated(samples)
     # Not limited to _discards_by_default: a response cut off in its reasoning always loses to a finished one.
     if config.discard.discard_unfinished is None and config.needs.selects:
         raft = config.raft
         prompts = [sample.prompt_index for sample in samples]
-        settle(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept, skips=skips)
+        resolve_cut_off(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept, skips=skips)
 
 
 def _discards_by_default(config: OnPolicyConfig) -> bool:

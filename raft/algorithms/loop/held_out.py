@@ -30,9 +30,9 @@ from raft.algorithms.loop.stopping import EvaluationDecision
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files, token_usage
 from raft.core.config import require
+from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.precision import resolve_dtype
 from raft.core.terminal import note
 from raft.engine.engine import Engine
 from raft.functional.statistics import MIN_PAIRS
@@ -41,10 +41,10 @@ from raft.rewards.judges.group_judge import GroupJudge
 from raft.rewards.models.contract import is_at_chance, quality_warning
 from raft.rewards.rewards import Rewards
 from raft.rollout.episodes.agent import check_calls, common_failure
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
-from raft.rollout.samplers.model_sampler import make_samples, with_calls_read
+from raft.rollout.samplers.model_sampler import make_samples, with_calls_parsed
 from raft.rollout.samples import Sample, per_prompt, read_samples
 from raft.runs.resume_policy import digest
 from raft.runs.run_directory import RunDirectory
@@ -466,7 +466,7 @@ class StoredResponses:
         tokenizer = sampler.template.tokenizer
         generated = [GeneratedResponse.from_json([sample.response_tokens, sample.finish_reason]) for sample in stored]
         samples = make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
-        return [with_calls_read(sample, sampler.template) for sample in samples]
+        return [with_calls_parsed(sample, sampler.template) for sample in samples]
 
     def _read_if_key_matches(self, key: dict[str, str]) -> list[Sample]:
         try:

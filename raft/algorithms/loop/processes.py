@@ -27,7 +27,7 @@ from raft.algorithms.loop.task import Task
 from raft.core import distributed, hub, text_files
 from raft.core.config import DDP_TIMEOUT, HasInputs, Inputs, RunConfig
 from raft.core.distributed import from_rank_0
-from raft.core.errors import UserError, place
+from raft.core.errors import UserError, describe_rank
 from raft.core.model_identity import PIECE, digest_of_weights
 from raft.core.origins import is_given
 from raft.core.resources import located, named
@@ -304,7 +304,7 @@ def check_processes(command: str, config: Any) -> None:
 
 def report_failure(error: Exception) -> None:
     """Take the place of :func:`check_processes` on a rank that cannot start, so that no other rank waits for it."""
-    failure = f"{place()} cannot start: {error}"
+    failure = f"{describe_rank()} cannot start: {error}"
     line = visible(without_passwords(f"waiting to stop the other ranks, because {failure}"))
     notice = threading.Timer(SILENT_SECONDS, partial(print, line, file=sys.stderr, flush=True))
     if distributed.local_rank() == 0:  # another node may take minutes to come up

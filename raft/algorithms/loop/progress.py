@@ -16,7 +16,7 @@ from raft.functional.statistics import mean_interval, plausible_range, value_per
 from raft.functional.stopping import HeldOutResult
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt
-from raft.rollout.samples import Sample, unit_of
+from raft.rollout.samples import Sample, observation_key
 from raft.runs.resume_policy import digest
 
 OnIteration = Callable[[int, dict[str, Any]], object]
@@ -91,7 +91,7 @@ class Progress:
         best_rewards = self.best_rewards
         if self.best_prompts not in ([], prompts):  # resumed on other data, with --changed_inputs accept
             best_rewards = [*map(dict(zip(self.best_prompts, best_rewards, strict=True)).get, prompts)]
-        rows = zip(map(unit_of, samples), rewards, best_rewards, strict=False)
+        rows = zip(map(observation_key, samples), rewards, best_rewards, strict=False)
         changes = value_per_cluster(
             (unit, now - best) for unit, now, best in rows if now is not None and best is not None
         )

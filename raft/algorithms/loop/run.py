@@ -36,7 +36,7 @@ from raft.algorithms.loop.time_limit import (
 )
 from raft.algorithms.loop.trainer import Trainer
 from raft.core import distributed, token_usage
-from raft.core.environment import growing_heap
+from raft.core.environment import without_full_gc
 from raft.core.memory import peak_memory
 from raft.core.progress import tqdm
 from raft.data.chat.templates import ConversationTemplate
@@ -223,7 +223,7 @@ class OnPolicyRun:
 
     def write(self, name: str, samples: Sequence[Sample]) -> None:
         """Write samples to the file ``name`` in the iteration's folder."""
-        with growing_heap():
+        with without_full_gc():
             self.directory.write_samples(self.progress.iteration, name, (sample.as_json() for sample in samples))
 
     def measure(self, samples: Sequence[Sample]) -> dict[str, float]:
@@ -261,7 +261,7 @@ class OnPolicyRun:
         self.checkpoints.recorded = progress.iteration
         self._estimate_last_iteration()
 
-        with growing_heap():
+        with without_full_gc():
             self._report(samples, metrics)
         if progress.iteration == 1:
             self._warn_about_rewards(samples)
@@ -374,6 +374,6 @@ class OnPolicyRun:
         self.evaluate_once()
         self.checkpoints.export("final")
         if distributed.is_main():
-            with growing_heap():
+            with without_full_gc():
                 self.reporter.finish(vars(self.progress) | {"num_prompts": len(self.collector.prompts)})
         self.checkpoints.close()

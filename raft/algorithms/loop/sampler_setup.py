@@ -19,8 +19,8 @@ from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of
 from raft.core.internals.of_deepspeed import full_shape
-from raft.core.internals.of_torch import to_pack
-from raft.core.internals.peft_layers import experts_fit_on_cpu, merged_expert_bytes, wrapped_parameters
+from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes, wrapped_parameters
+from raft.core.internals.of_torch import layers_to_pack
 from raft.core.memory import device_memory, memory_in_use
 from raft.core.origins import with_derived
 from raft.core.terminal import warn_once
@@ -33,21 +33,21 @@ from raft.functional.engine_memory import can_gather_weights
 from raft.models.config_json import check_context_length, max_context_length
 from raft.models.loading import DTYPES
 from raft.models.pretrained import MODEL_FLAG
-from raft.rollout.decoding.backend import Backend, load_backend
 from raft.rollout.decoding.capacity import (
     MAX_SLOTS,
-    VLLM_OWN,
-    Room,
+    VLLM_MIN_CACHE_FRACTION,
+    GpuMemory,
+    fitting_batch_size,
     num_slots,
     slot_bytes,
     vllm_weights,
     with_vllm_memory,
 )
-from raft.rollout.decoding.rollout import fitting_batch_size
+from raft.rollout.decoding.native_backend import Backend, load_backend
 from raft.rollout.decoding.vllm_backend import REQUESTS_PER_SLOT
-from raft.rollout.decoding.vllm_start import vllm_position_limit
+from raft.rollout.decoding.vllm_process import vllm_position_limit
+from raft.rollout.generation import SamplingParams
 from raft.rollout.length_limits import given_limits
-from raft.rollout.parameters import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.saved_model import check_tokenizer_matches_model, refuse_unknown_tokens, rope_warning
 
@@ -106,11 +106,11 @@ def load_sampler[C: OnPolicyConfig](
     return started[name]
 
 
-def room_for_sampling(engines: Iterable[Engine]) -> Room | None:
+def room_for_sampling(engines: Iterable[Engine]) -> GpuMemory | None:
     """Measure the fullest GPU once all models are loaded, and add Adam's moments, which the first step allocates."""
     if distributed.device().type != "cuda":
         return None
-    return Room.measured().holding(_moment_bytes(engines)).tightest()
+    return GpuMemory.measured().holding(_moment_bytes(engines)).tightest()
 
 
 def _moment_bytes(engines: Iterable[Engine]) -> int:
@@ -124,7 +124,7 @@ def _moment_bytes(engines: Iterable[Engine]) -> int:
     return moments
 
 
-def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, room: Room | None) -> bool:
+def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, room: GpuMemory | None) -> bool:
     """Whether vLLM is worth a trial: it is installed, the GPU has room for it, and there is much to sample."""
     saves_memory = config.lora.bits or config.backend.sampling_weights == "layers"
     if room is None or saves_memory or find_spec("vllm") is None:
@@ -133,7 +133,11 @@ def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, room: Room | None
     num_tokens = config.raft.num_raft_iteration * _samples_per_rank(config) * config.sampling.output_max_length
     if num_parameters < VLLM_FROM_PARAMETERS and num_tokens < VLLM_FROM_TOKENS:
         return False
-    return room.spare >= vllm_weights(config.backend, engine.module, DTYPES[config.model.dtype]) + VLLM_OWN * room.total
+    return (
+        room.spare
+        >= vllm_weights(config.backend, engine.module, DTYPES[config.model.dtype])
+        + VLLM_MIN_CACHE_FRACTION * room.total
+    )
 
 
 def probe_seconds(config: OnPolicyConfig, backend: Backend, engine: Engine, prompts: Sequence[Prompt]) -> float:
@@ -206,7 +210,9 @@ def _on_all_ranks[T](work: Callable[[], T]) -> T:
     return result
 
 
-def resolve_merging[C: OnPolicyConfig](config: C, engine: Engine, num_guiding: int = 0, room: Room | None = None) -> C:
+def resolve_merging[C: OnPolicyConfig](
+    config: C, engine: Engine, num_guiding: int = 0, room: GpuMemory | None = None
+) -> C:
     """Decide whether the built-in sampler uses a merged copy of a LoRA policy. With auto, only if the KV cache fits."""
     backend = config.backend
     can_merge = config.lora.use_lora and engine.zero_stage < 3 and backend.rollout_backend != "vllm"
@@ -223,7 +229,7 @@ def resolve_merging[C: OnPolicyConfig](config: C, engine: Engine, num_guiding: i
     return with_derived(config, merge_for_sampling=distributed.broadcast(merging))
 
 
-def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: Room | None) -> str:
+def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: GpuMemory | None) -> str:
     """Choose the value of ``--merge_for_sampling`` that fits in memory: ``true``, ``expert_bytes`` or ``false``.
 
     Merged experts equal the weights used in training, so they also work with quantisation and importance ratios.
@@ -238,7 +244,7 @@ def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guiding: int,
         experts_fit, all_fit = expert_bytes <= spare, _weight_bytes(engine) <= spare
     else:  # the merged copy of a linear layer takes the place of the packed one
         memory = device_memory(distributed.device(), distributed.world_size())
-        experts_fit, all_fit = experts_fit_on_cpu(expert_bytes, memory), bool(to_pack(engine.module, memory))
+        experts_fit, all_fit = experts_fit_on_cpu(expert_bytes, memory), bool(layers_to_pack(engine.module, memory))
     if expert_bytes and not experts_fit:
         warn_once(
             f"sampling is several times slower, because there is no room for a merged copy of the experts "
@@ -275,7 +281,7 @@ def check_policy_supported(config: OnPolicyConfig, engine: Engine, tokenizer: An
 
 
 def resolve_rollout_batch_size[C: OnPolicyConfig](
-    config: C, engine: Engine, prompts: Sequence[Prompt], num_guiding: int = 0, room: Room | None = None
+    config: C, engine: Engine, prompts: Sequence[Prompt], num_guiding: int = 0, room: GpuMemory | None = None
 ) -> C:
     """Choose ``--inference_batch_size_per_device``, unless the user has set it.
 
@@ -299,7 +305,7 @@ def resolve_rollout_batch_size[C: OnPolicyConfig](
     return with_derived(config, inference_batch_size_per_device=rows)
 
 
-def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: Room, num_samples: int) -> int:
+def _slots_on_gpu(config: OnPolicyConfig, engine: Engine, num_guiding: int, room: GpuMemory, num_samples: int) -> int:
     """Count the responses (slots) that the GPU can decode together. Print a note if it has too few or far too many."""
     backend, num_processes = config.backend, distributed.world_size()
     gathers = engine.zero_stage == 3 and not backend.reads_by_layer
@@ -345,14 +351,14 @@ def samples_by_layer_now(config: OnPolicyConfig, engine: Engine) -> bool:
 def _all_weights_fit(engine: Engine, pending: int = 0) -> tuple[bool, str]:
     """Whether the full weights fit on every rank, and a text with the fullest rank's sizes. All ranks call this."""
     device, full = distributed.device(), _weight_bytes(engine)
-    held = pending + (Room.measured().held if device.type == "cuda" else memory_in_use(device))
+    held = pending + (GpuMemory.measured().held if device.type == "cuda" else memory_in_use(device))
     ranks = distributed.all_gather((held, device_memory(device, distributed.world_size())))
     held, memory = max(ranks, key=lambda rank: (rank[0] + full) / rank[1])
     sizes = {"weights": full, "in use": held, "memory": memory}
     return can_gather_weights(held, full, memory), ", ".join(f"{name} {sizes[name] / 2**30:.1f} GiB" for name in sizes)
 
 
-def filling_advice(config: OnPolicyConfig, model: Any, room: Room, slot: int, num_processes: int) -> str | None:
+def filling_advice(config: OnPolicyConfig, model: Any, room: GpuMemory, slot: int, num_processes: int) -> str | None:
     """Suggest a ``--raft_batch_size`` that fills the GPUs, if it is 2x or more. A response needs ``slot`` bytes."""
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
     capacity = num_slots(model, room, slot, num_samples=num_samples, num_processes=1)

@@ -41,7 +41,7 @@ from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.functional.resemblance import CommonText
 from raft.rewards.references import has_checker
 from raft.rewards.rewards import Rewards
-from raft.rollout.parameters import LONG_RESPONSE
+from raft.rollout.generation import LONG_RESPONSE
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
 

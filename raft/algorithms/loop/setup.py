@@ -28,9 +28,9 @@ from raft.algorithms.loop.trainer import Schedule, Trainer
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files
 from raft.core.deciding import decided
-from raft.core.environment import growing_heap
+from raft.core.devices import resolve_dtype
+from raft.core.environment import without_full_gc
 from raft.core.errors import UserError
-from raft.core.precision import resolve_dtype
 from raft.core.resources import named
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
@@ -57,11 +57,11 @@ from raft.rewards.discard_rules import check_discard_rules
 from raft.rewards.models.contract import quality_warning, refuse_incomplete
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.rewards import Rewards, check_prompts_on_resume, describe_default_reward, load_judges, load_rewards
-from raft.rollout.decoding.backend import Backend
+from raft.rollout.decoding.native_backend import Backend
 from raft.rollout.episodes.agent import Agent
-from raft.rollout.episodes.episodes import acting
+from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.prompts import Guide, Prompt
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.rollout.samplers.saved_model import refuse_crossing_responses
 from raft.runs.journal import Journal
 from raft.runs.resume_policy import recorded_digests
@@ -83,7 +83,7 @@ def load_run[C: OnPolicyConfig](
     """
     check_signal(config)
     progress = Progress()
-    with progress.timed("loading"), growing_heap():
+    with progress.timed("loading"), without_full_gc():
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = decided(config, stop_strings=[*stop_strings(tokenizer)])
@@ -370,7 +370,7 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
     engine = engines["policy"]
     template = ConversationTemplate(loaded.tokenizer, config.model.template)
     policy = _policy_sampler(loaded, template)
-    sampler = acting(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
+    sampler = with_episodes(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
     schedule = Schedule(config, loaded.algorithm, engines)
     checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer, seen=loaded.seen)
 
@@ -415,7 +415,7 @@ def assemble(loaded: Loaded) -> dict[str, Any]:
 def _policy_sampler(loaded: Loaded, template: ConversationTemplate) -> ModelSampler:
     """Build the sampler of the model in training."""
     config, engine = loaded.config, loaded.engines["policy"]
-    running = Running(loaded.backend, config.sampling.rollout_batch_size, may_stream=True)
+    running = ReadyBackend(loaded.backend, config.sampling.rollout_batch_size, may_stream=True)
     context = sampling_context(config, engine)
     model = LiveModel(running, lambda: engine.generating(by_layer=config.backend.reads_by_layer), context)
     return ModelSampler(template, model)

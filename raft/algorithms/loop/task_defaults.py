@@ -26,12 +26,12 @@ from raft.data.split import spread
 from raft.engine.engine import Engine
 from raft.models.adapter_loading import load_merged_config
 from raft.models.config_json import max_context_length
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.length_limits import is_chosen, response_limit
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samplers.interface import UNLIMITED, Draw, Sampler
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 
 _NUM_TRIAL_RESPONSES = 16
 _LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could turn a run of minutes into one of hours
@@ -115,7 +115,7 @@ def with_response_limit[C: OnPolicyConfig](
         reason = "the longest default, because the model is too large to sample before vLLM starts"
         return decided(config, needed_by_responses=sampling.output_max_length, first_responses=reason)
     size = sampling.inference_batch_size_per_device or _NUM_TRIAL_RESPONSES
-    running = Running(NativeBackend(template.tokenizer), size, may_stream=False)
+    running = ReadyBackend(NativeBackend(template.tokenizer), size, may_stream=False)
     weights = partial(engine.generating, by_layer=by_layer)
     sampler = ModelSampler(template, LiveModel(running, weights, UNLIMITED))
     guided = [guide.applied(prompt, template) for prompt in spread(prompts, _NUM_TRIAL_RESPONSES)]

@@ -1,4 +1,12 @@
-"""Render and tokenise many chats faster than transformers does, with the same tokens."""
+"""Render and tokenise many chats faster than transformers does, with the same tokens.
+
+:func:`encoded` splits texts into words, and encodes each distinct word only once. That is exact only if no stage of the
+tokenizer looks across the space before a word. The code lists the settings for which that holds: byte-level BPE as in
+GPT-2, Llama 3 and Qwen, and SentencePiece's BPE as in Llama 2 and Gemma. Every other tokenizer gets whole texts.
+
+:func:`rendered` skips the conversions of ``apply_chat_template``, which take most of its time. It depends on the
+private ``_compile_jinja_template`` of transformers. Templates still run in transformers' own sandbox.
+"""
 
 import json
 import re
@@ -9,17 +17,11 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tokenise many texts word by word, so that each distinct word is encoded only once.
-#
-# That is exact only if no stage of the tokenizer looks across the space before a word. The code lists the settings for
-# which that holds: byte-level BPE as in GPT-2, Llama 3 and Qwen, and SentencePiece's BPE as in Llama 2 and Gemma. Every
-# other tokenizer gets whole texts.
-
 _MIN_TEXTS = 1024  # fewer texts have too few words in common
 _MAX_TOKENS = 1_000_000  # in the word cache, which then takes about 100 MB
-_SPACE = "\u2581"  # of SentencePiece
-# Pre-tokenizer patterns that are safe. None has a lookbehind, or matches a space after a visible character.
+_SPACE = "\u2581"  # SentencePiece's replacement for a space
+# The pre-tokenizer pattern of Llama 3 and Qwen, in its four published variants. They are safe, because none has a
+# lookbehind, or matches a space after a visible character.
 _SAFE_PATTERNS = {
     rf"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{{L}}\p{{N}}]?{word}+|\p{{N}}{digits}| ?[^\s{letters}\p{{N}}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
@@ -27,9 +29,7 @@ _SAFE_PATTERNS = {
     for digits in ("", "{1,3}")
 }
 _REPLACE_SPACES = {"type": "Replace", "pattern": {"String": " "}, "content": _SPACE}
-# The pattern to split a text at, the cache of its first word, and the cache of the words after a space.
-_WordCaches = tuple[re.Pattern[str] | None, "_Encodings", "_Encodings"]
-_word_caches: ContextVar[dict[Any, _WordCaches] | None] = ContextVar("words by tokenizer", default=None)
+_word_caches: ContextVar[dict[Any, _WordEncoder] | None] = ContextVar("words by tokenizer", default=None)
 
 
 @contextmanager
@@ -44,20 +44,34 @@ def remembering_words() -> Iterator[None]:
 
 def encoded(backend: Any, texts: Sequence[str]) -> list[list[int]]:
     """Encode texts with a ``tokenizers.Tokenizer`` that neither truncates nor pads; add no special tokens."""
-    caches = _word_caches.get()
-    if caches is not None or len(texts) >= _MIN_TEXTS:
-        caches = {} if caches is None else caches
-        if backend not in caches:
-            caches[backend] = _word_boundary(backend), _Encodings(backend, ""), _Encodings(backend, " ")
-        boundary, first_word_ids, later_word_ids = caches[backend]
-        if boundary:
-            return [
-                first_word_ids[first_word] + [*chain.from_iterable(map(later_word_ids.__getitem__, later_words))]
-                for first_word, *later_words in map(boundary.split, texts)
-            ]
+    encoders = _word_caches.get()
+    if encoders is None and len(texts) >= _MIN_TEXTS:
+        encoders = {}
+    if encoders is not None:
+        if backend not in encoders:
+            encoders[backend] = _WordEncoder(backend)
+        if (ids := encoders[backend].encode(texts)) is not None:
+            return ids
     # In parts, because an encoding takes many times the memory of its IDs.
     parts = (texts[start : start + _MIN_TEXTS] for start in range(0, len(texts), _MIN_TEXTS))
     return [encoding.ids for part in parts for encoding in backend.encode_batch_fast(part, add_special_tokens=False)]
+
+
+class _WordEncoder:
+    """An encoder of texts word by word. A text's first word has no space before it, and so has a separate cache."""
+
+    def __init__(self, backend: Any) -> None:
+        self.boundary = _word_boundary(backend)
+        self.first_words, self.later_words = _Encodings(backend, ""), _Encodings(backend, " ")
+
+    def encode(self, texts: Sequence[str]) -> list[list[int]] | None:
+        """Return the token IDs of each text; None if splitting at spaces could change this tokenizer's tokens."""
+        if self.boundary is None:
+            return None
+        return [
+            self.first_words[first] + [*chain.from_iterable(map(self.later_words.__getitem__, later))]
+            for first, *later in map(self.boundary.split, texts)
+        ]
 
 
 class _Encodings(dict[str, list[int]]):
@@ -80,7 +94,9 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     if type(model).__name__ != "BPE" or model.dropout or any(token.single_word for token in added_tokens):
         return None
     normalizers = [step for step in _steps(backend.normalizer) if step["type"] != "NFC"]
-    pre_tokenizers, safe_ends = (_steps(backend.pre_tokenizer), {chr(code) for code in range(ord("!"), ord("~") + 1)})
+    pre_tokenizers = _steps(backend.pre_tokenizer)
+    # The characters after which a space is a boundary: at most the visible ones of ASCII.
+    safe_ends = {chr(code) for code in range(ord("!"), ord("~") + 1)}
     if _only_marks_spaces(normalizers, pre_tokenizers):
         if model.ignore_merges or model.continuing_subword_prefix or model.end_of_word_suffix:
             return None
@@ -88,8 +104,11 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     elif normalizers or not _splits_at_spaces(pre_tokenizers):
         return None
     for token in added_tokens:  # an added token may contain a space, or swallow the next space
-        safe_ends -= set(re.findall(f".(?=[ {_SPACE}])", token.content + " " * token.rstrip))
-    return re.compile(f" (?<=[{re.escape(''.join(sorted(safe_ends)))}] )") if safe_ends else None
+        content = token.content + " " if token.rstrip else token.content
+        safe_ends -= set(re.findall(f".(?=[ {_SPACE}])", content))  # its characters before a space
+    if not safe_ends:
+        return None
+    return re.compile(f" (?<=[{re.escape(''.join(sorted(safe_ends)))}] )")  # a space after one of these characters
 
 
 def _steps(stage: Any) -> list[dict[str, Any]]:
@@ -102,6 +121,7 @@ def _steps(stage: Any) -> list[dict[str, Any]]:
 
 
 def _splits_at_spaces(steps: Sequence[dict[str, Any]]) -> bool:
+    """Whether these pre-tokenizer steps are those of a byte-level BPE that starts a new piece at each word."""
     match [step for step in steps if step["type"] != "Digits"]:
         case [{"type": "ByteLevel", "add_prefix_space": False, "use_regex": True}]:
             return True
@@ -115,6 +135,7 @@ def _splits_at_spaces(steps: Sequence[dict[str, Any]]) -> bool:
 
 
 def _only_marks_spaces(normalizers: Sequence[dict[str, Any]], steps: Sequence[dict[str, Any]]) -> bool:
+    """Whether these normalizer and pre-tokenizer steps only replace spaces by ``_SPACE``, as SentencePiece does."""
     if normalizers == [_REPLACE_SPACES]:  # Gemma then splits at spaces, of which none is left
         return all(step.get("pattern") == {"String": " "} and not step["invert"] for step in steps)
     return not normalizers and [(step["type"], step.get("replacement")) for step in steps] == [("Metaspace", _SPACE)]
@@ -127,11 +148,6 @@ def _unmerged_ends(backend: Any) -> set[str]:
     merged = set(re.findall(f".(?={_SPACE})", "\n".join(vocabulary)))
     return {token for token in vocabulary if len(token) == 1} - merged if _SPACE in vocabulary else set()
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Render many plain chats without the conversions of ``apply_chat_template``, which take most of its time.
-#
-# This depends on transformers' private ``_compile_jinja_template``. Templates run in transformers' own sandbox.
 
 _NUM_CHECKED = 20  # the first N outputs are compared with apply_chat_template
 _templates: ContextVar[dict[tuple[int, str], _CompiledTemplate] | None] = ContextVar("chat templates", default=None)

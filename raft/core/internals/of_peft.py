@@ -1,14 +1,17 @@
-"""Speed up, merge and inspect peft's LoRA layers, using non-public parts of peft.
+"""Speed up, merge and inspect peft's adapters, using non-public parts of peft.
 
 * ``lora.Linear`` and its dictionaries by adapter name are needed to add an adapter's output before rounding to bf16.
 * The classes of peft's wrappers are needed to merge sharded weights layer by layer, and to see which of two tied
   embeddings has an adapter.
+* ``ParamWrapper._activate_lora`` adds an adapter to *fused experts*, where one 3D parameter holds the matrices of all
+  experts of a layer. Sampling calls it once, and not for every token.
+* ``all-linear`` is resolved by two functions that peft calls only if it is the only target.
 * ``is_torchao_available`` caches its answer.
 """
 
 import warnings
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from copy import copy
 from functools import partial
 from importlib.util import find_spec
@@ -18,9 +21,10 @@ from typing import Any
 import torch
 from torch import nn
 
-from raft.core.internals.of_torch import KeptCopies, Product, gains_from_packing, linear_with
+from raft.core.internals.of_deepspeed import full_shape, is_partitioned
+from raft.core.internals.of_torch import Fp16Cache, Product, gains_from_packing, linear_with
 from raft.core.internals.of_transformers import wants_hub_kernels
-from raft.core.internals.patching import hidden, patched
+from raft.core.internals.patching import hidden_package, patched
 from raft.functional.rounding import frozen_linear, narrow
 
 QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit", "QuantizedWithUpdate"}
@@ -42,7 +46,7 @@ def prepare_peft() -> None:
 def import_bitsandbytes() -> None:
     """Import bitsandbytes, if it is installed. On CPUs with AVX512-BF16, its import would download a kernel."""
     if find_spec("bitsandbytes") and not wants_hub_kernels():
-        with hidden("kernels"):
+        with hidden_package("kernels"):
             import bitsandbytes  # noqa: F401
 
 
@@ -108,7 +112,7 @@ def matrix_of(base: Any) -> Any:
 
 
 @contextmanager
-def merged_copies(model: nn.Module, *, kept: KeptCopies | None = None) -> Iterator[None]:
+def merged_copies(model: nn.Module, *, kept: Fp16Cache | None = None) -> Iterator[None]:
     """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change.
 
     On a CPU, the merged copy is packed for oneDNN, and replaces the packed copy of the base layer. If ``kept`` has a
@@ -121,13 +125,14 @@ def merged_copies(model: nn.Module, *, kept: KeptCopies | None = None) -> Iterat
         for layer in lora_layers(model).values():
             base = layer.base_layer
             is_plain = type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant
-            if is_plain and all(up.bias is None for up in layer.lora_B.values()):
-                is_large = type(base) is nn.Linear and gains_from_packing(base.weight)
-                fp16_linear = kept.product(base) if kept and is_large else None
-                forward = (
-                    _with_adapters(fp16_linear, layer) if fp16_linear else linear_with(_merged_weight(layer), base.bias)
-                )
-                stack.enter_context(patched(layer, {"forward": forward}))
+            if not is_plain or any(up.bias is not None for up in layer.lora_B.values()):
+                continue
+            is_large = type(base) is nn.Linear and gains_from_packing(base.weight)
+            if kept and is_large and (fp16_linear := kept.product(base)):
+                forward = _with_adapters(fp16_linear, layer)
+            else:
+                forward = linear_with(_merged_weight(layer), base.bias)
+            stack.enter_context(patched(layer, {"forward": forward}))
         yield
 
 
@@ -225,12 +230,8 @@ def innermost(layer: Any) -> Any:
     return layer
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find peft's LoRA layers, and add adapters. Layers for trainable tokens do not count as LoRA layers.
-
-
 def lora_layers(model: nn.Module) -> dict[str, Any]:
-    """Return the layers that have a scaling and a dropout for each adapter, by name."""
+    """Return the LoRA layers by name. Layers for trainable tokens are not among them."""
     from peft.tuners.lora import LoraLayer
 
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, LoraLayer)}
@@ -262,15 +263,12 @@ def _initialize_orthogonally(layer: Any, name: str) -> None:
     up.to(device)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Train LoRA in fp32 with fewer passes over memory. This depends on the attributes of peft's ``lora.Linear``.
-#
-# peft writes an adapter's wide output, scales it, and adds it to the base layer's output. Here one matrix product does
-# all three.
-
-
 def fuse_adapters(model: nn.Module) -> None:
-    """Give the plain LoRA layers of an unsharded model the fused forward pass. Inference still uses peft's code."""
+    """Make the plain LoRA layers of an unsharded model train in fp32 with fewer passes over memory.
+
+    peft writes an adapter's wide output, scales it, and adds it to the base layer's output. Here one matrix product
+    does all three. Inference still uses peft's code.
+    """
     if not any(hasattr(module, "peft_config") for module in model.modules()):
         return
     from peft.tuners.lora import Linear
@@ -288,8 +286,120 @@ def _fused_forward(layer: Any, inputs: torch.Tensor, *arguments: Any, **options:
         return type(layer).forward(layer, inputs, *arguments, **options)
     rows = inputs.reshape(-1, inputs.shape[-1])
     outputs = layer.base_layer(rows)
-    for name in layer.active_adapters:
-        if name in layer.lora_A:
-            low_rank = layer.lora_A[name](layer.lora_dropout[name](rows)) * layer.scaling[name]
-            outputs.addmm_(low_rank, layer.lora_B[name].weight.T)
+    for name in _active_adapters(layer):
+        low_rank = layer.lora_A[name](layer.lora_dropout[name](rows)) * layer.scaling[name]
+        outputs.addmm_(low_rank, layer.lora_B[name].weight.T)
     return outputs.view(*inputs.shape[:-1], outputs.shape[-1])
+
+
+def routed_experts(model: Any) -> dict[str, Any]:
+    """Return the weights that hold one matrix for each expert of a layer, by their names without peft's wrappers."""
+    return {
+        f"{path}.{name}".replace(".base_layer", ""): weight
+        for path, module in model.named_modules()
+        if "expert" in f"{path} {type(module).__name__}".lower()
+        for name, weight in module.named_parameters(recurse=False)
+        if len(full_shape(weight)) == 3
+    }
+
+
+@contextmanager
+def merged_experts(model: nn.Module) -> Iterator[None]:
+    """Add the adapter to copies of the experts once. peft computes the same sum in every forward pass."""
+    with ExitStack() as stack, torch.no_grad():
+        merged = [(layer, _merged_parameter(layer)) for layer in wrapped_parameters(model)]
+        for layer, weight in merged:
+            stack.enter_context(patched(layer.get_base_layer(), {layer.parameter_name: weight}))
+            stack.enter_context(patched(layer, {"forward": layer.base_layer}))
+        yield
+
+
+def _merged_parameter(layer: Any) -> torch.Tensor:
+    with layer._activate_lora(layer.active_adapters):
+        weight: torch.Tensor = getattr(layer.get_base_layer(), layer.parameter_name)
+    return weight
+
+
+def wrapped_parameters(model: nn.Module) -> list[Any]:
+    """List peft's wrappers of bare parameters (fused experts and routers), as opposed to linear layers."""
+    return [layer for layer in model.modules() if type(layer).__name__ == "ParamWrapper"]
+
+
+def merged_expert_bytes(model: nn.Module) -> int:
+    """Count the memory that :func:`merged_experts` takes."""
+    return sum(layer.get_param().nbytes for layer in wrapped_parameters(model))
+
+
+def experts_fit_on_cpu(num_bytes: int, memory: int) -> bool:
+    """Whether a process has the memory for a merged copy of the experts. Each training step makes such a copy too."""
+    return 3 * num_bytes <= memory
+
+
+def adapted_weights(model: nn.Module) -> set[Any]:
+    """Return the parameters of the base model that have an adapter."""
+    names = {layer: getattr(layer, "parameter_name", "weight") for layer in adapted_layers(model).values()}
+    return {dict(layer.get_base_layer().named_parameters()).get(name) for layer, name in names.items()}
+
+
+def spell_out_all_linear(settings: Any, model: nn.Module) -> None:
+    """Replace ``all-linear`` in a ``peft.LoraConfig`` by the modules and parameters that it means for a model."""
+    from peft.tuners.tuners_utils import _maybe_include_all_linear_layers
+    from peft.utils.transformers_weight_conversion import convert_peft_config_for_transformers
+
+    convert_peft_config_for_transformers(settings, model=model, conversions=None)
+    _maybe_include_all_linear_layers(settings, model)
+
+
+def without_gathering() -> AbstractContextManager[None]:
+    """Let peft copy the initial rows from weights that the caller has gathered. peft's own gathering needs CUDA."""
+    from peft.tuners.trainable_tokens import layer
+
+    return patched(layer, {"check_deepspeed_zero3_enabled": lambda: False})
+
+
+def patch_trainable_tokens(adapted: Any) -> None:
+    """Run peft's trainable tokens without a copy of the embeddings, also under ZeRO-3. Saved adapters stay the same.
+
+    peft's wrapper writes the trained rows into a copy of the whole matrix at every call, and at every use of
+    ``weight``. Here the frozen layer runs as it is, and only the outputs of the trained tokens are replaced. The
+    wrapper's ``weight`` is then the frozen matrix.
+    """
+    from peft.utils.other import TrainableTokensWrapper
+
+    name = adapted.active_adapter
+    wrappers: list[Any] = [module for module in adapted.modules() if isinstance(module, TrainableTokensWrapper)]
+    for wrapper in wrappers:
+        weight = wrapper.original_module.weight
+        tokens = torch.tensor(wrapper.token_adapter.token_indices[name])
+        # For each token ID, its index among the trained rows, or -1.
+        row_of_token = torch.full(full_shape(weight)[:1], -1).index_copy(0, tokens, torch.arange(len(tokens)))
+        wrapper.register_buffer("raft_tokens", tokens.to(weight.device), persistent=False)
+        wrapper.register_buffer("raft_row_of_token", row_of_token.to(weight.device), persistent=False)
+        vars(wrapper).update(weight=weight, forward=partial(_trainable_tokens_forward, wrapper, name))
+        if is_partitioned(weight):
+            import deepspeed
+
+            for parameter in wrapper.parameters():
+                deepspeed.zero.register_external_parameter(wrapper, parameter)
+
+
+def has_patched_tokens(module: nn.Module) -> bool:
+    """Whether :func:`patch_trainable_tokens` has made this layer read its submodules' weights directly."""
+    return "raft_tokens" in module._buffers
+
+
+def _trainable_tokens_forward(wrapper: Any, name: str, inputs: torch.Tensor) -> torch.Tensor:
+    adapter, frozen, tokens = wrapper.token_adapter, wrapper.original_module, wrapper.raft_tokens
+    outputs: torch.Tensor = frozen.forward(inputs)
+    if adapter.disable_adapters or name not in adapter.active_adapters:
+        return outputs
+    trained_rows = adapter.trainable_tokens_delta[name].to(outputs.dtype)
+    if isinstance(frozen, nn.Linear):
+        bias = None if frozen.bias is None else frozen.bias[tokens]
+        return outputs.index_copy_(-1, tokens, nn.functional.linear(inputs, trained_rows, bias))
+    if (scale := adapter._get_embed_scale()) is not None:  # as in Gemma
+        trained_rows = trained_rows * scale.to(trained_rows.dtype)
+    row_indices = wrapper.raft_row_of_token[inputs]  # -1 for a token that is not trained
+    return torch.where(
+        row_indices[..., None] < 0, outputs, nn.functional.embedding(row_indices.clamp(min=0), trained_rows)
+    )

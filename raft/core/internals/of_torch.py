@@ -2,7 +2,10 @@
 
 * ``torch.ops.mkldnn`` has the operators with which ``torch.compile`` calls oneDNN. They multiply by weights that were
   "packed" once, which means copied to oneDNN's layout. ``linear`` packs the weights again in every call, which slows
-  down decoding on a CPU. Weights that fit in fp16 get a still faster 16-bit copy.
+  down decoding on a CPU.
+* FBGEMM's operators in ``torch.ops.quantized`` multiply fp32 inputs by an fp16 copy of the weights. Most models are
+  published in 16 bits, so the copy loses nothing until the weights are trained. The product reads half as many bytes,
+  which is what limits a decode step.
 * The CPU kernel of ``scaled_dot_product_attention`` also returns the normaliser of its softmax.
 * The settings of the GPU's allocator can be read and written.
 * cuDNN's attention kernel has a bug in its backward pass.
@@ -79,13 +82,17 @@ def packed_linear(inputs: torch.Tensor, packed: Any, bias: torch.Tensor | None =
 
 @cache
 def can_pack() -> bool:
-    """Test whether this torch has the operators, and whether they compute what ``linear`` does."""
+    """Test whether this torch has oneDNN's operators, and whether they compute what ``linear`` does."""
+    return _matches_linear(lambda weight, bias: partial(packed_linear, packed=pack(weight), bias=bias), atol=1e-4)
+
+
+def _matches_linear(make_product: Callable[[torch.Tensor, torch.Tensor], Product], *, atol: float) -> bool:
+    """Compare a non-public kernel with ``linear``, on arbitrary values and on weights that fit in fp16."""
     inputs = torch.arange(2 * 9 * 24).view(2, 9, 24).float().cos()
-    weight = torch.arange(20 * 24).view(20, 24).float().cos()
+    weight = torch.arange(20 * 24).view(20, 24).float().cos().half().float()
     bias = torch.arange(20).float().cos()
     try:
-        outputs = packed_linear(inputs, pack(weight), bias)
-        return torch.allclose(outputs, nn.functional.linear(inputs, weight, bias), atol=1e-4)
+        return torch.allclose(make_product(weight, bias)(inputs), nn.functional.linear(inputs, weight, bias), atol=atol)
     except AttributeError, RuntimeError, TypeError, NotImplementedError:
         return False
 
@@ -104,7 +111,7 @@ def gains_from_packing(weight: torch.Tensor) -> bool:
 class _PackedForward:
     """The forward pass of a linear layer. It packs the weights at the first batch that is large enough."""
 
-    def __init__(self, layer: nn.Linear, kept: KeptCopies | None) -> None:
+    def __init__(self, layer: nn.Linear, kept: Fp16Cache | None) -> None:
         self.layer, self.kept = layer, kept
         self.weight = layer.weight
         self.bias = layer.bias
@@ -127,7 +134,7 @@ class _PackedForward:
         return nn.functional.linear(inputs, self.weight, self.bias)
 
 
-def to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
+def layers_to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
     """List the layers to pack in a process that has ``memory`` bytes. The list is empty if the copies do not fit."""
     layers = []
     for layer in model.modules():
@@ -142,21 +149,19 @@ def to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
 
 
 @contextmanager
-def packed_weights(
-    model: nn.Module, num_tokens: int | None = None, *, kept: KeptCopies | None = None
-) -> Iterator[None]:
+def packed_weights(model: nn.Module, num_tokens: int | None = None, *, kept: Fp16Cache | None = None) -> Iterator[None]:
     """Run the fp32 linear layers of a model on a CPU with packed copies of their weights, if these fit in memory.
 
     The weights must not change inside the ``with`` block.
 
     Args:
         num_tokens: the number of tokens that the model will process in large batches, or None if it is unknown.
-        kept: copies that outlast the ``with`` block.
+        kept: a cache of 16-bit copies, which later calls reuse.
     """
     saves_time = num_tokens is None or num_tokens >= MIN_TOKENS
     layers = []
     if saves_time and all(weight.device.type == "cpu" for weight in model.parameters()):
-        layers = to_pack(model, device_memory(torch.device("cpu"), distributed.world_size()))
+        layers = layers_to_pack(model, device_memory(torch.device("cpu"), distributed.world_size()))
     with ExitStack() as stack:
         if layers and can_pack():
             stack.callback(release_free_memory)
@@ -165,13 +170,7 @@ def packed_weights(
         yield
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# fp32 matrix products on a CPU from 16-bit copies of the weights, by FBGEMM's operators in ``torch.ops.quantized``.
-#
-# Most models are published in 16 bits, so such a copy loses nothing until the weights are trained. Inputs and sums stay
-# in fp32. The product reads half as many bytes, which is what limits a decode step.
-
-Product = Callable[[torch.Tensor], torch.Tensor]
+Product = Callable[[torch.Tensor], torch.Tensor]  # a linear layer as a function, for inference
 _ROWS_PER_CHUNK = 256  # test a matrix in chunks of N rows, so that the temporary fits the CPU cache
 _BITS_THAT_FP16_LACKS = 0x1FFF  # the 13 lowest mantissa bits of an fp32 value
 
@@ -182,20 +181,20 @@ def half_product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product | N
     return _product(weight, bias) if is_supported and has_kernel() and _fits_fp16(weight.detach()) else None
 
 
-class KeptCopies:
+class Fp16Cache:
     """A cache of 16-bit copies of a policy's frozen layers. They are slow to make, so samplers reuse them."""
 
     def __init__(self) -> None:
-        self._kept: dict[nn.Linear, tuple[float, Product | None]] = {}
+        self._by_layer: dict[nn.Linear, tuple[float, Product | None]] = {}  # the checksum and the copy
 
     def product(self, layer: nn.Linear) -> Product | None:
         """Return :func:`half_product` of a layer. The sum of its weights shows whether a cached copy is stale."""
         if any(parameter.requires_grad for parameter in layer.parameters()):
             return half_product(layer.weight, layer.bias)
         checksum = sum(float(parameter.sum()) for parameter in layer.parameters())
-        if layer not in self._kept or self._kept[layer][0] != checksum:
-            self._kept[layer] = checksum, half_product(layer.weight, layer.bias)
-        return self._kept[layer][1]
+        if layer not in self._by_layer or self._by_layer[layer][0] != checksum:
+            self._by_layer[layer] = checksum, half_product(layer.weight, layer.bias)
+        return self._by_layer[layer][1]
 
 
 def _product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product:
@@ -206,14 +205,8 @@ def _product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product:
 
 @cache
 def has_kernel() -> bool:
-    """Test whether this torch and this processor have the operators, and whether they keep the inputs in fp32."""
-    inputs = torch.arange(2 * 9 * 24).view(2, 9, 24).float().cos()
-    weight = torch.arange(20 * 24).view(20, 24).float().cos().half().float()
-    bias = torch.arange(20).float().cos()
-    try:
-        return torch.allclose(_product(weight, bias)(inputs), nn.functional.linear(inputs, weight, bias), atol=1e-5)
-    except AttributeError, RuntimeError, TypeError, NotImplementedError:
-        return False
+    """Test whether this torch and this processor have FBGEMM's operators, and whether they keep the inputs in fp32."""
+    return _matches_linear(_product, atol=1e-5)
 
 
 def _fits_fp16(weight: torch.Tensor) -> bool:
@@ -225,12 +218,7 @@ def _fits_fp16(weight: torch.Tensor) -> bool:
     return bool(root_mean_square >= 2**-9 and max(-lowest, highest) < 2**15)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# A weight that computes its values whenever they are used, and so takes no memory in between.
-#
-# torch's wrapper subclasses intercept every operation, so the weight works with any model or adapter.
-
-Source = Callable[[], torch.Tensor]
+Source = Callable[[], torch.Tensor]  # computes the values of an OnDemand weight
 
 
 @dataclass
@@ -241,9 +229,10 @@ class _SharedSource:
 
 
 class OnDemand(torch.Tensor):
-    """An fp32 weight for inference, computed on each use.
+    """An fp32 weight for inference that computes its values on each use, and so takes no memory in between.
 
-    An in-place write to the weight works, and its result then stays in memory. A write to a view does not work.
+    A wrapper subclass intercepts every operation, so the weight works with any model or adapter. An in-place write to
+    the weight works, and its result then stays in memory. A write to a view does not work.
     """
 
     shared: _SharedSource
@@ -336,13 +325,12 @@ def postpone(change: Callable[[], object], weights: Iterable[nn.Parameter]) -> N
         set_source(weight, partial(compute_changed, weight))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find out how each rank exited, which torchrun does not report after a signal.
-
-
 @contextmanager
 def watching_ranks() -> Iterator[dict[int, Popen[Any]]]:
-    """Collect the latest process of each local rank that torchrun starts within this context."""
+    """Collect the latest process of each local rank that torchrun starts within this context.
+
+    The caller can then read each rank's exit code, which torchrun does not report after a signal.
+    """
     ranks: dict[int, Popen[Any]] = {}
     original_init = SubprocessHandler.__init__
 

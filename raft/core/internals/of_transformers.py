@@ -4,6 +4,8 @@
 * The KV cache has several names and kinds of layers. The sampler joins, repeats and removes the rows of a cache.
 * ``load_balancing_loss_func`` is called directly, because a model adds it only to its own next-token loss.
 * ``_weight_conversions`` would make saving undo the conversions of loading. Saving by shards undoes them itself.
+* ``revert_weight_conversion`` maps a loaded model's weights back to the names and the layout of its files.
+* ``_keys_to_ignore_on_load_unexpected`` names the tensors that loading skips silently.
 * ``_from_config`` and ``conversion_mapping`` are needed to build a classifier that no auto class knows.
 * ``_is_stateful``, ``_hf_peft_config_loaded`` and ``_checkpoint_conversion_mapping`` have no public names.
 * ``unset_hf_deepspeed_config`` is the only way to end sharded loading, and ``_hf_deepspeed_config_weak_ref`` pauses it.
@@ -23,7 +25,10 @@ from functools import cache
 from typing import Any
 
 from raft.core.internals.fast_tokenizing import encoded
-from raft.core.internals.patching import hidden
+from raft.core.internals.patching import hidden_package
+
+# From version 5.25 on, transformers downloads kernels from the hub and runs them, unless this variable is 0.
+HUB_KERNELS_VARIABLE = "USE_HUB_KERNELS"
 
 
 def registered_configs() -> dict[str, Any]:
@@ -77,7 +82,7 @@ def without_downloaded_kernels(attention: str | None = None) -> Iterator[None]:
         clear_cache = getattr(is_kernels_available, "cache_clear", lambda: None)
         clear_cache()
         try:
-            with hidden("kernels"):
+            with hidden_package("kernels"):
                 yield
         finally:
             clear_cache()
@@ -115,7 +120,7 @@ def cache_argument(model: Any, value: Any) -> dict[str, Any]:
     return {next(name for name in names if name in CACHE_NAMES): value}
 
 
-def accepted(model: Any, **arguments: Any) -> dict[str, Any]:
+def accepted_arguments(model: Any, **arguments: Any) -> dict[str, Any]:
     """Keep the arguments that a model's forward pass has parameters for."""
     names = _forward_parameters(unwrapped(model).__class__)
     if "input_ids" not in names:  # a wrapper that passes all its arguments on
@@ -294,9 +299,10 @@ def forget_conversions(model: Any) -> None:
 def saved_weights(model: Any) -> dict[str, Any]:
     """Return the parameters and buffers that ``save_pretrained`` writes, by name, without tied copies."""
     state, ignored = model.state_dict(keep_vars=True), model._keys_to_ignore_on_save or ()
-    names = sorted(state, key=lambda name: name in model.all_tied_weights_keys)
-    originals = {id(state[name]): name for name in reversed(names)}
-    return {name: weight for name, weight in state.items() if originals[id(weight)] == name and name not in ignored}
+    saved_name: dict[int, str] = {}  # a tensor with several names is saved under the first that is not a tied copy
+    for name in sorted(state, key=lambda name: name in model.all_tied_weights_keys):
+        saved_name.setdefault(id(state[name]), name)
+    return {name: weight for name, weight in state.items() if saved_name[id(weight)] == name and name not in ignored}
 
 
 def loads_sharded() -> bool:
@@ -340,14 +346,6 @@ def _is_plain_tokenizer(tokenizer_class: Any) -> bool:
     )
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Map between a loaded model's weights and the tensors in its files.
-#
-# * ``revert_weight_conversion`` undoes the renaming and joining of loading.
-# * ``_weight_conversions`` lists the conversions to undo. After loading under ZeRO-3, it also lists unused ones.
-# * ``_keys_to_ignore_on_load_unexpected`` names the tensors that loading skips silently.
-
-
 def layer_in_files(model: Any, weights: dict[str, Any]) -> dict[str, Any]:
     """Give the weights of a layer the names and the layout that they have in a model's files."""
     from transformers.core_model_loading import revert_weight_conversion
@@ -382,12 +380,10 @@ def adopt_layout(model: Any, other: Any) -> None:
     model._weight_conversions = getattr(other, "_weight_conversions", None)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Run remote code written for transformers 4, if the only imports that it lacks are docstring constants.
+def import_remote_code[T](load: Callable[[], T]) -> T:
+    """Call a function that imports a model's remote code, which may have been written for transformers 4.
 
-
-def with_older_names[T](load: Callable[[], T]) -> T:
-    """Call a function that imports remote code. Docstring constants that transformers has removed become "".
+    Docstring constants that transformers has since removed, such as ``LLAMA_INPUTS_DOCSTRING``, are defined as "".
 
     Raises:
         ImportError: with a remedy, if the code needs anything else that transformers lacks.
@@ -396,7 +392,7 @@ def with_older_names[T](load: Callable[[], T]) -> T:
         try:
             return load()
         except ImportError as error:
-            if not (error.name or "").startswith("transformers.") and error.name != "transformers":
+            if (error.name or "").partition(".")[0] != "transformers":
                 raise
             module = sys.modules.get(error.name or "")
             match = re.match(r"cannot import name '(\w+_DOCSTRING|_\w+_FOR_DOC)'", str(error))
@@ -406,12 +402,6 @@ def with_older_names[T](load: Callable[[], T]) -> T:
                     "that import in a local copy of the model, or serve it from another environment"
                 ) from error
             setattr(module, match[1], "")
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Keep transformers from downloading kernels from the hub and running them, as it does by default from 5.25 on.
-
-HUB_KERNELS_VARIABLE = "USE_HUB_KERNELS"
 
 
 def wants_hub_kernels() -> bool:

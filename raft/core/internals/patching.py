@@ -20,7 +20,7 @@ def patched(instance: Any, attributes: dict[str, Any]) -> Iterator[None]:
 
 
 @contextmanager
-def hidden(package: str) -> Iterator[None]:
+def hidden_package(package: str) -> Iterator[None]:
     """Make a package look as if it were not installed, inside the ``with`` block."""
     modules: dict[str, Any] = sys.modules
     originals = {package: modules[package]} if package in modules else {}

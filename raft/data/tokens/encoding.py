@@ -10,7 +10,7 @@ from heapq import nlargest
 from string import ascii_lowercase
 
 from raft.core.concurrency import map_in_forks
-from raft.core.environment import growing_heap
+from raft.core.environment import without_full_gc
 from raft.core.errors import UserError
 from raft.core.internals.fast_tokenizing import remembering_words, rendering_many
 from raft.core.progress import tqdm
@@ -255,7 +255,7 @@ def encode_each[T](rows: Sequence[Row], encode: Callable[[Row, Tally], T]) -> tu
     is_large = len(rows) >= 10 * ROWS_AT_ONCE
     hides_bar = not is_large or os.environ.get("RANK", "0") != "0"
     with (
-        growing_heap(),
+        without_full_gc(),
         remembering_words() if is_large else nullcontext(),
         rendering_many() if is_large else nullcontext(),
         tqdm(total=len(rows), desc="encoding", unit="row", leave=False, disable=hides_bar) as bar,

@@ -24,7 +24,7 @@ from raft.functional.drift import FILLED, REPEATED
 from raft.functional.resemblance import repeated_share
 from raft.functional.statistics import BETTER, MIN_PAIRS, WORSE, outcome_of, plausible_range, random_subset
 from raft.functional.words import spaced, tokenize
-from raft.rollout.samples import Sample, Score, unit_of
+from raft.rollout.samples import Sample, Score, observation_key
 
 REPEATED_N, MAX_REPEATED = 4, 0.2  # a response is repetitive if over this fraction of its n-grams are repeats
 _CHARACTER_RUN = re.compile(r"([^\s\d=_*.~\u2500-\u257f-])\1{15}")  # except white space, digits, and lines in tables
@@ -269,7 +269,7 @@ def _variety(by_prompt: tuple[tuple[tuple[str, str], ...], ...]) -> list[Measure
 def _by_prompt(pairs: Sequence[Pair]) -> list[list[Pair]]:
     units: dict[Hashable, list[Pair]] = {}
     for pair in pairs:
-        units.setdefault(unit_of(pair[0]), []).append(pair)
+        units.setdefault(observation_key(pair[0]), []).append(pair)
     return [*units.values()]
 
 

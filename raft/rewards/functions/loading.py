@@ -18,7 +18,7 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
-from raft.core.concurrency import completed
+from raft.core.concurrency import await_if_coroutine
 from raft.core.errors import UserError, did_you_mean
 from raft.data.files import in_memory
 
@@ -134,7 +134,7 @@ def call_user_code(flag: str, function: Callable[..., Any], /, *arguments: Any, 
     if not takes_kwargs(parameters):
         columns = {name: value for name, value in columns.items() if name in parameters}
     try:
-        return completed(function(*arguments, **columns))
+        return await_if_coroutine(function(*arguments, **columns))
     except Exception as error:
         name = getattr(function, "__qualname__", function)
         _, *inner_frames = traceback.extract_tb(error.__traceback__)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from numbers import Real
 from typing import Any
 
-from raft.core.concurrency import completed
+from raft.core.concurrency import await_if_coroutine
 from raft.core.errors import UserError
 from raft.core.terminal import is_trial, warn_once
 from raft.data.messages import Message
@@ -203,7 +203,7 @@ def wrap_verl_function(function: Callable[..., Any], flag: str) -> Callable[...,
             signature.bind(**accepted)
         except TypeError as error:
             raise UserError(f"{flag}: {error}; available: {', '.join(arguments)}.") from None
-        return completed(function(**accepted))
+        return await_if_coroutine(function(**accepted))
 
     def log_other_keys(results: Sequence[Any], log_extra: Callable[..., None]) -> None:
         """Record the other keys of results such as ``{"score": 1.0, "acc": True}``."""

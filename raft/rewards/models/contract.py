@@ -186,7 +186,7 @@ class RewardContract:
         path: Path | None = Path(directory) / FILE
         if not Path(directory).is_dir():
             remedy = f"Run `hf download {directory}` with a connection. If it has no such file, pass its directory"
-            path = hub.file_of(directory, FILE, unless_absent=f"{remedy} instead: {hub.folder_of(directory)}")
+            path = hub.download_file(directory, FILE, unless_absent=f"{remedy} instead: {hub.folder_of(directory)}")
         return read_as_complete(path) if path and path.is_file() else None
 
     @classmethod

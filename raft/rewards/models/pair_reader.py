@@ -17,7 +17,7 @@ from transformers import AutoModelForSequenceClassification
 from raft.core import hub, text_files
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
-from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
+from raft.core.internals.of_transformers import import_remote_code, without_downloaded_kernels
 from raft.data.chat.template_settings import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
@@ -204,7 +204,7 @@ class SavedRewardModel:
         with torch.device("meta"), without_downloaded_kernels(None):
             build = partial(model_class(auto_class, config).from_config, config, trust_remote_code=trust)
             try:
-                classifier = with_older_names(build)
+                classifier = import_remote_code(build)
             except ImportError as error:
                 raise UserError(f"{MODEL_FLAG}: could not load {self.model.model_name_or_path}: {error}") from error
         if self.value_head:

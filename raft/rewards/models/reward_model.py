@@ -16,10 +16,10 @@ import torch
 
 from raft.core import distributed, hub, text_files
 from raft.core.config import ModelConfig
+from raft.core.devices import Dtype, resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.of_torch import packed_weights
 from raft.core.memory import halve_on_oom, is_out_of_memory
-from raft.core.precision import Dtype, resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import collate_packed, pad_left, pad_right
 from raft.data.tokens.prefix_tree import plan_batches

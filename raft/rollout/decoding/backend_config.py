@@ -20,6 +20,7 @@ PARALLEL = {
     "pipeline_parallel_size", "data_parallel_size", "prefill_context_parallel_size", "decode_context_parallel_size",
     "enable_expert_parallel",
 }  # fmt: skip
+"""vLLM arguments that would start more processes."""
 
 VLLM_TEMPERATURES = (0.01, 2.0)  # vLLM raises a lower one silently, and refuses a higher one
 
@@ -77,9 +78,9 @@ class BackendConfig:
     )
     merge_for_sampling: Literal["auto", "true", "false", "experts"] = argument(
         "auto",
-        "The built-in sampler reads a merged copy of a LoRA policy, with fewer kernels. auto: if there is room, "
-        "for algorithms without probability ratios; on a CPU only in fp32. experts: only those of a mixture, which "
-        "auto merges whenever there is room.",
+        "Let the built-in sampler use a merged copy of a LoRA policy, which is faster. experts: merge LoRA only into "
+        "MoE expert weights. auto: if memory allows, merge the experts, and also the other layers for algorithms "
+        "without probability ratios (on a CPU only in fp32).",
         resolved_at_start=True,
         on_resume="free",
     )
@@ -103,10 +104,10 @@ class BackendConfig:
         )
         size = self.vllm_tensor_parallel_size
         require(size >= 1, f"--vllm_tensor_parallel_size: got {size}, expected an integer >= 1.")
-        is_named = self.rollout_backend != "auto"  # native ignores the vLLM flags, so one flag switches off vLLM
-        require(is_named or size == 1, "--vllm_tensor_parallel_size requires --rollout_backend vllm.")
-        require(is_named or not self.vllm_options, "--vllm_options requires --rollout_backend vllm.")
-        require(is_named or not self.vllm_adapter_only, "--vllm_adapter_only requires --rollout_backend vllm.")
+        is_explicit = self.rollout_backend != "auto"  # native ignores the vLLM flags, so one flag switches off vLLM
+        require(is_explicit or size == 1, "--vllm_tensor_parallel_size requires --rollout_backend vllm.")
+        require(is_explicit or not self.vllm_options, "--vllm_options requires --rollout_backend vllm.")
+        require(is_explicit or not self.vllm_adapter_only, "--vllm_adapter_only requires --rollout_backend vllm.")
         self.llm_arguments()
 
     @property

@@ -1,4 +1,4 @@
-"""GPU memory budget: how many responses the built-in sampler decodes together, and how much memory vLLM gets.
+"""Memory budget of sampling: how many responses are decoded together, and how much of a GPU vLLM gets.
 
 A run measures the memory in use, and ``raft plan`` estimates it. Both then apply the rules below. A *slot* is the
 place of one response in the decoding batch.
@@ -13,22 +13,25 @@ import torch
 from raft.core import distributed
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.memory import device_memory, free_memory
-from raft.models.kv_cache import measured_cache_bytes
+from raft.models.kv_cache import cache_bytes, measured_cache_bytes
 from raft.models.packed_attention import may_pack
 from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.decoders import ROWS_STEP
 from raft.rollout.decoding.slots import NUM_GROUPS
-from raft.rollout.decoding.steps import ROWS_STEP
 
-FILLED = 0.8  # sampling fills a GPU up to this fraction; the rest is for fragmentation and errors of the estimate
+MAX_FILLED_FRACTION = (
+    0.8  # sampling fills a GPU up to this fraction; the rest is for fragmentation and errors of the estimate
+)
 MAX_SLOTS = 1024
+MAX_SLOTS_ON_CPU = 256
 BYTES_PER_LOGIT = 40  # a token is drawn from several copies of the logits in fp32, which top-p also sorts
-VLLM_OWN = 0.1  # minimum fraction of a GPU that vLLM gets in addition to its weights
+VLLM_MIN_CACHE_FRACTION = 0.1  # minimum fraction of a GPU that vLLM gets in addition to its weights
 VLLM_MAX_FRACTION = 0.9
 HOST_FRACTION = 0.3  # fraction of host memory for vLLM's CPU build
 
 
 @dataclass(frozen=True)
-class Room:
+class GpuMemory:
     """The memory of a GPU, in bytes.
 
     Attributes:
@@ -39,22 +42,22 @@ class Room:
     held: int
 
     @classmethod
-    def measured(cls) -> Room:
+    def measured(cls) -> GpuMemory:
         """Measure this rank's GPU. Memory that other programs use counts as held."""
         gpu, num_processes = distributed.device(), distributed.world_size()
         total = device_memory(gpu, num_processes)
         return cls(total, total - free_memory(gpu, num_processes))
 
-    def holding(self, more: int) -> Room:
+    def holding(self, more: int) -> GpuMemory:
         """Return a copy in which ``more`` additional bytes are held."""
         return replace(self, held=self.held + more)
 
     @property
     def spare(self) -> int:
         """The bytes that sampling may take. On a nearly full GPU, this is half of what is free."""
-        return max(0, int(FILLED * self.total) - self.held, (self.total - self.held) // 2)
+        return max(0, int(MAX_FILLED_FRACTION * self.total) - self.held, (self.total - self.held) // 2)
 
-    def tightest(self) -> Room:
+    def tightest(self) -> GpuMemory:
         """Return the memory of the rank that has the least to spare. All ranks must call this together."""
         return min(distributed.all_gather(self), key=lambda room: room.spare)
 
@@ -75,13 +78,13 @@ def slot_bytes(model: Any, width: int, prompt_length: int) -> int:
     )
 
 
-def num_slots(model: Any, room: Room, slot: int, *, num_samples: int, num_processes: int) -> int:
-    """Choose how many responses a GPU decodes together, if each needs ``slot`` bytes.
+def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: int, num_processes: int) -> int:
+    """Choose how many responses a GPU decodes together, if each needs ``bytes_per_slot``.
 
     Args:
         num_samples: the responses of a rollout, which are distributed over the processes.
     """
-    limit = min(MAX_SLOTS, max(1, room.spare // slot))
+    limit = min(MAX_SLOTS, max(1, room.spare // bytes_per_slot))
     if limit > ROWS_STEP:
         limit -= limit % ROWS_STEP  # the buffers of a CUDA graph are rounded up to such a multiple
     if num_processes == 1:
@@ -89,7 +92,8 @@ def num_slots(model: Any, room: Room, slot: int, *, num_samples: int, num_proces
     per_rank = ceil(num_samples / num_processes)
     if may_pack(model.config):
         return min(limit, per_rank)
-    return ceil(per_rank / ceil(per_rank / limit))  # this model needs fixed batches: equally many for each rank
+    num_batches = ceil(per_rank / limit)  # this model needs fixed batches: equally many for each rank
+    return ceil(per_rank / num_batches)
 
 
 def vllm_weights(backend: BackendConfig, model: Any, dtype: torch.dtype) -> int:
@@ -98,9 +102,56 @@ def vllm_weights(backend: BackendConfig, model: Any, dtype: torch.dtype) -> int:
     return int(sum(sizes)) * dtype.itemsize // backend.vllm_tensor_parallel_size
 
 
-def with_vllm_memory(backend: BackendConfig, room: Room, model: Any, dtype: torch.dtype) -> BackendConfig:
+def with_vllm_memory(backend: BackendConfig, room: GpuMemory, model: Any, dtype: torch.dtype) -> BackendConfig:
     """Give vLLM all spare memory, and in any case more than its weights need, unless a flag sets its fraction."""
     if backend.vllm_gpu_memory_utilization:
         return backend
-    fraction = max(room.spare / room.total, vllm_weights(backend, model, dtype) / room.total + VLLM_OWN)
+    fraction = max(room.spare / room.total, vllm_weights(backend, model, dtype) / room.total + VLLM_MIN_CACHE_FRACTION)
     return replace(backend, vllm_gpu_memory_utilization=round(min(fraction, VLLM_MAX_FRACTION), 2))
+
+
+def default_rollout_batch_size(
+    model_config: Any,
+    width: int,
+    dtype: torch.dtype,
+    *,
+    num_samples: int,
+    num_processes: int | None = None,
+    memory: int | None = None,
+    row_bytes: int | None = None,
+) -> int:
+    """Choose the responses per batch from total memory, not free memory: at most 256 on a CPU and 1,024 on a GPU.
+
+    The KV cache gets a quarter of the process's memory; the rest is for weights, optimizer and logits. Several ranks
+    use a smaller batch, so that all get the same number of chunks. A policy on a GPU uses :func:`num_slots` instead.
+
+    Args:
+        width: maximum tokens of prompt and response.
+        num_samples: responses to distribute over the ranks.
+        num_processes: number of ranks; None: those of this run.
+        memory: bytes per process; None: measured on this machine.
+        row_bytes: cache size of one response; None: computed from ``model_config``.
+    """
+    num_processes = num_processes or distributed.world_size()
+    device = distributed.device()
+    cache_budget = (memory or device_memory(device, num_processes)) // 4
+    rows = max(1, cache_budget // (row_bytes or cache_bytes(model_config, width, dtype)))
+    power_of_two = 2 ** (rows.bit_length() - 1)  # rounded down
+    limit = min(power_of_two, MAX_SLOTS if device.type == "cuda" else MAX_SLOTS_ON_CPU)
+    if num_processes == 1:
+        return limit
+    num_chunks = num_processes * ceil(num_samples / (num_processes * limit))
+    return ceil(num_samples / num_chunks)
+
+
+def fitting_batch_size(model: Any, width: int, num_samples: int | None = None) -> int:
+    """Choose the responses per batch of a loaded model; the same on all ranks.
+
+    Args:
+        num_samples: responses to distribute over the ranks; None: choose as for one process.
+    """
+    options: dict[str, Any] = {"num_samples": num_samples or 1, "num_processes": None if num_samples else 1}
+    row_bytes = measured_cache_bytes(model, width)
+    return distributed.broadcast(
+        default_rollout_batch_size(model.config, width, model.dtype, row_bytes=row_bytes, **options)
+    )

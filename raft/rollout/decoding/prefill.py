@@ -1,7 +1,7 @@
 """Prefill: run prompts through the model, for their next-token logits and the KV cache that decoding continues.
 
-:func:`prefill` packs the prompts as a prefix tree if the model allows it. Otherwise it encodes their common prefix once
-(second section), or pads them. *Reading* in the names below means prefill.
+:func:`prefill` packs the prompts as a prefix tree if the model allows it. Otherwise it encodes their common prefix
+once, or pads them. On a CPU, the prefill can take longer than decoding, so it reports its progress to a listener.
 
 Shapes: P prompts, L length of the longest prompt, V vocabulary.
 """
@@ -10,8 +10,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from copy import deepcopy
-from itertools import takewhile
-from operator import eq
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -20,10 +18,10 @@ from torch import nn
 from transformers import Cache, DynamicCache, DynamicLayer
 
 from raft.core import distributed
-from raft.core.internals.of_transformers import accepted, cache_argument, cache_of, join_caches
+from raft.core.internals.of_transformers import accepted_arguments, cache_argument, cache_of, join_caches
 from raft.core.progress import tqdm
 from raft.data.tokens.batching import pad_left
-from raft.data.tokens.prefix_tree import paths_of, prefix_tree
+from raft.data.tokens.prefix_tree import common_prefix_length, paths_of, prefix_tree
 from raft.models.config_json import LENGTH, crosses_rope_switch
 from raft.models.packed_attention import (
     attention_along,
@@ -35,8 +33,15 @@ from raft.models.packed_attention import (
 
 Encoded = tuple[torch.Tensor, Cache, torch.Tensor]
 """The logits (P, V) of the prompts' last tokens, the KV cache, and its left-padded attention mask (P, L)."""
+Prompts = Sequence[Sequence[int]]
+Listener = Callable[[Prompts], Callable[[float], None]]
+"""Called with the token rows of a forward pass. Returns a callback that takes the completed fraction of that pass."""
+
 _TOKENS_PER_PART = 2048  # with more, the activations no longer stay in a CPU's cache
 _MIN_PART_PER_PREFIX_TOKEN = 32  # a split encodes a shared prefix again, so a part must be N times as long
+_TOKENS_PER_PASS = 128  # the overhead of one more forward pass costs about as much as encoding N tokens
+_CAN_SHARE_PREFIX: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # the result of each model's self-test
+_LISTENER: ContextVar[Listener | None] = ContextVar("listener", default=None)
 
 
 def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, length: int | None = None) -> Encoded:
@@ -49,11 +54,11 @@ def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, len
     if can_pack(model, length):
         parts = _parts(prompts) if device.type == "cpu" else []
         return _prefill_in_parts(model, prompts, parts) if len(parts) > 1 else _prefill_packed(model, prompts)
-    if num_shared := num_to_share(model, prompts):
-        return read_by_length(model, prompts, num_shared)
+    if num_shared := shared_prefix_length(model, prompts):
+        return prefill_by_length(model, prompts, num_shared)
     input_ids, mask = (tensor.to(device) for tensor in pad_left(prompts, pad_token_id))
     positions = (mask.cumsum(-1) - 1).clamp(min=0)
-    with reading(model, prompts):
+    with reporting_progress(model, prompts):
         output = model(
             input_ids=input_ids, attention_mask=mask, position_ids=positions, use_cache=True, logits_to_keep=1
         )
@@ -65,7 +70,7 @@ def _parts(prompts: Sequence[Sequence[int]]) -> list[list[int]]:
     parts, num_tokens, previous = list[list[int]](), 0, list[int]()
     for index in sorted(range(len(prompts)), key=lambda i: [*prompts[i]]):
         prompt = [*prompts[index]]
-        num_shared = sum(takewhile(bool, map(eq, previous, prompt, strict=False)))
+        num_shared = common_prefix_length([previous, prompt])
         if not parts or num_tokens >= max(_TOKENS_PER_PART, _MIN_PART_PER_PREFIX_TOKEN * num_shared):
             parts.append([])
             num_tokens = num_shared = 0
@@ -78,7 +83,7 @@ def _prefill_in_parts(model: Any, prompts: Sequence[Sequence[int]], parts: Seque
     """Encode one part at a time, under a progress bar: on a CPU, the prompts of an evaluation can take minutes."""
     _, mask = pad_left(prompts, 0)
     full_cache, logits = Cache(layers=[]), dict[int, torch.Tensor]()
-    hide_bar = is_reported() or not distributed.is_main()
+    hide_bar = _LISTENER.get() is not None or not distributed.is_main()
     with tqdm(total=len(prompts), desc="reading prompts", unit="prompt", leave=False, delay=5, disable=hide_bar) as bar:
         for part in parts:
             part_logits, cache, _ = _prefill_packed(model, [prompts[i] for i in part])
@@ -118,7 +123,7 @@ def _prefill_packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
     # The last piece of a prompt completes it.
     path_of_prompt = {order[piece.row]: path for piece, path in zip(pieces, paths, strict=True)}
     columns, mask = (tensor.to(device) for tensor in pad_left([path_of_prompt[i] for i in range(len(prompts))], 0))
-    with attention_along(model, [piece.segment for piece in pieces]), reading(model, prompts):
+    with attention_along(model, [piece.segment for piece in pieces]), reporting_progress(model, prompts):
         output = model(
             input_ids=torch.tensor([tokens], device=device),
             position_ids=torch.tensor([positions], device=device),
@@ -139,23 +144,11 @@ def _unpacked(cache: Cache, columns: torch.Tensor) -> Cache:
     return unpacked
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Prefix sharing for models that cannot use a prefix tree, such as sliding-window and recurrent models.
-#
-# Each group of equally long prompts continues a copy of the common prefix's cache. No padding then lies between the
-# prefix and the rest, where it would use up the window or corrupt a recurrent state.
-
-Prompts = Sequence[Sequence[int]]
-_TOKENS_PER_PASS = 128  # the overhead of one more forward pass costs about as much as encoding N tokens
-_CAN_SHARE_PREFIX: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
-
-
-def num_to_share(model: Any, prompts: Prompts) -> int:
+def shared_prefix_length(model: Any, prompts: Prompts) -> int:
     """Return the length of the common prefix to encode once; 0 if sharing would be slower or give wrong logits."""
     if _rope_depends_on_length(model.config, max(map(len, prompts))):
         return 0
-    columns = zip(*(prompt[:-1] for prompt in prompts), strict=False)
-    num_common = sum(1 for _ in takewhile(lambda tokens: len({*tokens}) == 1, columns))
+    num_common = common_prefix_length([[*prompt[:-1]] for prompt in prompts])  # the last token must give the logits
     num_passes = len({*map(len, prompts)})
     if num_common * (len(prompts) - 1) < _TOKENS_PER_PASS * num_passes:
         return 0
@@ -168,16 +161,22 @@ def num_to_share(model: Any, prompts: Prompts) -> int:
 
 def _rope_depends_on_length(config: Any, length: int) -> bool:
     """Whether a prefix's KV cache depends on the length of the whole prompt, as with LongRoPE and dynamic RoPE."""
-    return crosses_rope_switch(config, length) or length > (getattr(config.get_text_config(), LENGTH, None) or length)
+    max_positions = getattr(config.get_text_config(), LENGTH, None) or length
+    return crosses_rope_switch(config, length) or length > max_positions
 
 
-def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch.Tensor, Any, torch.Tensor]:
-    """Prefill the first ``num_shared`` tokens once, and the rest in one batch per length. Returns ``Encoded``."""
+def prefill_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch.Tensor, Any, torch.Tensor]:
+    """Prefill the first ``num_shared`` tokens once, and the rest in one batch per length. Returns ``Encoded``.
+
+    This is for models that cannot use a prefix tree. Each group of equally long prompts continues a copy of the common
+    prefix's cache. No padding then lies between the prefix and the rest, where it would use up a sliding window or
+    corrupt a recurrent state.
+    """
     device = model.get_input_embeddings().weight.device
     prefix_cache, prefix = None, [[*prompts[0][:num_shared]]]
     if num_shared:
-        with reading(model, prefix):
-            prefix_cache = _read(model, torch.tensor(prefix, device=device))[1]
+        with reporting_progress(model, prefix):
+            prefix_cache = _forward_from(model, torch.tensor(prefix, device=device))[1]
     order, logits, caches = list[int](), list[torch.Tensor](), list[Any]()
     for length in sorted({*map(len, prompts)}, reverse=True):
         members = [i for i, prompt in enumerate(prompts) if len(prompt) == length]
@@ -185,8 +184,8 @@ def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch
         if cache is not None:
             cache.reorder_cache(torch.zeros(len(members), dtype=torch.long, device=device))
         rest = torch.tensor([[*prompts[i][num_shared:]] for i in members], device=device)
-        with reading(model, [prompts[i] for i in members]):
-            group_logits, cache = _read(model, rest, cache, num_shared)
+        with reporting_progress(model, [prompts[i] for i in members]):
+            group_logits, cache = _forward_from(model, rest, cache, num_shared)
         order += members
         logits.append(group_logits)
         caches.append(cache)
@@ -196,10 +195,10 @@ def read_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[torch
     return torch.cat(logits)[inverse], full_cache, pad_left(prompts, 0)[1].to(device)
 
 
-def _read(model: Any, ids: torch.Tensor, cache: Any = None, start: int = 0) -> tuple[torch.Tensor, Any]:
+def _forward_from(model: Any, ids: torch.Tensor, cache: Any = None, start: int = 0) -> tuple[torch.Tensor, Any]:
     """Run a forward pass from position ``start``. Return the last token's logits and the cache."""
     positions = torch.arange(start, start + ids.shape[1], device=ids.device).expand_as(ids)
-    options = accepted(model, logits_to_keep=1, position_ids=positions)
+    options = accepted_arguments(model, logits_to_keep=1, position_ids=positions)
     if cache is not None:
         options |= cache_argument(model, cache)
     output = model(input_ids=ids, use_cache=True, **options)
@@ -213,23 +212,14 @@ def _prefix_sharing_fault(model: Any) -> str:
     Some recurrent layers reset their state whenever they get several tokens. The error is clearest after two tokens.
     """
     texts = ordinary_tokens(model, [[*range(4, 12), *rest] for rest in ([13, 5], [7], [9, 14])])
-    logits = read_by_length(model, texts, 8)[0]
+    logits = prefill_by_length(model, texts, 8)[0]
     plain = [model(input_ids=torch.tensor([text], device=logits.device), use_cache=False) for text in texts]
     return describe_difference(logits, torch.stack([output.logits[0, -1] for output in plain]))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Prefill progress for the sampler's progress bar. On a CPU, the prefill can take longer than decoding.
-
-Texts = Sequence[Sequence[int]]
-Listener = Callable[[Texts], Callable[[float], None]]
-"""Called with the token rows of a forward pass. Returns a callback that takes the completed fraction of that pass."""
-_LISTENER: ContextVar[Listener | None] = ContextVar("listener", default=None)
-
-
 @contextmanager
 def reported_to(listener: Listener | None) -> Iterator[None]:
-    """Send the progress of every :func:`reading` within this context to ``listener``."""
+    """Send the progress of every :func:`reporting_progress` within this context to ``listener``."""
     token = _LISTENER.set(listener)
     try:
         yield
@@ -237,14 +227,12 @@ def reported_to(listener: Listener | None) -> Iterator[None]:
         _LISTENER.reset(token)
 
 
-def is_reported() -> bool:
-    """Whether a listener receives the progress of :func:`reading`."""
-    return _LISTENER.get() is not None
-
-
 @contextmanager
-def reading(model: Any, texts: Texts) -> Iterator[None]:
-    """Report a forward pass's progress by layer. Splitting the pass instead would change rounding, and so samples."""
+def reporting_progress(model: Any, texts: Prompts) -> Iterator[None]:
+    """Report the progress of the forward pass in this block to the listener, layer by layer.
+
+    Splitting the pass into smaller batches for that purpose would change rounding, and so the samples.
+    """
     listener = _LISTENER.get()
     if listener is None:
         yield

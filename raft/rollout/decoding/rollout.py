@@ -11,22 +11,15 @@ do not change the samples, except through rounding.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass
-from itertools import pairwise
-from math import ceil
+from itertools import batched, pairwise
 from typing import Any
 
-import torch
-
 from raft.core import distributed, signals
-from raft.core.internals.of_deepspeed import patched
-from raft.core.memory import device_memory
+from raft.core.internals.patching import patched
 from raft.core.progress import tqdm
 from raft.data.tokens.prefix_tree import common_prefix_length
-from raft.models.kv_cache import cache_bytes, measured_cache_bytes
-from raft.rollout.decoding.backend_interface import Backend
-from raft.rollout.decoding.capacity import MAX_SLOTS
-from raft.rollout.decoding.prefill import Texts, reported_to
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.decoding.prefill import Prompts, reported_to
+from raft.rollout.generation import Backend, GeneratedResponse, SamplingParams
 from raft.rollout.samplers.interface import Draw
 from raft.runs import journal
 
@@ -51,58 +44,10 @@ def plan_chunks(prompt_lengths: Sequence[int], num_samples: int, rollout_batch_s
         num_samples: responses per prompt.
         rollout_batch_size: maximum responses per chunk.
     """
-    order = sorted(range(len(prompt_lengths)), key=lambda i: (-prompt_lengths[i], i))
-    samples = [(i * num_samples + j, i) for i in order for j in range(num_samples)]
-    return [
-        Chunk([sample for sample, _ in part], [prompt for _, prompt in part])
-        for part in (samples[at : at + rollout_batch_size] for at in range(0, len(samples), rollout_batch_size))
-    ]
-
-
-def default_rollout_batch_size(
-    model_config: Any,
-    width: int,
-    dtype: torch.dtype,
-    *,
-    num_samples: int,
-    num_processes: int | None = None,
-    memory: int | None = None,
-    row_bytes: int | None = None,
-) -> int:
-    """Choose the responses per batch from total memory, not free memory: at most 256 on a CPU and 1,024 on a GPU.
-
-    The KV cache gets a quarter of the process's memory; the rest is for weights, optimizer and logits. Several ranks
-    use a smaller batch, so that all get the same number of chunks. A policy on a GPU uses :func:`num_slots` instead.
-
-    Args:
-        width: maximum tokens of prompt and response.
-        num_samples: responses to distribute over the ranks.
-        num_processes: number of ranks; None: those of this run.
-        memory: bytes per process; None: measured on this machine.
-        row_bytes: cache size of one response; None: computed from ``model_config``.
-    """
-    num_processes = num_processes or distributed.world_size()
-    device = distributed.device()
-    cache_budget = (memory or device_memory(device, num_processes)) // 4
-    rows = max(1, cache_budget // (row_bytes or cache_bytes(model_config, width, dtype)))
-    limit = min(MAX_SLOTS if device.type == "cuda" else 256, 2 ** (rows.bit_length() - 1))
-    if num_processes == 1:
-        return limit
-    num_chunks = num_processes * ceil(num_samples / (num_processes * limit))
-    return ceil(num_samples / num_chunks)
-
-
-def fitting_batch_size(model: Any, width: int, num_samples: int | None = None) -> int:
-    """Choose the responses per batch of a loaded model; the same on all ranks.
-
-    Args:
-        num_samples: responses to distribute over the ranks; None: choose as for one process.
-    """
-    options: dict[str, Any] = {"num_samples": num_samples or 1, "num_processes": None if num_samples else 1}
-    row_bytes = measured_cache_bytes(model, width)
-    return distributed.broadcast(
-        default_rollout_batch_size(model.config, width, model.dtype, row_bytes=row_bytes, **options)
-    )
+    longest_first = sorted(range(len(prompt_lengths)), key=lambda i: (-prompt_lengths[i], i))
+    sample_ids = [i * num_samples + j for i in longest_first for j in range(num_samples)]
+    batches = batched(sample_ids, rollout_batch_size, strict=False)
+    return [Chunk([*batch], [sample_id // num_samples for sample_id in batch]) for batch in batches]
 
 
 def rollout(
@@ -134,23 +79,24 @@ def rollout(
     Returns:
         On every rank, all responses, ordered by sample ID.
     """
-    total, draw = len(prompts) * num_samples, Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
+    total = len(prompts) * num_samples
+    draw = Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
     length = max(map(len, prompts), default=0) + sampling.max_tokens
-    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend._streams_up_to(length)))
+    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams(length)))
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
     sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
     with_exits = patched(backend, {"notes_exits": notes_exits})
     with with_exits, sharing as (units, on_tokens), _reporting(backend, draw, total, on_ended) as report:
-        if streams:
-            own_chunks = own_share(total, num_samples)
-            own_prompts = [prompts[chunks[number].prompt_indices[0]] for number in own_chunks]
-            keys = [draw.key(chunks[number].sample_ids[0]) for number in own_chunks]
+        if streams:  # every chunk is then one response, so that the journal stores each as soon as it ends
+            rank_chunks = share_of_rank(total, num_samples)
+            rank_prompts = [prompts[chunks[number].prompt_indices[0]] for number in rank_chunks]
+            keys = [draw.key(chunks[number].sample_ids[0]) for number in rank_chunks]
             finished = {
-                i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(own_chunks) if n in units.known
+                i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(rank_chunks) if n in units.known
             }
-            for ended in backend.stream(own_prompts, keys, sampling, finished, rollout_batch_size, on_tokens):
+            for ended in backend.stream(rank_prompts, keys, sampling, finished, rollout_batch_size, on_tokens):
                 for i, response in ended.items():
-                    units.finish(own_chunks[i], [response.as_json()])
+                    units.finish(rank_chunks[i], [response.as_json()])
                     report(keys[i], response)
                 if signals.requested():
                     break
@@ -162,7 +108,7 @@ def rollout(
                 units.finish(number, [response.as_json() for response in generated])
                 for key, response in zip(keys, generated, strict=True):
                     report(key, response)
-    return [*map(GeneratedResponse.from_json, in_order(chunks, units.results))]
+    return [*map(GeneratedResponse.from_json, in_sample_order(chunks, units.results))]
 
 
 @contextmanager
@@ -170,7 +116,7 @@ def _reporting(
     backend: Backend, draw: Draw, total: int, on_ended: Callable[[int, GeneratedResponse], None] | None
 ) -> Iterator[Callable[[Sequence[int], GeneratedResponse], None]]:
     """Yield a function that passes a response to ``on_ended``, unless the backend has already reported it."""
-    unreported = {draw.key(number)[-1]: number for number in range(total)}
+    unreported = {draw.key(number)[-1]: number for number in range(total)}  # a key ends with its sample's number
 
     def report(key: Sequence[int], response: GeneratedResponse) -> None:
         if on_ended and key[-1] in unreported:
@@ -187,7 +133,8 @@ def shared_chunks(
     """Distribute the chunks that the journal lacks over the ranks, and show a progress bar.
 
     Yields:
-        The units of this rank (see :func:`raft.runs.journal.share_units`), and a function that counts new tokens.
+        The numbers of the chunks for this rank to sample and to store (see :func:`raft.runs.journal.share_units`), and
+        a function that counts new tokens.
     """
     settings = asdict(sampling)
 
@@ -208,18 +155,18 @@ def shared_chunks(
             progress.finish([prompts[i] for i in chunks[number].prompt_indices])
 
         with (
-            reported_to(None if hide_bar else progress.start_reading),
+            reported_to(None if hide_bar else progress.start_prefill),
             journal.share_units(draw.name, len(chunks), key=key, on_done=finish) as units,
         ):
             yield units, progress.add_tokens
 
 
-def in_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -> list[Any]:
+def in_sample_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -> list[Any]:
     """Order the results of chunks by sample ID."""
     return journal.flatten_units([chunk.sample_ids for chunk in chunks], results)
 
 
-def own_share(total: int, num_samples: int) -> list[int]:
+def share_of_rank(total: int, num_samples: int) -> list[int]:
     """Choose this rank's responses. Ranks get equal counts and mixed prompt lengths, and rarely split a prompt."""
     rank, num_ranks = distributed.rank(), distributed.world_size()
     by_rank = sorted(range(total), key=lambda number: number // num_samples % num_ranks)
@@ -235,11 +182,11 @@ class _SamplingBar:
     def __init__(self, bar: Any, max_tokens: int, costs: dict[int, int]) -> None:
         self._bar, self._max_tokens = bar, max_tokens
         self._num_tokens, self._num_unfinished = 0, 0  # all sampled tokens, and those of running responses
-        self._num_prefilled, self._unread = 0, dict(costs)  # _unread: costs of prompts not yet counted
+        self._num_prefilled, self._uncounted = 0, dict(costs)  # _unread: costs of prompts not yet counted
 
-    def start_reading(self, texts: Texts) -> Callable[[float], None]:
+    def start_prefill(self, texts: Prompts) -> Callable[[float], None]:
         """Start counting a prefill, and return the callback for its progress: see ``prefill.Listener``."""
-        cost, num_tokens, done = self._take(texts), sum(map(len, texts)), 0.0
+        cost, num_tokens, done = self._take_cost(texts), sum(map(len, texts)), 0.0
 
         def report(fraction: float) -> None:
             nonlocal done
@@ -254,15 +201,15 @@ class _SamplingBar:
         self._num_unfinished += num_tokens
         self._advance(num_tokens)
 
-    def finish(self, prompts: Texts) -> None:
+    def finish(self, prompts: Prompts) -> None:
         """Count ended responses, given the prompt of each."""
         counted = min(self._num_unfinished, len(prompts) * self._max_tokens)
         self._num_unfinished -= counted
-        self._advance(len(prompts) * self._max_tokens - counted + self._take(prompts))
+        self._advance(len(prompts) * self._max_tokens - counted + self._take_cost(prompts))
 
-    def _take(self, prompts: Texts) -> int:
+    def _take_cost(self, prompts: Prompts) -> int:
         """Return the cost of the prompts that have not been counted yet."""
-        return sum(self._unread.pop(_key(prompt), 0) for prompt in prompts if self._unread)
+        return sum(self._uncounted.pop(_prompt_hash(prompt), 0) for prompt in prompts if self._uncounted)
 
     def _advance(self, num_tokens: int) -> None:
         if self._bar.disable:
@@ -274,16 +221,16 @@ class _SamplingBar:
         self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a batch is repeated after OOM
 
 
-def _prefill_costs(prompts: Texts) -> dict[int, int]:
+def _prefill_costs(prompts: Prompts) -> dict[int, int]:
     """Estimate each prompt's prefill time, in units of one decoded token. A shared prefix counts once."""
     speedup = _PREFILL_SPEEDUP_ON_GPU if distributed.device().type == "cuda" else 1
     distinct = sorted({*map(tuple, prompts)})
     return {
-        _key(prompt): (len(prompt) - common_prefix_length([previous, prompt])) // speedup
+        _prompt_hash(prompt): (len(prompt) - common_prefix_length([previous, prompt])) // speedup
         for previous, prompt in pairwise([(), *distinct])
     }
 
 
-def _key(prompt: Sequence[int]) -> int:
+def _prompt_hash(prompt: Sequence[int]) -> int:
     """Hash a prompt for use as a dictionary key, to avoid keeping a copy of its tokens."""
     return hash(tuple(prompt))

@@ -2,6 +2,14 @@
 
 :class:`SharedPromptDecoder` shares the KV cache through :class:`PromptAttention`. :class:`BranchingDecoder` wraps a
 decoder to share rows.
+
+Attention in a decode step is memory-bound. With a copy of the prompt per response, a step reads the same data k times.
+In dialogues, the longest prompt also has two to three times the mean length, so prompts are stored in *bands* of
+similar length, to save padding. Each prompt of a band has S *seats*, which hold the queries of the rows that continue
+it. A row's *owner* is the prompt that the row continues.
+
+Shapes: R rows, P prompts, S the most rows of one prompt, L prompt length, T new tokens, H key heads, G query heads per
+key head, D head size.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
@@ -18,14 +26,19 @@ from raft.core.internals.of_torch import attention_with_mass
 from raft.core.internals.of_transformers import attention_replaced, cache_argument
 from raft.models.kv_cache import PreallocatedLayer, is_plain_kv
 from raft.models.packed_attention import can_pack, describe_difference, ordinary_tokens, passes_self_test
+from raft.rollout.decoding.decoders import Decoder, has_usual_heads
 from raft.rollout.decoding.prefill import prefill
-from raft.rollout.decoding.steps import Decoder, has_usual_heads
+
+SHARED_PROMPTS = "raft_shared_prompts"  # the name under which transformers knows the attention function
+_EMPTY_SEAT = -1  # a seat without a row
+_MAX_PADDING = 256  # padding tokens per band; attending to them takes about as long as one more kernel call
+_CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # the result of each model's self-test
 
 
 class SharedPromptDecoder:
-    """A :class:`raft.rollout.decoding.steps.Decoder` whose rows cache only their own tokens; it empties ``cache``.
+    """A :class:`raft.rollout.decoding.decoders.Decoder` whose rows cache only their own tokens; it empties ``cache``.
 
-    Arguments as for :class:`raft.rollout.decoding.steps.EagerDecoder`.
+    Arguments as for :class:`raft.rollout.decoding.decoders.EagerDecoder`.
     """
 
     compacts_below = 15 / 16
@@ -39,7 +52,7 @@ class SharedPromptDecoder:
         self._prompts.add(lengths.tolist(), lambda: cache)
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
-        """See :class:`raft.rollout.decoding.steps.Decoder`."""
+        """See :class:`Decoder`."""
         self._position = self._position + 1
         with self._prompts.of_step(self._model, self._owner.tolist()):
             return self._model(
@@ -50,7 +63,7 @@ class SharedPromptDecoder:
             ).logits[:, -1]
 
     def keep(self, rows: torch.Tensor) -> None:
-        """See :class:`raft.rollout.decoding.steps.Decoder`."""
+        """See :class:`Decoder`."""
         self._cache.batch_select_indices(rows)
         self._position, self._owner = self._position[rows], self._owner[rows]
         self._prompts.keep({*self._owner.tolist()})
@@ -69,9 +82,6 @@ def can_share_prompts(model: Any, length: int | None = None) -> bool:
     return _CAN_SHARE[model]
 
 
-_CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
-
-
 @torch.no_grad()
 def _matches_plain_pass(model: Any, length: int | None) -> bool:
     text, other = ordinary_tokens(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
@@ -87,21 +97,6 @@ def _matches_plain_pass(model: Any, length: int | None) -> bool:
         )
 
     return passes_self_test(model, "sampling with shared prompts", test)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Attention over shared prompt caches.
-#
-# Attention in a decode step is memory-bound. With a copy of the prompt per response, a step reads the same data k
-# times. In dialogues, the longest prompt also has two to three times the mean length, so prompts are stored in *bands*
-# of similar length, to save padding. Each prompt of a band has S *seats*, which hold the queries of its rows.
-#
-# Shapes: R rows, P prompts, S the most rows of one prompt, L prompt length, T new tokens, H key heads, G query heads
-# per key head, D head size.
-
-SHARED_PROMPTS = "raft_shared_prompts"
-_EMPTY_SEAT = -1  # a seat without a row
-_MAX_PADDING = 256  # padding tokens per band; attending to them takes about as long as one more kernel call
 
 
 class _Band:
@@ -147,7 +142,9 @@ def _split_into_bands(lengths: Mapping[int, int]) -> list[_Band]:
     """Divide prompts into bands, given their lengths by number."""
     bands, padding = list[list[int]](), 0
     for number in sorted(lengths, key=lambda i: -lengths[i]):
-        if bands and (padding := padding + lengths[bands[-1][0]] - lengths[number]) <= _MAX_PADDING:
+        if bands:
+            padding += lengths[bands[-1][0]] - lengths[number]  # a band's first prompt is its longest
+        if bands and padding <= _MAX_PADDING:
             bands[-1].append(number)
         else:
             bands.append([number])
@@ -168,40 +165,40 @@ class PromptAttention:
     def __init__(self) -> None:
         self.newest = range(0)
         self._bands = list[_Band]()
-        self._unread: dict[range, Callable[[], Cache]] = {}  # prefills that are not yet in their bands
+        self._pending: dict[range, Callable[[], Cache]] = {}  # prefills that are not yet in their bands
         self._owners = list[int]()  # each row's prompt when the seats were last arranged
 
     def add(self, lengths: Sequence[int], cache: Callable[[], Cache]) -> None:
         """Add prompts. The next step calls ``cache`` for their left-padded KV cache, and empties that cache."""
         self.newest = range(self.newest.stop, self.newest.stop + len(lengths))
         self._bands += _split_into_bands(dict(zip(self.newest, lengths, strict=True)))
-        self._unread[self.newest] = cache
+        self._pending[self.newest] = cache
 
     def keep(self, needed: set[int]) -> None:
         """Release all prompts except the ``needed`` ones."""
         for band in self._bands:
             band.keep(needed)
         self._bands, self._owners = [band for band in self._bands if band.lengths], []
-        self._unread = {numbers: cache for numbers, cache in self._unread.items() if not needed.isdisjoint(numbers)}
+        self._pending = {numbers: cache for numbers, cache in self._pending.items() if not needed.isdisjoint(numbers)}
 
     def of_step(
-        self, model: Any, owners: Sequence[int], own_mask: torch.Tensor | None = None
+        self, model: Any, owners: Sequence[int], response_mask: torch.Tensor | None = None
     ) -> AbstractContextManager[None]:
         """Replace the attention of a model for one decode step.
 
         Args:
             owners: the prompt that each row continues.
-            own_mask: (R, 1, 1, T), additive, if the rows have different numbers of own tokens.
+            response_mask: (R, 1, 1, T), additive, if the responses have different lengths.
         """
-        while self._unread:
-            numbers, cache = self._unread.popitem()
-            self._read(numbers, cache().layers)
+        while self._pending:
+            numbers, cache = self._pending.popitem()
+            self._move_into_bands(numbers, cache().layers)
         if self._owners != owners:
             self._owners = [*owners]
             self._arrange(torch.tensor(owners))
-        return attention_replaced(model.config, SHARED_PROMPTS, partial(self._attend, count(), own_mask))
+        return attention_replaced(model.config, SHARED_PROMPTS, partial(self._attend, count(), response_mask))
 
-    def _read(self, prompt_numbers: range, layers: list[Any]) -> None:
+    def _move_into_bands(self, prompt_numbers: range, layers: list[Any]) -> None:
         """Move a prefill's KV cache into its bands layer by layer, so that memory never holds both."""
         rows_by_band = {
             band: [*map(prompt_numbers.index, band.lengths)]
@@ -219,14 +216,15 @@ class PromptAttention:
         num_heads = self._bands[0].layers[0][0].shape[1]
         heads = torch.arange(num_heads)[:, None]
         indices = [(rows[:, None] * num_heads + heads).flatten() for rows in seats.values()]  # negative if empty
-        self._active_bands, self._sizes, seated = [*seats], [*map(len, indices)], torch.cat(indices)
+        self._active_bands, self._sizes = [*seats], [*map(len, indices)]
+        seated = torch.cat(indices)
         self._to_seats = seated.clamp(min=0)
         self._from_seats = seated.argsort()[-len(owners) * num_heads :]
 
     def _attend(
         self,
         layers: Iterator[int],
-        own_mask: torch.Tensor | None,
+        response_mask: torch.Tensor | None,
         module: torch.nn.Module,
         query: torch.Tensor,
         key: torch.Tensor,
@@ -238,30 +236,28 @@ class PromptAttention:
         """Attend with queries (R, H * G, 1, D) to the prompts and to each row's own cache (R, H, T, D), and merge."""
         layer, (num_rows, num_heads, _, size) = next(layers), query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size)
-        output, own_lse = attention_with_mass(query, key, value, own_mask, scaling)
+        output, response_lse = attention_with_mass(query, key, value, response_mask, scaling)
         seated = query.flatten(0, 1).index_select(0, self._to_seats).split(self._sizes)
         parts = [band.attend(layer, queries, scaling) for band, queries in zip(self._active_bands, seated, strict=True)]
         prompt_output, prompt_lse = (
             torch.cat(part).index_select(0, self._from_seats).unflatten(0, query.shape[:2])
             for part in zip(*parts, strict=True)
         )
-        joined = output.float().lerp_(prompt_output.float(), (prompt_lse - own_lse).sigmoid_()[..., None])
+        # A softmax over both parts weights each part's output by its share of the exponentiated scores.
+        joined = output.float().lerp_(prompt_output.float(), (prompt_lse - response_lse).sigmoid_()[..., None])
         return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1), None
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Row sharing: responses that are equal so far are decoded in one row.
-#
-# The better a model knows a task, the more its responses to a prompt agree. Responses have the same logits until their
-# random numbers choose different tokens, and only then does the row branch. The results equal those of separate rows,
-# up to rounding. GPUs do not share rows, because the host would have to wait for the tokens of every step.
 
 Branch = tuple[int, int]
 """The row that some responses have shared so far, and their next token."""
 
 
 class BranchingDecoder:
-    """A :class:`raft.rollout.decoding.steps.Decoder` that wraps another decoder and passes it only distinct responses.
+    """A wrapper of another decoder, in which responses that are equal so far are decoded in one row.
+
+    The better a model knows a task, the more its responses to a prompt agree. Responses have the same logits until
+    their random numbers choose different tokens, and only then does the row branch. The results equal those of separate
+    rows, up to rounding. GPUs do not share rows, because the host would have to wait for the tokens of every step.
 
     Args:
         decoder: has a row for each response, and has made no step.
@@ -276,7 +272,7 @@ class BranchingDecoder:
         self._decoder, self._num_rows = decoder, len(rows)
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
-        """See :class:`raft.rollout.decoding.steps.Decoder`."""
+        """See :class:`Decoder`."""
         chosen = [*zip(self._row_of, tokens.tolist(), strict=True)]
         branches = _order_to_avoid_copies(dict.fromkeys(chosen))
         parents, next_tokens = torch.tensor(branches).T
@@ -287,7 +283,7 @@ class BranchingDecoder:
         return self._decoder.step(next_tokens.contiguous()).index_select(0, torch.tensor(self._row_of))
 
     def keep(self, rows: torch.Tensor) -> None:
-        """See :class:`raft.rollout.decoding.steps.Decoder`. The next step drops the rows that no response needs."""
+        """See :class:`Decoder`. The next step drops the rows that no response needs."""
         self._row_of = [self._row_of[response] for response in rows.tolist()]
 
 

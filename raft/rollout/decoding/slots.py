@@ -1,16 +1,21 @@
-"""Continuous batching: a fixed number of slots, each of which starts a new response as soon as its response ends.
+"""Continuous batching: a fixed number of *slots*, each of which starts a new response as soon as its response ends.
 
-The schedule depends only on the lengths of the responses. A resumed run replays the schedule from the finished
-responses, without the model. The remaining responses then get the same batches and rounding as in an uninterrupted run.
+:class:`Slots` holds the KV cache of all slots. :class:`Stream` samples single responses in slots, and
+:class:`TurnSlots` samples the turns of episodes.
+
+The schedule of the slots depends only on the lengths of the responses. A resumed run *replays* the schedule from the
+finished responses, without the model. The remaining responses then get the same batches and rounding as in an
+uninterrupted run.
 
 Shapes: S slots, V vocabulary.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from functools import cached_property
-from itertools import groupby
+from itertools import batched, groupby
+from math import ceil
 from typing import Any
 
 import torch
@@ -23,23 +28,37 @@ from raft.data.tokens.batching import pad_left
 from raft.functional.sampling import draw_tokens, likeliest_tokens
 from raft.models.kv_cache import StaticLayer, has_kv_cache, is_plain_kv
 from raft.models.packed_attention import describe_difference, may_pack, ordinary_tokens, passes_self_test
-from raft.rollout.decoding.generate import StopStrings, check_drawn, uniforms_of
-from raft.rollout.decoding.prefill import Encoded, prefill
+from raft.rollout.decoding.decoders import (
+    WIDTH_STEP,
+    CudaGraphs,
+    check_drawn,
+    grouped_attention,
+    has_usual_heads,
+    round_up,
+)
+from raft.rollout.decoding.prefill import Encoded, prefill, reporting_progress
 from raft.rollout.decoding.shared_prompts import PromptAttention, can_share_prompts
-from raft.rollout.decoding.steps import WIDTH_STEP, CudaGraphs, grouped_attention, has_usual_heads
-from raft.rollout.parameters import (
+from raft.rollout.generation import (
     LONG_RESPONSE,
     NUM_ALTERNATIVES,
-    FinishReason,
     GeneratedResponse,
     SamplingParams,
     Step,
+    StopStrings,
+    finish_reason,
     likeliest_exits,
+    response_texts,
+    uniforms_of,
 )
+from raft.rollout.samplers.interface import LaterTurn, TurnRequest, sample_of
+from raft.rollout.samples import Sample
 
 NUM_GROUPS = 4  # filling all slots takes N prefills; the KV cache of one prefill waits outside the slots
 MAX_PIECE = 512  # new tokens per slot and forward pass, limited because the attention mask has a row for each
 _MIN_SAVED = 64  # sharing prompts must save N cached tokens per row to pay for the separate attention call
+MAX_STEPS = 8  # decode steps that an episode waits for other turns to end, so that their replies share a forward pass
+MAX_PADDING = 0.1  # padding in a forward pass over replies, relative to its real tokens
+MAX_TOKENS = 4096  # tokens in a forward pass over replies, unless a single reply is longer
 
 
 class _SlotLayer(StaticLayer):
@@ -94,13 +113,12 @@ class Slots(CudaGraphs):
             )
             for i in too_long:
                 pieces[i], starts[i] = pieces[i][MAX_PIECE:], starts[i] + MAX_PIECE
-        device, width = (
-            self._tokens.device,
-            max(start + len(piece) for start, piece in zip(starts, pieces, strict=True)),
-        )
+        device = self._tokens.device
+        width = max(start + len(piece) for start, piece in zip(starts, pieces, strict=True))
         tokens, is_text = (tensor.to(device) for tensor in pad_left(pieces, 0))
         positions = (is_text.cumsum(1) - 1).clamp(min=0) + torch.tensor(starts, device=device)[:, None]
-        columns, rows = positions.where(is_text.bool(), self._width - 1), torch.tensor(slots, device=device)[:, None]
+        columns = positions.where(is_text.bool(), self._width - 1)
+        rows = torch.tensor(slots, device=device)[:, None]
         cache = Cache(layers=[_ExtendedLayer(layer, rows, columns, width) for layer in self.layers])
         return self._logits(tokens, positions, cache, width)
 
@@ -108,11 +126,11 @@ class Slots(CudaGraphs):
         """Write a token at its position in each of the first S slots, and return the logits (S, V) of the next."""
         size = len(tokens)
         self._tokens[:size, 0], self._position[:size, 0] = torch.tensor([tokens, positions], device=self._tokens.device)
-        self._used = self._width if self._tokens.is_cuda else max(positions) + 1  # a graph has fixed shapes
+        self._num_columns = self._width if self._tokens.is_cuda else max(positions) + 1  # a graph has fixed shapes
         return self._run(size)
 
     def _forward(self, size: int) -> torch.Tensor:
-        position, width = self._position[:size], self._used
+        position, width = self._position[:size], self._num_columns
         cache = Cache(layers=[_SlotLayer(layer, position, width) for layer in self.layers])
         return self._logits(self._tokens[:size], position, cache, width)
 
@@ -187,13 +205,13 @@ class _SharingSlots(Slots):
         self._prompts, self._owners, self._prompt_lengths = PromptAttention(), [0] * num_slots, [0] * num_slots
         self._group: _PrefillGroup | None = None
 
-    def assign(self, slots: Sequence[int], group: _PrefillGroup, place: int) -> None:
-        """Assign prompt ``place`` of the newest group to some slots. The prefill can wait until the next step."""
+    def assign(self, slots: Sequence[int], group: _PrefillGroup, index: int) -> None:
+        """Assign prompt ``index`` of the newest group to some slots. The prefill can wait until the next step."""
         if group is not self._group:
             self._group = group
             self._prompts.add([*map(len, group.prompts)], lambda: group.encoded[1])
         for slot in slots:
-            self._owners[slot], self._prompt_lengths[slot] = self._prompts.newest[place], len(group.prompts[place])
+            self._owners[slot], self._prompt_lengths[slot] = self._prompts.newest[index], len(group.prompts[index])
         self._prompts.keep({*self._owners, *self._prompts.newest})  # the newest prompts may have queued responses
 
     def keep(self, rows: torch.Tensor) -> None:
@@ -215,14 +233,76 @@ class _SharingSlots(Slots):
 
 
 def _gains_from_sharing(prompts: Sequence[Sequence[int]]) -> bool:
-    """Whether the prompts of a stream's responses are long, and either repeated or unequal in length."""
-    per_response = sum(len(prompt) for prompt, _ in groupby(prompts)) / len(prompts)
-    return max(map(len, prompts)) - per_response >= _MIN_SAVED
+    """Whether :class:`_SharingSlots` would cache enough fewer prompt tokens per response than :class:`Slots`."""
+    when_copied = max(map(len, prompts))
+    when_shared = sum(len(prompt) for prompt, _ in groupby(prompts)) / len(prompts)
+    return when_copied - when_shared >= _MIN_SAVED
+
+
+class _SlotSampler[Occupant]:
+    """The state that :class:`Stream` and :class:`TurnSlots` have in common.
+
+    Attributes:
+        running: the response or episode in each slot; None for a free slot.
+        logits: (S, V), of each slot's next token. Empty until the model has run.
+    """
+
+    def __init__(
+        self, model: Any, tokenizer: Any, sampling: SamplingParams, slots: Slots, num_slots: int, width: int
+    ) -> None:
+        self.model, self.tokenizer, self.sampling, self.slots = model, tokenizer, sampling, slots
+        self.num_ids = vocabulary_size(tokenizer)
+        self.end_ids = end_tokens(tokenizer, model, sampling.stop)
+        self.stops = StopStrings(tokenizer, sampling.stop)
+        self.running: list[Occupant | None] = [None] * num_slots
+        self.logits = torch.empty(0)
+        self.prefill_size = ceil(num_slots / NUM_GROUPS)
+        self.compacts_below = 1 / 2 if model.get_input_embeddings().weight.is_cuda else 7 / 8
+        slots.allocate(num_slots, round_up(width, WIDTH_STEP))
+
+    def _set_logits(self, slots: list[int], logits: torch.Tensor) -> None:
+        if not len(self.logits):
+            self.logits = logits.new_zeros(len(self.running), logits.shape[-1])
+        self.logits[slots] = logits
+
+    def _drop_free_slots(self) -> None:
+        """Shrink the batch if enough slots are free. Call this only if nothing is waiting for a slot."""
+        used = [slot for slot, occupant in enumerate(self.running) if occupant]
+        if 0 < len(used) <= self.compacts_below * len(self.running):
+            self.running = [self.running[slot] for slot in used]
+            rows = torch.tensor(used, device=self.model.get_input_embeddings().weight.device)
+            self.slots.keep(rows)
+            if len(self.logits):
+                self.logits = self.logits[rows]
+
+    def _next_tokens(self, uniforms: Mapping[int, float], too_short: Sequence[int]) -> list[int]:
+        """Sample a token for every slot, from its random number. The ``too_short`` slots cannot sample EOS yet."""
+        logits, sampling = self.logits, self.sampling
+        if too_short:
+            logits[[[slot] for slot in too_short], self.end_ids] = -torch.inf
+        numbers = torch.tensor([uniforms.get(slot, 0.0) for slot in range(len(logits))], device=logits.device)
+        tokens: list[int] = draw_tokens(
+            logits[:, : self.num_ids],
+            numbers,
+            temperature=sampling.temperature,
+            top_p=sampling.top_p,
+            top_k=sampling.top_k,
+        ).tolist()
+        check_drawn(max(tokens), min(self.num_ids, logits.shape[1]))
+        return tokens
 
 
 @dataclass
 class _Response:
-    """A response in a slot. ``known`` is its stored result, if it finished before the run was resumed."""
+    """A response in a slot.
+
+    Attributes:
+        number: the index of its prompt.
+        uniforms: its random numbers, one per token.
+        limit: its maximum length.
+        known: its stored result, if it finished before a resume and is only replayed.
+        steps: the likeliest tokens at each position, if alternative tokens are recorded.
+    """
 
     number: int
     prompt: tuple[int, ...]
@@ -233,14 +313,19 @@ class _Response:
     steps: list[Step] = field(default_factory=list)
 
 
-class Stream:
+def _prompt_and_group(start: tuple[int, _Response, _PrefillGroup]) -> tuple[tuple[int, ...], _PrefillGroup]:
+    _, response, group = start
+    return response.prompt, group
+
+
+class Stream(_SlotSampler[_Response]):
     """Samples one response to each prompt in slots. Equal prompts should be adjacent, to share their prefill.
 
     Args:
         model: must pass :func:`takes_slots`.
         random_keys: the seed of each response.
         known: finished responses by prompt index, which are not sampled again.
-        notes_exits: whether to record likely alternative tokens (see :class:`raft.rollout.parameters.Exit`).
+        notes_exits: whether to record likely alternative tokens (see :class:`raft.rollout.generation.Exit`).
     """
 
     def __init__(
@@ -254,18 +339,15 @@ class Stream:
         num_slots: int,
         notes_exits: bool = False,
     ) -> None:
+        num_slots, prompt_width = min(num_slots, len(prompts)), max(map(len, prompts))
+        if _gains_from_sharing(prompts) and can_share_prompts(model, prompt_width + sampling.max_tokens):
+            slots: Slots = _SharingSlots(model, num_slots)
+            width = sampling.max_tokens
+        else:
+            slots, width = Slots(model), prompt_width + sampling.max_tokens
+        super().__init__(model, tokenizer, sampling, slots, num_slots, width)
         self.notes_exits = notes_exits
-        self.model, self.sampling, self.num_ids = model, sampling, vocabulary_size(tokenizer)
-        self.ends = end_tokens(tokenizer, model, sampling.stop)
-        self.stops = StopStrings(tokenizer, sampling.stop, self.ends)
-        self.running: list[_Response | None] = [None] * min(num_slots, len(prompts))
         self.waiting = self._queue([tuple(prompt) for prompt in prompts], random_keys, known)
-        length = max(map(len, prompts)) + sampling.max_tokens
-        self.logits, shares_prompts = torch.empty(0), _gains_from_sharing(prompts) and can_share_prompts(model, length)
-        self.slots = _SharingSlots(model, len(self.running)) if shares_prompts else Slots(model)
-        width = sampling.max_tokens + (0 if shares_prompts else max(map(len, prompts)))
-        self.slots.allocate(len(self.running), width + -width % WIDTH_STEP)
-        self.compacts_below = 1 / 2 if model.get_input_embeddings().weight.is_cuda else 7 / 8
 
     @torch.no_grad()
     def __iter__(self) -> Iterator[dict[int, GeneratedResponse]]:
@@ -291,41 +373,36 @@ class Stream:
     def _queue(
         self, prompts: Sequence[tuple[int, ...]], keys: Sequence[Sequence[int]], known: Mapping[int, GeneratedResponse]
     ) -> Iterator[tuple[_Response, _PrefillGroup]]:
-        size, group = -(-len(self.running) // NUM_GROUPS), _PrefillGroup(self.model, [])
+        """Yield each response with its prefill, which also covers the prompts of the next few responses."""
+        group = _PrefillGroup(self.model, [])
         for i, (prompt, key) in enumerate(zip(prompts, keys, strict=True)):
             if prompt not in group.prompts:
-                group = _PrefillGroup(self.model, [*dict.fromkeys(prompts[i : i + size])])
+                group = _PrefillGroup(self.model, [*dict.fromkeys(prompts[i : i + self.prefill_size])])
             yield _Response(i, prompt, uniforms_of(key, self.sampling), self.sampling.limit(key), known.get(i)), group
 
     def _refill(self) -> bool:
         """Start queued responses in free slots, or drop free slots if none is queued. Return whether any is in use."""
         free = [slot for slot, response in enumerate(self.running) if response is None]
-        started = zip(free, self.waiting, strict=False)
-        for (prompt, group), same_prompt in groupby(started, key=lambda pair: (pair[1][0].prompt, pair[1][1])):
-            by_slot = {slot: response for slot, (response, _) in same_prompt}
+        starting = ((slot, response, group) for slot, (response, group) in zip(free, self.waiting, strict=False))
+        for (prompt, group), same_prompt in groupby(starting, key=_prompt_and_group):
+            by_slot = {slot: response for slot, response, _ in same_prompt}
             for slot, response in by_slot.items():
                 self.running[slot] = response
             self._start([*by_slot], group, prompt, is_replay=all(response.known for response in by_slot.values()))
-        used = [slot for slot, response in enumerate(self.running) if response]
-        if 0 < len(used) <= self.compacts_below * len(self.running):
-            self.running = [self.running[slot] for slot in used]
-            self.slots.keep(rows := torch.tensor(used, device=self.model.get_input_embeddings().weight.device))
-            if len(self.logits):
-                self.logits = self.logits[rows]
-        return bool(used)
+        self._drop_free_slots()
+        return any(self.running)
 
     def _start(self, slots: list[int], group: _PrefillGroup, prompt: tuple[int, ...], *, is_replay: bool) -> None:
         """Give some slots a prompt, and the logits of its next token."""
         index = group.prompts.index(prompt)
         if isinstance(self.slots, _SharingSlots):  # also in a replay: a prompt's rows affect each other's rounding
             self.slots.assign(slots, group, index)
-        elif not is_replay:
-            self.slots.put(slots, group.encoded[1], index, len(prompt))
-        if not is_replay:
-            logits = group.encoded[0]
-            if not len(self.logits):
-                self.logits = logits.new_zeros(len(self.running), logits.shape[1])
-            self.logits[slots] = logits[index]
+        if is_replay:
+            return
+        logits, cache, _ = group.encoded
+        if not isinstance(self.slots, _SharingSlots):
+            self.slots.put(slots, cache, index, len(prompt))
+        self._set_logits(slots, logits[index])
 
     def _draw(self) -> list[int]:
         """Sample the next token of every slot. This is the step's only host sync."""
@@ -334,7 +411,7 @@ class Stream:
         active = {slot: response for slot, response in enumerate(self.running) if response}
         too_short = [slot for slot, response in active.items() if len(response.tokens) < self.sampling.min_tokens]
         uniforms = {slot: float(response.uniforms[len(response.tokens)]) for slot, response in active.items()}
-        tokens = next_tokens(self.logits, uniforms, too_short, self.sampling, self.ends, self.num_ids)
+        tokens = self._next_tokens(uniforms, too_short)
         recorded = {slot: response for slot, response in active.items() if len(response.tokens) < LONG_RESPONSE}
         if self.notes_exits and recorded:
             drawn = torch.tensor(tokens, device=self.logits.device)
@@ -345,12 +422,13 @@ class Stream:
         return tokens
 
     def _append(self, tokens: Sequence[int]) -> dict[int, GeneratedResponse]:
+        """Add its new token to each response, and free the slots of those that end. Return these, without replays."""
         ended = {}
         for slot, response in enumerate(self.running):
             if response is None:
                 continue
             response.tokens.append(response.known.tokens[len(response.tokens)] if response.known else tokens[slot])
-            if reason := finish_reason(response.tokens, response.limit, self.ends, self.stops):
+            if reason := finish_reason(response.tokens, response.limit, self.end_ids, self.stops):
                 self.running[slot] = None
                 if not response.known:
                     ended[response.number] = GeneratedResponse(
@@ -359,26 +437,165 @@ class Stream:
         return ended
 
 
-def next_tokens(
-    logits: torch.Tensor,
-    numbers: Mapping[int, float],
-    early: Sequence[int],
-    sampling: SamplingParams,
-    ends: Sequence[int],
-    num_ids: int,
-) -> list[int]:
-    """Sample a token for every slot. ``numbers`` are uniforms by slot, and ``early`` slots cannot sample EOS yet."""
-    if early:
-        logits[[[slot] for slot in early], ends] = -torch.inf
-    uniforms = torch.tensor([numbers.get(slot, 0.0) for slot in range(len(logits))], device=logits.device)
-    options: dict[str, Any] = {"temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k}
-    tokens: list[int] = draw_tokens(logits[:, :num_ids], uniforms, **options).tolist()
-    check_drawn(max(tokens), min(num_ids, logits.shape[1]))
-    return tokens
+@dataclass
+class _Episode:
+    """An episode in a slot.
+
+    Attributes:
+        request: its current turn, which ``uniforms``, ``limit`` and ``tokens`` belong to: see :class:`_Response`.
+        num_cached: how many of its tokens are in the slot's KV cache.
+        is_writing: false while it waits for a tool or for the user's reply.
+    """
+
+    slot: int
+    request: TurnRequest
+    num_cached: int = 0
+    is_writing: bool = False
+    uniforms: Any = None
+    limit: int = 0
+    tokens: list[int] = field(default_factory=list)
+
+    @property
+    def needs_model(self) -> bool:
+        return self.is_writing and self.request.known is None
+
+    @property
+    def num_uncached(self) -> int:
+        return len(self.request.prompt.tokens) - self.num_cached
 
 
-def finish_reason(tokens: Sequence[int], limit: int, ends: Sequence[int], stops: StopStrings) -> FinishReason | None:
-    """Return why a response ends at its last token, or None if it continues."""
-    if tokens[-1] in ends:
-        return "eos"
-    return "stop" if stops.ends(tokens) else "length" if len(tokens) == limit else None
+class TurnSlots(_SlotSampler[_Episode]):
+    """Samples the turns of episodes, and keeps their KV cache between turns, so that every token is encoded once.
+
+    While an episode waits for a reply, its slot stays in the batch. The slot's dummy tokens go to a position that the
+    reply overwrites. The public members are those of :class:`raft.rollout.samplers.interface.TurnSampler`.
+
+    Args:
+        model: must pass :func:`takes_slots`.
+        width: maximum tokens of an episode, including its prompt.
+    """
+
+    def __init__(
+        self,
+        model: Any,
+        tokenizer: Any,
+        sampling: SamplingParams,
+        num_slots: int,
+        width: int,
+        on_tokens: Callable[[int], None],
+    ) -> None:
+        super().__init__(model, tokenizer, sampling, Slots(model), num_slots, width + 1)  # one column is for padding
+        self.on_tokens = on_tokens
+
+    @property
+    def is_busy(self) -> bool:
+        """See :class:`TurnSampler`."""
+        return any(episode and episode.is_writing for episode in self.running)
+
+    @torch.no_grad()
+    def ask(self, turns: Sequence[TurnRequest], finished: Sequence[int], *, is_last: bool) -> None:
+        """See :class:`TurnSampler`."""
+        by_number = {}
+        for slot, episode in enumerate(self.running):
+            if episode and episode.request.number in finished:
+                self.running[slot] = None
+            elif episode:
+                episode.slot, by_number[episode.request.number] = slot, episode  # the slot moves if the batch shrinks
+        free = (slot for slot, episode in enumerate(self.running) if episode is None)
+        new, continued = list[_Episode](), list[_Episode]()
+        for request in turns:
+            if request.turn == 0:
+                episode, sampling = _Episode(next(free), request), self.sampling
+                self.running[episode.slot] = episode
+                new.append(episode)
+            else:
+                episode, sampling = by_number[request.number], LaterTurn.after(self.sampling)
+                continued.append(episode)
+            episode.request, episode.is_writing, episode.tokens = request, True, []
+            episode.uniforms, episode.limit = uniforms_of(request.key, sampling), sampling.limit(request.key)
+        self._prefill(new)
+        self._encode_replies(continued)
+        for episode in (*new, *continued):
+            episode.num_cached = len(episode.request.prompt.tokens)
+        if is_last:
+            self._drop_free_slots()
+
+    @torch.no_grad()
+    def advance(self) -> dict[int, Sample | None]:
+        """See :class:`TurnSampler`. Returns after ``MAX_STEPS`` steps, or once a quarter of the slots end a turn."""
+        ended: dict[int, Sample | None] = {}
+        for _ in range(MAX_STEPS):
+            ended |= self._append(self._draw())
+            if any(episode and episode.needs_model for episode in self.running):
+                tokens = [episode.tokens[-1] if episode and episode.is_writing else 0 for episode in self.running]
+                positions = [episode.num_cached if episode else 0 for episode in self.running]
+                self.logits = self.slots.advance(tokens, positions)
+            for episode in self.running:
+                if episode and episode.is_writing:
+                    episode.num_cached += 1
+            if not self.is_busy or NUM_GROUPS * len(ended) >= len(self.running):
+                break
+        return ended
+
+    def _prefill(self, episodes: Sequence[_Episode]) -> None:
+        """Prefill the prompts of new episodes. Adjacent equal prompts are encoded once."""
+        groups = [[*group] for _, group in groupby(episodes, key=lambda episode: episode.request.prompt.tokens)]
+        for batch in batched(groups, self.prefill_size, strict=False):
+            if any(episode.needs_model for group in batch for episode in group):
+                prompts = [group[0].request.prompt.tokens for group in batch]
+                logits, cache, _ = prefill(self.model, prompts, 0)
+                for index, group in enumerate(batch):
+                    slots = [episode.slot for episode in group]
+                    self.slots.put(slots, cache, index, len(prompts[index]))
+                    self._set_logits(slots, logits[index])
+
+    def _encode_replies(self, episodes: Sequence[_Episode]) -> None:
+        """Append the replies of tools or of the user to the KV cache of their episodes."""
+        for batch in _batches_of_similar_length(episodes):
+            if any(episode.needs_model for episode in batch):
+                slots, starts = [episode.slot for episode in batch], [episode.num_cached for episode in batch]
+                replies = [episode.request.prompt.tokens[episode.num_cached :] for episode in batch]
+                with reporting_progress(self.model, replies):
+                    self._set_logits(slots, self.slots.extend(slots, replies, starts))
+
+    def _draw(self) -> list[int]:
+        writing = {slot: episode for slot, episode in enumerate(self.running) if episode and episode.needs_model}
+        if not writing:
+            return [0] * len(self.running)
+        in_first_turn = {slot: episode for slot, episode in writing.items() if episode.request.turn == 0}
+        too_short = [slot for slot, episode in in_first_turn.items() if len(episode.tokens) < self.sampling.min_tokens]
+        uniforms = {slot: float(episode.uniforms[len(episode.tokens)]) for slot, episode in writing.items()}
+        self.on_tokens(len(writing))
+        return self._next_tokens(uniforms, too_short)
+
+    def _append(self, tokens: Sequence[int]) -> dict[int, Sample | None]:
+        """Add its new token to each turn. Return the turns that end, by episode number, with None for a replay."""
+        ended: dict[int, Sample | None] = {}
+        for episode, token in zip(self.running, tokens, strict=True):
+            if not (episode and episode.is_writing):
+                continue
+            request = episode.request
+            if request.known is not None:
+                episode.tokens.append(request.known[len(episode.tokens)])
+                if len(episode.tokens) == len(request.known):
+                    episode.is_writing, ended[request.number] = False, None
+                continue
+            episode.tokens.append(token)
+            if reason := finish_reason(episode.tokens, episode.limit, self.end_ids, self.stops):
+                response = GeneratedResponse(episode.tokens, reason)
+                texts = response_texts(response, self.sampling, self.tokenizer, request.prompt.tail)
+                episode.is_writing, ended[request.number] = False, sample_of(0, 0, request.prompt, response, texts)
+        return ended
+
+
+def _batches_of_similar_length(episodes: Sequence[_Episode]) -> Iterator[list[_Episode]]:
+    """Group episodes by the number of their uncached tokens, so that each batch needs little padding."""
+    batch: list[_Episode] = []
+    for episode in sorted(episodes, key=lambda episode: episode.num_uncached, reverse=True):
+        lengths = [member.num_uncached for member in (*batch, episode)]
+        if batch and lengths[0] * len(lengths) > min(MAX_TOKENS, (1 + MAX_PADDING) * sum(lengths)):
+            yield batch
+            batch = []
+        batch.append(episode)
+    if batch:
+        yield batch

@@ -5,7 +5,7 @@ log-probabilities of both models: after a partial sync, vLLM would still write p
 
 With tensor parallelism, a group of ranks shares one vLLM and calls it in lockstep with the requests of all its ranks.
 
-Only this module and ``vllm_start`` import vLLM. They need these non-public parts: the workers' ``reload_weights``,
+Only this module and ``vllm_process`` import vLLM. They need these non-public parts: the workers' ``reload_weights``,
 which takes tensors from memory, ``current_platform``, which knows whether the device can sleep, the allocator of
 sleep mode, and the engine's ``shutdown``.
 """
@@ -23,8 +23,8 @@ import torch.distributed as dist
 from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
+from raft.core.internals.of_peft import routed_experts
 from raft.core.internals.of_transformers import as_in_files, unwrapped
-from raft.core.internals.peft_layers import routed_experts
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.tokenizing import vocabulary_size
 from raft.models.adapter_loading import merged_weights
@@ -33,9 +33,8 @@ from raft.models.config_json import num_token_ids
 from raft.models.export_check import checked_names
 from raft.models.sharding import full_weights
 from raft.rollout.decoding.backend_config import BackendConfig, refuse_for_vllm
-from raft.rollout.decoding.backend_interface import Backend
-from raft.rollout.decoding.vllm_start import FLAG, VLLM, check_vllm, import_vllm, start_vllm
-from raft.rollout.parameters import NUM_ALTERNATIVES, GeneratedResponse, SamplingParams, Step, likeliest_exits
+from raft.rollout.decoding.vllm_process import FLAG, NATIVE, VLLM, check_vllm, import_vllm, start_vllm
+from raft.rollout.generation import NUM_ALTERNATIVES, Backend, GeneratedResponse, SamplingParams, Step, likeliest_exits
 
 MAX_BIASED = 1024  # token IDs in the logit_bias of a request
 REQUESTS_PER_SLOT = 16  # limits the size of one call to vLLM, which cannot be interrupted
@@ -46,7 +45,7 @@ MAX_DIFFERENCE = {"fp32": 0.02, "bf16": 0.5}  # mean, in nats; a missing weight 
 
 
 class VllmBackend(Backend):
-    """See :class:`raft.rollout.decoding.backend_interface.Backend`. Each rank runs its own vLLM, or a part of one.
+    """See :class:`Backend`. Each rank runs its own vLLM, or a part of one.
 
     Args:
         config: memory fraction and vLLM options.
@@ -57,7 +56,7 @@ class VllmBackend(Backend):
         lora_rank: the rank of the policy's adapter if vLLM gets the base once and then only the adapter; else 0.
 
     Raises:
-        UserError: see :func:`raft.rollout.decoding.vllm_start.check_vllm`, or if vLLM does not start.
+        UserError: see :func:`raft.rollout.decoding.vllm_process.check_vllm`, or if vLLM does not start.
     """
 
     def __init__(
@@ -74,13 +73,13 @@ class VllmBackend(Backend):
         self._group, vllm = _TensorParallelGroup(config.vllm_tensor_parallel_size), import_vllm()
         assert model.dtype != "auto", "resolved before sampling"
         self._tokenizer, self._width, self._dtype = tokenizer, width, model.dtype
-        self._settings = _settings(model.model_name_or_path)
+        self._end_settings = _end_settings(model.model_name_or_path)
         self._padding_ids = range(0)  # IDs in the model's padded vocabulary that the tokenizer lacks
         self._sampling_params = vllm.SamplingParams
         self.identity: list[Any] = ["vllm", vllm.__version__, config.llm_arguments()]
         self._with_logprobs = with_logprobs
         self._adapter_folder, self._num_syncs = TemporaryDirectory(prefix="raft-") if lora_rank else None, 0
-        self._options: dict[str, Any] = {"use_tqdm": False}  # passed to every generate call
+        self._generate_options: dict[str, Any] = {"use_tqdm": False}  # passed to every generate call
         self._llm, self._can_sleep = start_vllm(
             config, model, width=width, with_logprobs=with_logprobs, lora_rank=lora_rank
         )
@@ -88,11 +87,11 @@ class VllmBackend(Backend):
 
     @contextmanager
     def sampling_from(self, policy: AbstractContextManager[Any]) -> Iterator[None]:
-        """See :class:`raft.rollout.decoding.backend_interface.Backend`. Exits ``policy`` before sampling starts."""
+        """See :class:`Backend`. Exits ``policy`` before sampling starts."""
         try:
             with policy as module:
                 self._sync_weights(module)
-            with distributed.helping(self._help):
+            with distributed.before_each_collective(self._serve_other_ranks):
                 yield
         finally:
             self._sleep()
@@ -105,7 +104,7 @@ class VllmBackend(Backend):
         sampling: SamplingParams,
         on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> list[GeneratedResponse]:
-        """See :class:`raft.rollout.decoding.backend_interface.Backend`. Calls ``on_tokens`` once, at the end."""
+        """See :class:`Backend`. Calls ``on_tokens`` once, at the end."""
         refuse_for_vllm({"temperature": sampling.temperature})
         requests = [
             (list(prompts[row]), self._request_settings(sampling, key))
@@ -113,14 +112,15 @@ class VllmBackend(Backend):
         ]
         outputs = self._group.answers(self._answer, requests) or []
         responses = [self._response(output, sampling) for output in outputs]
-        for response, output in zip(responses, outputs, strict=True) if self._with_logprobs else ():
-            response.logprobs = [output.logprobs[i][token].logprob for i, token in enumerate(response.tokens)]
-        for response, output in zip(responses, outputs, strict=True) if self.notes_exits else ():
-            response.exits = likeliest_exits(response.tokens, self._steps(output, sampling))
+        for response, output in zip(responses, outputs, strict=True):
+            if self._with_logprobs:
+                response.logprobs = [output.logprobs[i][token].logprob for i, token in enumerate(response.tokens)]
+            if self.notes_exits:
+                response.exits = likeliest_exits(response.tokens, self._top_tokens(output, sampling))
         on_tokens(sum(len(response.tokens) for response in responses))
         return responses
 
-    def _steps(self, output: Any, sampling: SamplingParams) -> Iterator[Step]:
+    def _top_tokens(self, output: Any, sampling: SamplingParams) -> Iterator[Step]:
         """Yield the top tokens of each step, without masked tokens: vLLM lists the top tokens before it masks."""
         ends = self.end_tokens(sampling)
         for position, (drawn, top) in enumerate(zip(output.token_ids, output.logprobs, strict=True)):
@@ -129,9 +129,9 @@ class VllmBackend(Backend):
             yield {token: top[token].logprob for token in (drawn, *allowed)}
 
     def end_tokens(self, sampling: SamplingParams) -> list[int]:
-        return end_tokens(self._tokenizer, self._settings, sampling.stop)
+        return end_tokens(self._tokenizer, self._end_settings, sampling.stop)
 
-    def streams(self) -> bool:
+    def streams(self, length: int | None = None) -> bool:
         return True
 
     def stream(
@@ -143,15 +143,10 @@ class VllmBackend(Backend):
         num_slots: int,
         on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
-        """Queue many requests per slot for vLLM's scheduler. A partly ``known`` batch is sampled again."""
-        size = REQUESTS_PER_SLOT * num_slots
-        for start in range(0, len(prompts), size):
-            indices = range(len(prompts))[start : start + size]
-            if any(i not in known for i in indices):
-                responses = self.generate(prompts, indices, random_keys[start : start + size], sampling, on_tokens)
-                yield {i: response for i, response in zip(indices, responses, strict=True) if i not in known}
+        """Queue many requests per slot in each call, since vLLM's scheduler does the continuous batching."""
+        return self._stream_in_batches(prompts, random_keys, sampling, known, REQUESTS_PER_SLOT * num_slots, on_tokens)
 
-    def _help(self) -> None:
+    def _serve_other_ranks(self) -> None:
         """Take part in the sampling of the group's other ranks until none has requests."""
         while self._group.answers(self._answer, ()) is not None:
             pass
@@ -164,12 +159,13 @@ class VllmBackend(Backend):
             outputs = self._llm.generate(
                 [{"prompt_token_ids": prompt} for prompt, _ in requests],
                 [self._sampling_params(**settings) for _, settings in requests],
-                **self._options,
+                **self._generate_options,
             )
         return [output.outputs[0] for output in outputs]
 
     def _request_settings(self, sampling: SamplingParams, key: Sequence[int]) -> dict[str, Any]:
         """Arguments of vLLM's ``SamplingParams`` for the response with this random key."""
+        num_top_tokens = 0 if self._with_logprobs else None  # 0: only the sampled token; None: no log-probabilities
         return dict(
             temperature=sampling.temperature,
             top_p=sampling.top_p,
@@ -181,7 +177,7 @@ class VllmBackend(Backend):
             # The same end tokens as in the built-in sampler, whatever the model's files say.
             ignore_eos=True,
             stop_token_ids=self.end_tokens(sampling),
-            logprobs=NUM_ALTERNATIVES if self.notes_exits else 0 if self._with_logprobs else None,
+            logprobs=NUM_ALTERNATIVES if self.notes_exits else num_top_tokens,
             detokenize=bool(sampling.stop),
             skip_special_tokens=True,
             logit_bias=dict.fromkeys(self._padding_ids, -100.0) or None,
@@ -191,7 +187,8 @@ class VllmBackend(Backend):
         assert output.finish_reason in ("stop", "length"), f"vLLM ended a response by {output.finish_reason}"
         tokens = list(output.token_ids)
         # vLLM ignores stop strings before min_tokens; the built-in sampler does not.
-        for length in range(1, min(sampling.min_tokens, len(tokens)) + 1 if sampling.stop else 1):
+        num_unchecked = min(sampling.min_tokens, len(tokens)) if sampling.stop else 0
+        for length in range(1, num_unchecked + 1):
             text = self._tokenizer.decode(tokens[:length], skip_special_tokens=True)
             if any(stop in text for stop in sampling.stop):
                 return GeneratedResponse(tokens[:length], "stop")
@@ -215,16 +212,16 @@ class VllmBackend(Backend):
         if self._adapter_folder:
             self._send_adapter(module, self._adapter_folder.name)
         self._wake("kv_cache")
-        difference, limit = self._difference(module), MAX_DIFFERENCE[self._dtype]
+        difference, limit = self._probe_difference(module), MAX_DIFFERENCE[self._dtype]
         if not difference < limit:
             raise UserError(
                 f"{FLAG}: after the weight sync, vLLM's log-probabilities differ by {difference:.2f} nats on average "
-                f"(limit {limit}): vLLM {self.identity[1]} does not support this model as is. Use --rollout_backend "
-                "native."
+                f"(limit {limit}): vLLM {self.identity[1]} does not support this model as is. {NATIVE}"
             )
 
     @property
     def _keeps_base(self) -> bool:
+        """Whether vLLM already has the base of a LoRA policy, and needs only the adapter."""
         return bool(self._adapter_folder and self._num_syncs)
 
     def _send_adapter(self, module: Any, folder: str) -> None:
@@ -234,10 +231,10 @@ class VllmBackend(Backend):
         with VLLM.active():
             from vllm.lora.request import LoRARequest
 
-            self._options["lora_request"] = LoRARequest(f"policy-{self._num_syncs}", self._num_syncs, folder)
+            self._generate_options["lora_request"] = LoRARequest(f"policy-{self._num_syncs}", self._num_syncs, folder)
 
     @torch.no_grad()
-    def _difference(self, module: Any) -> float:
+    def _probe_difference(self, module: Any) -> float:
         """Mean absolute difference, in nats, of both models' log-probabilities for the top tokens after a probe."""
         embedding = module.get_input_embeddings()
         length, vocabulary = min(PROBE_LENGTH, self._width - 1), embedding.num_embeddings
@@ -250,7 +247,7 @@ class VllmBackend(Backend):
             parameters = self._sampling_params(  # without a seed, vLLM would draw one from NumPy's random state
                 temperature=0.0, seed=0, max_tokens=1, logprobs=num_compared, detokenize=False, ignore_eos=True
             )
-            (output,) = self._llm.generate([{"prompt_token_ids": probe}], parameters, **self._options)
+            (output,) = self._llm.generate([{"prompt_token_ids": probe}], parameters, **self._generate_options)
         logprobs = output.outputs[0].logprobs[0]
         return float(np.mean([abs(entry.logprob - expected[token]) for token, entry in logprobs.items()]))
 
@@ -263,7 +260,7 @@ class VllmBackend(Backend):
         """Free vLLM's weights and KV cache. A LoRA base that is synced only once is offloaded to host memory."""
         if self._can_sleep:
             with VLLM.active():
-                self._llm.sleep(level=1 if self._keeps_base else 2)
+                self._llm.sleep(level=1 if self._keeps_base else 2)  # level 1 offloads the weights, 2 discards them
 
 
 class _TensorParallelGroup:
@@ -286,7 +283,7 @@ class _TensorParallelGroup:
         return answer([request for part in by_rank for request in part])[start : start + len(requests)]
 
 
-def _settings(name: str) -> Any:
+def _end_settings(name: str) -> Any:
     """Load the model's generation_config.json, which can name more end tokens; None if there is none."""
     from transformers import GenerationConfig
 

@@ -19,7 +19,7 @@ from itertools import takewhile
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from raft.core.concurrency import Late, Worker, completed, needs_main_thread, run_here, settle
+from raft.core.concurrency import CallTimedOut, Worker, await_if_coroutine, needs_main_thread, run_here, run_into_future
 from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
 from raft.data.chat.sampled_calls import NOT_AN_OBJECT
@@ -37,11 +37,24 @@ from raft.rollout.samplers.interface import Draw
 from raft.rollout.samples import Sample, Turn
 from raft.runs.journal import discard_units
 
+MAX_RESULT_LENGTH = 100_000  # characters
+MAX_BLOCKED_SECONDS = 60.0  # for which an async tool may block all others
+CALLS_AT_ONCE = 64
+ERROR = "Error: "  # the start of a failed call's result
+_MAX_ERROR_LENGTH = 200  # characters; a longer result is not just an error message that the tool has caught
+_NEARLY_ALL = 0.9
+_VARYING_ID = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # memory addresses and session IDs, which vary
+# The errors of a call that cannot be parsed, names no tool, or has wrong arguments. %s stands for the tools' names.
+_MODEL_MISTAKE = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \((the arguments|\S*\b(%s)\(\)))"
+
 
 class Agent:
     """The tools, environments and replies of a command.
 
     Attributes:
+        functions: the tools of ``--tools``, by name.
+        factories: the environment classes, by name. A single environment without a name has the name "".
+        schemas: the descriptions of the tools, by the name of the environment; under "" if there is no environment.
         has_reward: whether an environment has ``get_reward``.
         correct_score: the reward of a correct episode, if the environments declare it.
         scorers: reward functions that read the live environments, by key. They run when a chunk's episodes have ended.
@@ -53,7 +66,7 @@ class Agent:
         instances = {name: call_user_code("--environment", factory) for name, factory in self.factories.items()}
         if not all(hasattr(env, "reset") for env in instances.values()):
             raise UserError("--environment: got a class without reset, expected a method reset(self, **row).")
-        self._readers = [*(env.reset for env in instances.values()), *filter(None, [self.reply])]
+        self._row_readers = [*(env.reset for env in instances.values()), *filter(None, [self.reply])]
         self.has_reward = any(hasattr(env, "get_reward") for env in instances.values())
         declared = {declared_correct_score(env, "--environment") for env in instances.values()}
         if len(declared) > 1:
@@ -68,21 +81,22 @@ class Agent:
     def reads(self, column: str) -> bool:
         """Whether a column of the prompts chooses the environment, or ``reset`` or ``--reply`` reads it."""
         is_choice = column == "environment" and "" not in self.schemas
-        return is_choice or any(function_reads(reader, column) for reader in self._readers)
+        return is_choice or any(function_reads(reader, column) for reader in self._row_readers)
 
     def _tools_of(self, environment: object) -> Tools:
         """Return the functions of ``--tools`` and the methods of an environment, by name."""
         return self.functions | methods_of(environment)
 
-    def _kind(self, columns: Mapping[str, Any]) -> str:
+    def _environment_name(self, columns: Mapping[str, Any]) -> str:
+        """Return the name of the environment that a prompt's columns choose."""
         name = "" if "" in self.schemas else str(columns.get("environment"))
         if name not in self.schemas:
             raise UserError(f'column "environment": got {name}, expected one of {", ".join(self.schemas)}.')
         return name
 
     def equipped(self, messages: Sequence[Message], columns: Mapping[str, Any]) -> tuple[Message, ...]:
-        """Give a prompt the schemas of its tools."""
-        schemas = self.schemas[self._kind(columns)]
+        """Add to a prompt's messages the schemas of the tools that its environment offers."""
+        schemas = self.schemas[self._environment_name(columns)]
         return tuple(with_tools(messages, schemas) if schemas else messages)
 
     def start(self, prompt: Prompt) -> tuple[Session, str]:
@@ -90,7 +104,7 @@ class Agent:
         session = self.sessions.open(self.functions)
         if not self.factories:
             return session, ""
-        factory, row = self.factories[self._kind(prompt.extra)], deepcopy(prompt.extra)
+        factory, row = self.factories[self._environment_name(prompt.extra)], deepcopy(prompt.extra)
         row["prompt"] = structured(
             [message | {"content": message["content"].replace(PROMPT_PLACEHOLDER, "")} for message in prompt.messages]
         )
@@ -133,20 +147,21 @@ class Agent:
 
     def connect(self, rewards: Rewards, *others: Rewards) -> Rewards:
         """Let all reward functions see the environments, and return ``rewards`` with ``get_reward`` among them."""
-        # Keys avoid the flag, whose path may differ between nodes. The index separates a reward and judge of one name.
-        by_key = {
-            f"{i}/{entry.name}": entry.source for i, group in enumerate((rewards, *others)) for entry in group.sources
-        }
-        for key, source in by_key.items() if self.factories else ():
-            if isinstance(source, FunctionSource) and source.reads_environments:
-                source.episode_key, self.scorers[key] = key, source.score_finished_episodes
+        for i, group in enumerate((rewards, *others)):
+            for entry in group.sources:
+                if self.factories and isinstance(entry.source, FunctionSource) and entry.source.reads_environments:
+                    key = f"{i}/{entry.name}"  # the same on all nodes; a reward and a judge may share a name
+                    entry.source.episode_key, self.scorers[key] = key, entry.source.score_finished_episodes
         if not self.has_reward:
             return rewards
         sources = [*rewards.sources]
-        index = next((i for i, entry in enumerate(sources) if entry.flag.endswith(ENVIRONMENT_REWARD)), len(sources))
-        env_source = FunctionSource(of_environment, flag="--environment", batch_size=1024)
-        named = sources[index] if sources[index:] else NamedSource("environment", env_source, flag=env_source.flag)
-        sources[index : index + 1] = [replace(named, correct_score=self.correct_score)]
+        for i, entry in enumerate(sources):
+            if entry.flag.endswith(ENVIRONMENT_REWARD):  # --reward lists it already
+                sources[i] = replace(entry, correct_score=self.correct_score)
+                break
+        else:
+            source = FunctionSource(of_environment, flag="--environment", batch_size=1024)
+            sources.append(NamedSource("environment", source, flag=source.flag, correct_score=self.correct_score))
         return Rewards(sources, rewards.combination)
 
 
@@ -157,15 +172,6 @@ def _is_connection(value: object) -> bool:
 def load_agent(config: ActingConfig) -> Agent | None:
     """Load the tools, environments and reply function that the flags name; None if the flags name no such code."""
     return Agent(config) if config.acts else None
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Run the user's code. Each episode has its own thread, and each tool call has a time limit.
-
-MAX_RESULT_LENGTH = 100_000  # characters
-MAX_BLOCKED_SECONDS = 60.0  # for which an async tool may block all others
-CALLS_AT_ONCE = 64
-ERROR = "Error: "
 
 
 class StartAgain(Exception):
@@ -192,7 +198,7 @@ class Session:
 
 
 class Sessions:
-    """Runs the code of all episodes of a command.
+    """A runner of the user's code for all episodes. Each episode has its own thread, and each tool call a time limit.
 
     Args:
         timeout: limits each call of a tool, in seconds.
@@ -225,14 +231,14 @@ class Sessions:
                 num_threads += 1
                 threading.Thread(target=serve, daemon=True).start()
             future: Future[Any] = Future()
-            jobs.put(partial(copy_context().run, settle, future, job))
+            jobs.put(partial(copy_context().run, run_into_future, future, job))
             return future
 
         runs_inline = self.in_main_thread
         try:
             yield submit
         finally:
-            with suppress(Empty):
+            with suppress(Empty):  # drop the jobs that have not started
                 while True:
                     jobs.get_nowait()
             for _ in range(num_threads):
@@ -249,7 +255,7 @@ class Sessions:
 
     def run(self, session: Session, job: Callable[[], Any]) -> Any:
         """Run a job of an episode without a time limit, and return its result."""
-        return self._outcome(session, _submit(session, job)).result()
+        return self._checked_for_main_thread(session, _submit(session, job)).result()
 
     def as_text(self, value: Any) -> str:
         """Convert a result of the user's code to text. As in TRL, a list of text blocks is concatenated."""
@@ -257,7 +263,7 @@ class Sessions:
             return "".join(str(block.get("text")) for block in value)
         return str(value)
 
-    def _outcome(self, session: Session, future: Future[Any]) -> Future[Any]:
+    def _checked_for_main_thread(self, session: Session, future: Future[Any]) -> Future[Any]:
         """Wait for a job; raise StartAgain if it has failed because it needs the main thread."""
         if why := needs_main_thread(future.exception()):
             self.use_main_thread(session, why)
@@ -276,12 +282,15 @@ class Sessions:
     def _wait(self, future: Future[str], *, is_async: bool) -> None:
         """Wait for a call until the timeout. Time in which an ``async`` tool blocks other calls does not count."""
         wait([future], self.timeout)
-        while is_async and not wait([future], limit := max(self.timeout, MAX_BLOCKED_SECONDS)).done:
+        if not is_async:
+            return
+        limit = max(self.timeout, MAX_BLOCKED_SECONDS)
+        while not wait([future], limit).done:
             if time.monotonic() - self._last_async_result_time >= limit:
                 raise UserError(
                     f"an async tool has blocked all others for {limit:g} seconds. Declare it without async."
                 )
-        self._last_async_result_time = time.monotonic() if is_async else self._last_async_result_time
+        self._last_async_result_time = time.monotonic()
 
     def _call(self, session: Session, call: Call) -> str:
         if call.name == UNREADABLE:
@@ -290,19 +299,20 @@ class Sessions:
             raise InvalidCall(f"LookupError (no tool {call.name}; available: {', '.join(session.tools)})")
         if not isinstance(call.arguments, dict):
             raise InvalidCall(NOT_AN_OBJECT)
-        return self.as_text(completed(session.tools[call.name](**deepcopy(call.arguments)), self.timeout))
+        return self.as_text(await_if_coroutine(session.tools[call.name](**deepcopy(call.arguments)), self.timeout))
 
     def _result(self, session: Session, future: Future[str]) -> str:
         """Return a call's result as text. For a failed call, return the error message."""
-        error = self._outcome(session, future).exception() if future.done() else Late()
-        if not error and len(future.result()) < 200 and (why := needs_main_thread(future.result())):
+        error = self._checked_for_main_thread(session, future).exception() if future.done() else CallTimedOut()
+        if not error and len(future.result()) < _MAX_ERROR_LENGTH and (why := needs_main_thread(future.result())):
             self.use_main_thread(session, why)  # the tool has caught its error, and returned the message
-        if isinstance(error, Late):
+        if isinstance(error, CallTimedOut):
             error = InvalidCall(f"no result within {self.timeout:g} seconds")
-        session.num_failed_calls += error is not None
-        text = (
-            f"{ERROR}{error if isinstance(error, InvalidCall) else describe_error(error)}" if error else future.result()
-        )
+        if error:
+            session.num_failed_calls += 1
+            text = f"{ERROR}{error if isinstance(error, InvalidCall) else describe_error(error)}"
+        else:
+            text = future.result()
         return text[:MAX_RESULT_LENGTH].encode(errors="replace").decode()
 
 
@@ -316,16 +326,14 @@ def _is_text_blocks(value: Any) -> bool:
     return all(isinstance(block, dict) and block.get("type") == "text" for block in value)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Stop a command whose tool or template is broken, before it trains on episodes without any result.
-
-_MODEL_MISTAKE = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \((the arguments|\S*\b(%s)\(\)))"
-_NEARLY_ALL = 0.9
-_VARYING_ID = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # memory addresses and session IDs, which vary
-
-
 def check_calls(samples: Sequence[Sample], *draws: Draw) -> None:
-    """Raise UserError for a :func:`common_failure`. Discard the episodes of ``draws``, so a resume reruns them."""
+    """Stop a command whose tool or chat template is broken, before it trains on episodes without any result.
+
+    The episodes of ``draws`` are removed from the journal, so that a resumed run plays them again.
+
+    Raises:
+        UserError: if there is a :func:`common_failure`.
+    """
     if failure := common_failure(samples):
         for draw in draws:
             discard_units(draw.name)

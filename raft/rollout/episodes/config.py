@@ -19,8 +19,11 @@ from raft.rewards.sandboxes.jobs import Unsupported
 from raft.rewards.spec import parse_options
 
 Tools = dict[str, Callable[..., Any]]
-OWN_PROMPTS = "raft:episodes"  # placeholders, for an environment without a data set
-ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"
+OWN_PROMPTS = "raft:episodes"  # placeholder prompts, for an environment without a data set
+ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"  # the result of get_reward, as a --reward
+PYTHON_TOOL = "tool:python"  # the runner of rule:code as a tool
+MAX_CHARACTERS = 2000  # of a program's printed output, since the model has to read that output
+_BETWEEN_TOOLS = re.compile(r",(?!\w+=)")  # a comma, unless an option follows it, as in tool:python,sandbox=monty
 
 
 @dataclass(frozen=True)
@@ -68,27 +71,8 @@ class ActingConfig:
 
     def functions(self) -> Tools:
         """Load the tools of ``--tools``, by name."""
-        loaded: list[Any] = []
-        for target in re.split(r",(?!\w+=)", ",".join(self.tools)) if self.tools else ():  # options stay with a tool
-            require(
-                not names_data(target),
-                f"--tools: got the data file {target}, expected Python code. Tools that do not run go into a column "
-                "tools of your rows: see docs/calls.md.",
-            )
-            if target.partition(",")[0] == PYTHON_TOOL:
-                loaded.append(load_python_tool(target))
-                continue
-            if ":" in target:
-                loaded.append(load_function(target, "--tools"))
-                continue
-            module = load_module(target, "--tools")
-            defined = [
-                item
-                for item in vars(module).values()
-                if inspect.isfunction(item) and item.__module__ == module.__name__
-            ]
-            loaded += (public := [item for item in defined if not item.__name__.startswith("_")])
-            require(bool(public), f"--tools: {target} defines no public function.")
+        targets = _BETWEEN_TOOLS.split(",".join(self.tools)) if self.tools else []
+        loaded = [function for target in targets for function in _load_tools(target)]
         tools = {function.__name__: function for function in loaded}
         require(len(tools) == len(loaded), "--tools: got two functions of the same name, expected different names.")
         return tools
@@ -97,6 +81,24 @@ class ActingConfig:
         """Load the environment classes or factories, by name. A single unnamed environment has the name ""."""
         parts = map(name_and_code, self.environment)
         return {name: load_function(target, "--environment") for name, target in parts}
+
+
+def _load_tools(target: str) -> list[Any]:
+    """Load one value of ``--tools``: the Python tool, one function, or all public functions of a module."""
+    require(
+        not names_data(target),
+        f"--tools: got the data file {target}, expected Python code. Tools that do not run go into a column "
+        "tools of your rows: see docs/calls.md.",
+    )
+    if target.partition(",")[0] == PYTHON_TOOL:
+        return [load_python_tool(target)]
+    if ":" in target:
+        return [load_function(target, "--tools")]
+    module = load_module(target, "--tools")
+    functions = filter(inspect.isfunction, vars(module).values())
+    public = [item for item in functions if item.__module__ == module.__name__ and not item.__name__.startswith("_")]
+    require(bool(public), f"--tools: {target} defines no public function.")
+    return public
 
 
 def methods_of(environment: object) -> Tools:
@@ -126,23 +128,16 @@ def name_and_code(text: str) -> tuple[str, str]:
     Both parts may contain ``=``, so split at the first ``=`` that an existing file follows, or else at the last ``=``.
     """
     starts = [0, *(offset + 1 for offset, character in enumerate(text) if character == "=")]
-    start = next(
-        (offset for offset in starts if os.path.isfile(text[offset:].rpartition(":")[0] or text[offset:])), starts[-1]
-    )
-    return text[:start].removesuffix("="), text[start:]
+    for start in starts:
+        code = text[start:]
+        if os.path.isfile(code.rpartition(":")[0] or code):
+            break
+    return text[:start].removesuffix("="), code
 
 
 def names_data(target: str) -> bool:
     """Whether a value of ``--tools`` is a data file with tool schemas, and not code that defines tools."""
     return target.startswith(PREFIX) or bool(re.search(r"\.(json|jsonl|ndjson|parquet)(\.(gz|bz2|xz|zst))?\Z", target))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# ``--tools tool:python``: the runner of ``rule:code`` as a tool.
-
-PYTHON_TOOL = "tool:python"
-MAX_CHARACTERS = 2000
-"""Limit on a program's printed output, since the model has to read that output."""
 
 
 def load_python_tool(text: str) -> Callable[[str], str]:

@@ -1,8 +1,9 @@
 """Sample multi-turn episodes: the sampler writes a turn, tools or the user's function reply, and the sampler continues.
 
-:class:`Episodes` wraps a sampler, :class:`Play` schedules the episodes of one rank, and :class:`Playing` is the state
-of one episode. A local model continues its own tokens, and a text-only sampler gets the conversation so far. Like other
-responses, episodes use continuous batching or chunks: see ``raft.rollout.decoding.rollout``.
+:class:`Episodes` wraps a sampler, :class:`Scheduler` plays the episodes of one rank, and :class:`RunningEpisode` is the
+state of one episode. A local model continues its own tokens, and a text-only sampler gets the conversation so far. Like
+other responses, episodes use continuous batching or chunks, and are stored in the journal: see
+``raft.rollout.decoding.rollout``.
 """
 
 import time
@@ -23,23 +24,35 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import Call, schemas_of
 from raft.data.messages import PREFILL, Message
 from raft.models.config_json import crosses_rope_switch
-from raft.rollout.decoding.backend_interface import Backend
-from raft.rollout.decoding.rollout import Chunk, in_order, own_share, plan_chunks, shared_chunks
-from raft.rollout.decoding.turn_slots import TurnSlots
-from raft.rollout.discards import REJECTED, UNREAD, because, warn_of_aborted
+from raft.rollout.decoding.rollout import Chunk, in_sample_order, plan_chunks, share_of_rank, shared_chunks
+from raft.rollout.decoding.slots import TurnSlots
+from raft.rollout.discards import REJECTED, UNREAD, abort_reason, warn_of_aborted
 from raft.rollout.episodes.agent import Agent, Session, StartAgain
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import Backend, SamplingParams
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers.interface import AS_SENT, Asked, Draw, Rounds, Sampler, Stage, TurnDraw, Turns, as_sampler
+from raft.rollout.samplers.interface import (
+    AS_SENT,
+    Draw,
+    EpisodeSetup,
+    Rounds,
+    Sampler,
+    TurnDraw,
+    TurnRequest,
+    TurnSampler,
+    as_sampler,
+)
 from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, turns_from_json
 from raft.runs.journal import Units
 
 RESET_TOKENS = 1024  # tokens that reset() may add to the longest prompt, if no flag sets a limit
+PATIENCE = 0.25  # seconds that the sampler waits for replies. After one reply takes longer, it stops waiting.
 Record = list[Any] | None  # an episode as the journal stores it; None if the sampler gave no answer
 OnTokens = Callable[[int], None]
+Replay = deque[TurnRequest]  # the remaining turns of an episode that finished before a resume
+PendingReply = Future[list[Turn]]
 
 
-def acting(sampler: Sampler, agent: Agent | None, max_prompt_length: int | None = None) -> Sampler:
+def with_episodes(sampler: Sampler, agent: Agent | None, max_prompt_length: int | None = None) -> Sampler:
     """Return a sampler of episodes; without an agent, the sampler itself."""
     return Episodes(sampler, agent, max_prompt_length) if agent else sampler
 
@@ -50,7 +63,7 @@ class _SamplingCall:
 
     Attributes:
         limit: maximum tokens of a prompt, including the text that ``reset`` returns.
-        slots: the backend whose slots keep the KV cache of the episodes; None if they are played in rounds.
+        slots: the backend that keeps the KV cache of the episodes between turns; None if every turn is encoded again.
         streams: whether new episodes start as others end.
     """
 
@@ -58,7 +71,7 @@ class _SamplingCall:
     k: int
     params: SamplingParams
     draw: Draw
-    stage: Stage
+    stage: EpisodeSetup
     limit: int
     slots: Backend | None = None
     streams: bool = False
@@ -69,7 +82,7 @@ class _SamplingCall:
     def report(self, number: int, record: Record) -> None:
         """Pass an episode that has ended to ``draw.on_ended``."""
         if record and self.draw.on_ended:
-            self.draw.on_ended(from_record(record, self.draw.first_id + number, number // self.k, self.prompt(number)))
+            self.draw.on_ended(_from_record(record, self.draw.first_id + number, number // self.k, self.prompt(number)))
 
     def samples(self, records: Sequence[Record]) -> list[Sample]:
         """Convert the records of all episodes, and skip those without an answer."""
@@ -77,7 +90,7 @@ class _SamplingCall:
         for number, record in enumerate(records):
             if record:
                 sample_id = self.draw.first_id + len(samples)
-                samples.append(from_record(record, sample_id, number // self.k, self.prompt(number)))
+                samples.append(_from_record(record, sample_id, number // self.k, self.prompt(number)))
         warn_of_aborted(samples)
         return samples
 
@@ -110,7 +123,7 @@ class Episodes(Sampler):
                     self._play_stream(call, chunks, units, on_tokens)
                 else:
                     self._play_chunks(call, chunks, units, on_tokens)
-        return call.samples(in_order(chunks, units.results))
+        return call.samples(in_sample_order(chunks, units.results))
 
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
         """See :meth:`Sampler.next_turn`. The answer to a conversation is a whole episode."""
@@ -146,7 +159,7 @@ class Episodes(Sampler):
         backend = call.stage.backend
         if backend is None:
             return call
-        if not all(distributed.all_gather(backend.has_slots_for_episodes())):
+        if not all(distributed.all_gather(backend.model is not None and backend.streams())):
             return call
         if crosses_rope_switch(backend.model.config, call.limit + call.params.max_tokens):
             return call
@@ -164,17 +177,17 @@ class Episodes(Sampler):
 
     def _play_stream(self, call: _SamplingCall, chunks: Sequence[Chunk], units: Units, on_tokens: OnTokens) -> None:
         """Play this rank's share of the episodes, and journal each when it ends. Every chunk is one episode."""
-        unit_of = {chunks[unit].sample_ids[0]: unit for unit in own_share(len(chunks), call.k)}
+        unit_of = {chunks[unit].sample_ids[0]: unit for unit in share_of_rank(len(chunks), call.k)}
         known = {}
         for number, unit in unit_of.items():
             if unit in units.known:
                 (record,) = units.known[unit]
-                known[number] = replayed(number, from_record(record, 0, 0, call.prompt(number)))
+                known[number] = _replayed_turns(number, _from_record(record, 0, 0, call.prompt(number)))
         for number, record in self._play(call, list(unit_of), on_tokens, known):
             units.finish(unit_of[number], [record])
 
     def _play(
-        self, call: _SamplingCall, numbers: Sequence[int], on_tokens: OnTokens, known: Mapping[int, list[Asked]]
+        self, call: _SamplingCall, numbers: Sequence[int], on_tokens: OnTokens, known: Mapping[int, list[TurnRequest]]
     ) -> Iterator[tuple[int, Record]]:
         """Play episodes on this rank, and yield the number and record of each. Halves the slots on OOM.
 
@@ -207,10 +220,10 @@ class Episodes(Sampler):
         numbers: Sequence[int],
         size: int,
         on_tokens: OnTokens,
-        known: Mapping[int, list[Asked]],
+        known: Mapping[int, list[TurnRequest]],
     ) -> Iterator[dict[int, Record]]:
         """Play ``size`` episodes at a time. Yield their records as they end in a stream, and otherwise all together."""
-        turns: Turns = Rounds(self.sampler, call.params, on_tokens)
+        turns: TurnSampler = Rounds(self.sampler, call.params, on_tokens)
         patience: float | None = PATIENCE
         if self.template and call.slots:
             width = call.limit + call.params.max_tokens
@@ -218,8 +231,8 @@ class Episodes(Sampler):
         elif self.template:
             patience = None  # a model without slots would pay for each slow reply with a small batch
 
-        play = Play(self.agent, self.template, turns, lambda number: self._start(call, number), size, patience)
-        ended: dict[int, Playing] = {}
+        play = Scheduler(self.agent, self.template, turns, lambda number: self._start(call, number), size, patience)
+        ended: dict[int, RunningEpisode] = {}
         for just_ended in play(numbers, known):
             ended |= just_ended
             if ended and (call.streams or len(ended) == len(numbers)):
@@ -228,21 +241,21 @@ class Episodes(Sampler):
             if call.streams and signals.requested():
                 break
 
-    def _start(self, call: _SamplingCall, number: int) -> Playing:
+    def _start(self, call: _SamplingCall, number: int) -> RunningEpisode:
         """Create the environment of an episode, and add the text of its ``reset`` to the prompt."""
         prompt, key = call.prompt(number), call.draw.key(number)
         session, text = self.agent.start(prompt)
         if text:
             prompt = prompt.extended(text, self.template)
             if len(prompt.context) > call.limit:
-                remedy = " Raise --prompt_max_length." * (call.limit == self.max_prompt_length)
+                remedy = " Raise --prompt_max_length." if call.limit == self.max_prompt_length else ""
                 raise UserError(
                     f"--environment: {prompt.source} has {len(prompt.context)} tokens with the text of reset, "
                     f"expected at most {call.limit}.{remedy}"
                 )
-        return Playing(prompt, session, key, number % call.k, call.params.limit(key))
+        return RunningEpisode(prompt, session, key, number % call.k, call.params.limit(key))
 
-    def _finish(self, episodes: Mapping[int, Playing]) -> dict[int, Record]:
+    def _finish(self, episodes: Mapping[int, RunningEpisode]) -> dict[int, Record]:
         """Ask for the rewards that need the environments, close the sessions, and return the records."""
         played = {number: episode for number, episode in episodes.items() if episode.turns}
         samples = [episode.as_sample(self.agent.reward(episode.session)) for episode in played.values()]
@@ -257,73 +270,88 @@ class Episodes(Sampler):
         records: dict[int, Record] = dict.fromkeys(episodes)
         for index, number in enumerate(played):
             episode_scores = {key: values[index] for key, values in scores.items()}
-            records[number] = as_record(samples[index], episode_scores, with_prompt=bool(self.agent.factories))
+            records[number] = _as_record(samples[index], episode_scores, with_prompt=bool(self.agent.factories))
         return records
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Schedule the episodes of one rank: the sampler writes turns for some episodes while tools reply to others.
-#
-# Fast replies rejoin the batch at steps that depend only on the lengths of the turns, so that a run is reproducible. A
-# slow reply rejoins whenever it arrives, and the other episodes do not wait for it.
-
-PATIENCE = 0.25  # seconds that the sampler waits for replies. After one reply takes longer, it stops waiting.
-
-
 @dataclass
-class Play:
-    """The episodes that a rank plays, ``size`` at a time.
+class Scheduler:
+    """The schedule of one rank's episodes: the sampler writes turns for some episodes while tools reply to others.
+
+    Fast replies rejoin the batch at steps that depend only on the lengths of the turns, so that a run is reproducible.
+    A slow reply rejoins whenever it arrives, and the other episodes do not wait for it.
 
     Attributes:
         start: creates the episode with a given number.
+        size: maximum concurrent episodes.
         patience: see ``PATIENCE``; None: the sampler waits for all replies.
     """
 
     agent: Agent
     template: ConversationTemplate | None
-    turns: Turns
-    start: Callable[[int], Playing]
+    turns: TurnSampler
+    start: Callable[[int], RunningEpisode]
     size: int
     patience: float | None = PATIENCE
 
-    def __call__(self, numbers: Sequence[int], known: Mapping[int, list[Asked]]) -> Iterator[dict[int, Playing]]:
+    def __call__(
+        self, numbers: Sequence[int], known: Mapping[int, list[TurnRequest]]
+    ) -> Iterator[dict[int, RunningEpisode]]:
         """Yield the episodes that have ended, by number, in every step of the schedule.
 
         Args:
             known: the turns of episodes that were finished before a restart.
         """
-        waiting, running = deque(numbers), dict[int, Playing | deque[Asked]]()
-        replies, requests, finished = dict[int, Future[list[Turn]] | None](), list[Asked](), list[int]()
+        waiting = deque(numbers)
+        running: dict[int, RunningEpisode | Replay] = {}
+        replies: dict[int, PendingReply | None] = {}  # for each episode whose turn has ended; None: nothing replies
+        requests: list[TurnRequest] = []
+        finished: list[int] = []
         with self.agent.sessions.answering() as submit:
             while waiting or running:
                 while waiting and len(running) < self.size:
                     number = waiting.popleft()
-                    episode = running[number] = deque(known[number]) if number in known else self.start(number)
-                    requests.append(episode.asked(number) if isinstance(episode, Playing) else episode.popleft())
+                    if number in known:
+                        running[number] = replay = deque(known[number])
+                        requests.append(replay.popleft())
+                    else:
+                        running[number] = episode = self.start(number)
+                        requests.append(episode.request(number))
+
                 self.turns.ask(requests, finished, is_last=not waiting)
-                for number, answer in (self.turns.advance() if self.turns.is_busy else {}).items():
-                    replies[number] = None
-                    if answer and isinstance(episode := running[number], Playing):
-                        episode.take(answer, self.template)
-                        if episode.turns[-1].calls or self.agent.reply:
-                            replies[number] = submit(partial(self._reply, episode))
+                answers = self.turns.advance() if self.turns.is_busy else {}
+                for number, answer in answers.items():
+                    replies[number] = self._start_reply(running[number], answer, submit)
                 self._wait([*filter(None, replies.values())], is_idle=all(replies.values()))
+
                 requests, finished = [], []
                 for number in sorted(number for number, reply in replies.items() if reply is None or reply.done()):
-                    request = self._next_request(number, running[number], replies.pop(number))
-                    requests += [request] if request else []
-                    finished += [] if request else [number]
+                    if request := self._next_request(number, running[number], replies.pop(number)):
+                        requests.append(request)
+                    else:
+                        finished.append(number)
                 ended = {number: running.pop(number) for number in finished}
-                yield {number: episode for number, episode in ended.items() if isinstance(episode, Playing)}
+                yield {number: episode for number, episode in ended.items() if isinstance(episode, RunningEpisode)}
 
-    def _reply(self, episode: Playing) -> list[Turn]:
+    def _start_reply(
+        self, episode: RunningEpisode | Replay, answer: Sample | None, submit: Callable[..., PendingReply]
+    ) -> PendingReply | None:
+        """Add the sampler's answer to its episode. Start the tools or the user's function, if any must reply."""
+        if not (answer and isinstance(episode, RunningEpisode)):
+            return None
+        episode.add_answer(answer, self.template)
+        if episode.turns[-1].calls or self.agent.reply:
+            return submit(partial(self._reply, episode))
+        return None
+
+    def _reply(self, episode: RunningEpisode) -> list[Turn]:
         """Run the tool calls of an episode's last turn, or get the user's reply. An empty list ends the episode."""
         results = self.agent.sessions.results(episode.session, episode.turns[-1].calls)
         if results or episode.finish_reason == "length":
             return results
         return self.agent.replies(episode.session, episode.messages, episode.prompt.extra)
 
-    def _wait(self, replies: Sequence[Future[list[Turn]]], *, is_idle: bool) -> None:
+    def _wait(self, replies: Sequence[PendingReply], *, is_idle: bool) -> None:
         """Wait up to ``patience`` for all replies. If the sampler is then idle, wait for the first reply."""
         if wait(replies, self.patience).not_done:
             self.patience = 0.0
@@ -332,20 +360,17 @@ class Play:
                 time.sleep(0.01)  # replies that started together often end together, and can share a forward pass
 
     def _next_request(
-        self, number: int, episode: Playing | deque[Asked], reply: Future[list[Turn]] | None
-    ) -> Asked | None:
-        if not isinstance(episode, Playing):
+        self, number: int, episode: RunningEpisode | Replay, reply: PendingReply | None
+    ) -> TurnRequest | None:
+        """Return the request for an episode's next turn, or None if the episode has ended."""
+        if not isinstance(episode, RunningEpisode):
             return episode.popleft() if episode else None
         continues = reply and episode.continues(reply.result(), self.template, self.agent.config.max_turns)
-        return episode.asked(number) if continues else None
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# One episode in progress, and its record in the journal.
+        return episode.request(number) if continues else None
 
 
 @dataclass
-class Playing:
+class RunningEpisode:
     """An episode in progress; ``mask`` is true for those of its ``tokens`` that the model wrote.
 
     Attributes:
@@ -382,15 +407,17 @@ class Playing:
         sent = {i: {AS_SENT: answer.as_sent} for i, answer in self.answers.items() if answer.as_sent}
         turns = (turn.as_message() | sent.get(i, {}) for i, turn in enumerate(self.turns))
         messages = (*(prompt.guided or prompt.messages), *turns)
-        tail = (prompt.tail or "").removesuffix(prompt.messages[-1].get(PREFILL, "") if self.turns else "")
+        tail = prompt.tail or ""
+        if self.turns:  # only the first answer has a prefilled start
+            tail = tail.removesuffix(prompt.messages[-1].get(PREFILL, ""))
         return replace(
             prompt, messages=messages, tokens=[*prompt.context, *self.tokens], tail=tail, guided=(), guided_tokens=None
         )
 
-    def extend(self, tokens: Sequence[int], *, is_own: bool) -> None:
-        """Append tokens. ``is_own`` is true for the model's tokens, and false for tool results and user replies."""
+    def extend(self, tokens: Sequence[int], *, is_sampled: bool) -> None:
+        """Append tokens. ``is_sampled`` is true for the model's tokens, and false for tool results and user replies."""
         self.tokens += tokens
-        self.mask += [is_own] * len(tokens)
+        self.mask += [is_sampled] * len(tokens)
 
     def as_sample(self, reward: float | None) -> Sample:
         """Convert the finished episode to a sample."""
@@ -405,17 +432,18 @@ class Playing:
         sample = Sample(0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode)
         return replace(sample, as_sampled=as_sampled, aborted=self.aborted)
 
-    def asked(self, number: int) -> Asked:
+    def request(self, number: int) -> TurnRequest:
         """Return the request for the next turn."""
         turn = len(self.answers)
         key = [*self.key, turn, self.budget - len(self.tokens)] if turn else self.key
-        return Asked(number, self.as_prompt(), key, self.choice, turn)
+        return TurnRequest(number, self.as_prompt(), key, self.choice, turn)
 
-    def take(self, answer: Sample, template: ConversationTemplate | None) -> None:
+    def add_answer(self, answer: Sample, template: ConversationTemplate | None) -> None:
         """Add a turn that the sampler wrote. The tool calls of a truncated turn are dropped."""
         self.finish_reason, self.aborted = answer.finish_reason, answer.aborted
         content, calls = "", list[Call]()
-        messages, prefill = self.prompt.messages, "" if self.turns else self.prompt.messages[-1].get(PREFILL, "")
+        messages = self.prompt.messages
+        prefill = "" if self.turns else messages[-1].get(PREFILL, "")
         with self._aborting(UNREAD):
             if template:
                 content, calls = template.tool_turns.read(messages, answer.response_tokens, answer.prompt.tail, prefill)
@@ -426,7 +454,7 @@ class Playing:
         has_calls = calls and answer.finish_reason != "length"
         self.answers[len(self.turns)] = answer
         self.turns.append(Turn(content, tuple(calls)) if has_calls else Turn(answer.response))
-        self.extend(answer.response_tokens, is_own=True)
+        self.extend(answer.response_tokens, is_sampled=True)
 
     @contextmanager
     def _aborting(self, cause: str) -> Iterator[None]:
@@ -434,7 +462,7 @@ class Playing:
         try:
             yield
         except Exception as error:
-            self.finish_reason, self.aborted = "length", because(cause, error)
+            self.finish_reason, self.aborted = "length", abort_reason(cause, error)
 
     def continues(self, replies: Sequence[Turn], template: ConversationTemplate | None, max_turns: int) -> bool:
         """Append the replies. Return whether the episode continues: there are replies, and no limit is reached."""
@@ -452,44 +480,49 @@ class Playing:
         if self.aborted or len(self.answers) == max_turns or len(self.tokens) + len(tokens) >= self.budget:
             self.finish_reason = "length"
             return False
-        self.extend(tokens, is_own=False)
+        self.extend(tokens, is_sampled=False)
         return True
 
 
-def replayed(number: int, sample: Sample) -> list[Asked]:
+def _replayed_turns(number: int, sample: Sample) -> list[TurnRequest]:
     """Rebuild the turns of a finished episode, so that on resume it occupies its slot for the same steps as before."""
-    turns, end, tokens = list[Asked](), 0, sample.response_tokens
-    for is_own, run in groupby(sample.loss_mask):
+    turns, end, tokens = list[TurnRequest](), 0, sample.response_tokens
+    for is_sampled, run in groupby(sample.loss_mask):
         start, end = end, end + len([*run])
-        if is_own:
+        if is_sampled:
             prompt = replace(sample.prompt, tokens=[*sample.prompt.context, *tokens[:start]], guided_tokens=None)
-            turns.append(Asked(number, prompt, [0], turn=len(turns), known=tokens[start:end]))
+            turns.append(TurnRequest(number, prompt, [0], turn=len(turns), known=tokens[start:end]))
     return turns
 
 
-def as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> list[Any]:
+def _as_record(sample: Sample, scores: dict[str, Any], *, with_prompt: bool) -> list[Any]:
     """Convert an episode to its journal record. The keys are part of the on-disk format of runs."""
     episode, prompt = sample.episode, sample.prompt
     assert episode is not None
-    record = {"turns": turns_as_json(episode.turns), "mask": episode.loss_mask, "answer": sample.response}
-    record |= {"failed": episode.num_failed_calls}
-    record |= {"messages": prompt.messages, "prompt_tokens": prompt.tokens} if with_prompt else {}
-    record |= {"reward": episode.reward, "scores": scores} | (
-        {} if sample.source == POLICY else {"source": sample.source}
-    )
-    record |= {} if sample.as_sampled is None else {"as_sampled": sample.as_sampled}
-    record |= {"thoughts": [*episode.thoughts.items()]} if episode.thoughts else {}
-    record |= {"aborted": sample.aborted} if sample.aborted else {}
+    record: dict[str, Any] = {"turns": turns_as_json(episode.turns), "mask": episode.loss_mask}
+    record |= {"answer": sample.response, "failed": episode.num_failed_calls}
+    if with_prompt:  # an environment's reset may have added text
+        record |= {"messages": prompt.messages, "prompt_tokens": prompt.tokens}
+    record |= {"reward": episode.reward, "scores": scores}
+    if sample.source != POLICY:
+        record["source"] = sample.source
+    if sample.as_sampled is not None:
+        record["as_sampled"] = sample.as_sampled
+    if episode.thoughts:
+        record["thoughts"] = [*episode.thoughts.items()]
+    if sample.aborted:
+        record["aborted"] = sample.aborted
     return [sample.response_tokens, sample.finish_reason, record]
 
 
-def from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt: Prompt) -> Sample:
-    """Undo :func:`as_record`."""
+def _from_record(value: Sequence[Any], sample_id: int, prompt_index: int, prompt: Prompt) -> Sample:
+    """Undo :func:`_as_record`."""
     tokens, finish_reason, record = value
     if "messages" in record:  # with the text of reset
         prompt = replace(prompt, messages=tuple(record["messages"]), tokens=record["prompt_tokens"])
     turns, thoughts = turns_from_json(record["turns"]), dict(record.get("thoughts", ()))
     episode = Episode(turns, record["mask"], record["failed"], record["reward"], record["scores"], thoughts)
-    fields = {"source": record.get("source", POLICY), "episode": episode, "as_sampled": record.get("as_sampled")}
-    fields["aborted"] = record.get("aborted")
-    return Sample(sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, **fields)
+    sample = Sample(sample_id, prompt_index, prompt, record["answer"], tokens, finish_reason, episode=episode)
+    sample.source = record.get("source", POLICY)
+    sample.as_sampled, sample.aborted = record.get("as_sampled"), record.get("aborted")
+    return sample

@@ -24,8 +24,8 @@ from raft.rewards.api_keys import open_endpoint
 from raft.rewards.batches import map_batches
 from raft.rewards.source import MIN_FAILED
 from raft.rewards.spec import parse_specs
-from raft.rollout.discards import UNANSWERED, UNREAD, because
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.discards import UNANSWERED, UNREAD, abort_reason
+from raft.rollout.generation import SamplingParams, before_stop
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import AS_SENT, Draw, Sampler, TurnDraw, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions
@@ -91,15 +91,15 @@ class Endpoint(Sampler):
         self.unsent: set[str] = set()
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{SETTINGS_KEY}")
         self.chat = open_endpoint(spec, options.remote, is_judge=False)
-        self._ahead: Ahead | None = None
-        self._num_tokens: dict[str, int] | None = None  # the server's token count per prompt digest
+        self._background: Ahead | None = None  # the requests that asking() has started
+        self._token_counts: dict[str, int] | None = None  # the server's token count per prompt digest
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :meth:`Sampler.sample`. A request without an answer gives no sample."""
         if isinstance(draw, TurnDraw):  # a user's sampler gets turns through sample(), and may delegate them here
             return self.next_turn(prompts, params, draw)
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
-        prefetched = self._ahead.results("asking") if self._ahead else {}
+        prefetched = self._background.results("asking") if self._background else {}
 
         def answer(batch: Sequence[Request]) -> Outcome:
             (request,) = batch
@@ -132,7 +132,9 @@ class Endpoint(Sampler):
             if outcome.finish_reason != LOST:
                 turns.append(outcome)
             elif draw.turn > 0:  # the episode has started, and must count as cut off, not as finished
-                turns.append(Outcome(outcome.prompt_index, "", "length", aborted=because(UNANSWERED, outcome.text)))
+                turns.append(
+                    Outcome(outcome.prompt_index, "", "length", aborted=abort_reason(UNANSWERED, outcome.text))
+                )
         samples = self._samples(turns, conversations, draw)
         for sample in samples:
             sample.as_sent = to_send_back(replies[sample.prompt_index])
@@ -151,13 +153,13 @@ class Endpoint(Sampler):
 
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
         share = requests[distributed.rank() :: distributed.world_size()]
-        self._ahead = Ahead(_background_journal_name(draw), answer, 1, self.num_threads)
+        self._background = Ahead(_background_journal_name(draw), answer, 1, self.num_threads)
         try:
-            self._ahead.add([(request.key, request) for request in share])
+            self._background.add([(request.key, request) for request in share])
             yield
         finally:
-            self._ahead.close()
-            self._ahead = None
+            self._background.close()
+            self._background = None
 
     def ask(self, messages: Sequence[Message], params: SamplingParams, seed: int = 0) -> Reply:
         """Request one response."""
@@ -176,26 +178,26 @@ class Endpoint(Sampler):
         turns = prompt_fields.pop("messages")
         tools = prompt_fields.pop("tools", [])
         reply = self.chat.answer(turns, fields | prompt_fields, tools)
-        if self._num_tokens is not None and not self.chat.reuses:  # a stored count may be that of another server
-            self._num_tokens[digest(messages)] = _prompt_token_count(reply)
+        if self._token_counts is not None and not self.chat.reuses:  # a stored count may be that of another server
+            self._token_counts[digest(messages)] = _prompt_token_count(reply)
         prefill = messages[-1].get(PREFILL)
         if prefill and reply.text.startswith(prefill) and self._echoes_prefill:
             return replace(reply, text=reply.text.removeprefix(prefill))
         return reply
 
-    def _count_prompts(self) -> None:
-        """Start recording the server's prompt token counts, for :meth:`_num_tokens_in`."""
-        self._num_tokens = {}
+    def record_token_counts(self) -> None:
+        """Start recording the server's prompt token counts, for :meth:`num_prompt_tokens_of`."""
+        self._token_counts = {}
 
-    def _gather_counts(self) -> None:
+    def gather_token_counts(self) -> None:
         """Gather the prompt token counts of all ranks on every rank. All ranks call this."""
-        self._num_tokens = {
-            key: n for counts in distributed.all_gather(self._num_tokens or {}) for key, n in counts.items()
+        self._token_counts = {
+            key: n for counts in distributed.all_gather(self._token_counts or {}) for key, n in counts.items()
         }
 
-    def _num_tokens_in(self, messages: Sequence[Message]) -> int:
+    def num_prompt_tokens_of(self, messages: Sequence[Message]) -> int:
         """Return the server's token count for a prompt; 0 if the reply has no count, and -1 if there is no reply."""
-        cached = (self._num_tokens or {}).get(digest(messages))
+        cached = (self._token_counts or {}).get(digest(messages))
         return _prompt_token_count(self.ask(messages, SamplingParams(0, max_tokens=1))) if cached is None else cached
 
     @cached_property
@@ -265,6 +267,7 @@ class Endpoint(Sampler):
 
 
 def _prompt_token_count(reply: Reply) -> int:
+    """Return the server's count of the prompt's tokens, or -1 if the server has refused the prompt."""
     return -1 if reply.lost and UNPARSED not in reply.lost else reply.num_prompt_tokens
 
 
@@ -293,13 +296,13 @@ def _outcome(request: Request, reply: Reply) -> Outcome:
     """Convert a reply to an outcome. Cut the text at the first stop string, because some servers ignore ``stop``."""
     index = request.prompt_index
     if reply.lost and UNPARSED in reply.lost:  # the model has answered, but the server could not parse the answer
-        return Outcome(index, "", "length", reply.thoughts, because(UNREAD, reply.lost))
+        return Outcome(index, "", "length", reply.thoughts, abort_reason(UNREAD, reply.lost))
     if reply.lost:
         return Outcome(index, reply.lost, LOST, reply.thoughts)
 
     text = reply.text
     if not reply.calls:
-        text = _before_stop(text, request.params.stop)
+        text = before_stop(text, request.params.stop)
     if text != reply.text:
         reason = "stop"
     elif reply.cut_off:
@@ -309,19 +312,11 @@ def _outcome(request: Request, reply: Reply) -> Outcome:
     if not request.messages[-1].get(PREFILL):  # after a prefilled start, a leading space belongs to the answer
         text = text.lstrip()
     schemas, calls = schemas_of(request.messages), reply.calls
-    if schemas and reason != "length" and not calls and (called := called_in_text(text, schemas)):
+    may_hide_call = schemas and reason != "length" and not calls
+    if may_hide_call and (called := called_in_text(text, schemas)):
         calls = [Call(UNREADABLE, text)]  # the server's parser rejected this call, so clients would not get it
         text = with_calls(called.content, calls)
     return Outcome(index, text.rstrip(), reason, reply.thoughts, calls=[*map(vars, calls)])
-
-
-def _before_stop(text: str, stop_strings: Sequence[str]) -> str:
-    prefixes = [text.partition(stop)[0] for stop in stop_strings]
-    return min(prefixes, key=len, default=text)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Convert a conversation to the messages of OpenAI's chat API.
 
 
 def to_send_back(reply: Reply) -> str:

@@ -1,6 +1,7 @@
-"""The interfaces of samplers (prompts in, samples out) and of episode turns. Does not import torch.
+"""The interface of a sampler (prompts in, samples out), and of sampling episodes turn by turn. Does not import torch.
 
-The *journal* is the on-disk record of finished work, from which a run resumes.
+The *journal* is the on-disk record of finished work, from which a run resumes. An *episode* is a conversation in which
+tools or a user reply to the model.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -9,17 +10,23 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Protocol
 
 from raft.data.chat.templates import ConversationTemplate
-from raft.rollout.decoding.backend_interface import Backend
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import (
+    Backend,
+    GeneratedResponse,
+    SamplingParams,
+)
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.resume_policy import digest
 
-PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}
+PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}  # each number is part of the seeds
 AS_SENT = "as_sent"
 """The key of a message that holds ``Sample.as_sent``, so that a sampler gets its own earlier turns back unchanged."""
 UNLIMITED = 10**9  # tokens of context
 EPISODES_AT_ONCE = 64  # episodes per chunk for a text-only sampler
+
+Written = tuple[int, str, str]  # a response as text: the index of its prompt, the text, and the finish reason
+Texts = tuple[str, str | None]  # a sample's response and as_sampled, from response_texts
 
 _NO_ANSWER = "no answer"
 
@@ -35,9 +42,9 @@ class Draw:
         on_ended: a sampler may call it with each sample of this rank as soon as that sample has ended.
         numbers: if given, these replace the sample IDs in the seeds.
         max_batch_size: limits the responses that a local model decodes together, as for unusually long prompts.
-        notes_exits: whether a local model records exits, the likely alternative tokens of ``raft.rollout.parameters``.
-        beginnings: forced first tokens of each prompt's response, only for samplers that record exits. They count
-            towards ``max_tokens``, but the context must still hold ``max_tokens`` more tokens after each.
+        notes_exits: whether a local model records likely alternative tokens: see ``raft.rollout.generation.Exit``.
+        beginnings: forced first tokens of each prompt's response, only for a local model. They count towards
+            ``max_tokens``, but the context must still hold ``max_tokens`` more tokens after each.
     """
 
     seed: int = 0
@@ -88,7 +95,7 @@ class TurnDraw(Draw):
 
 
 @dataclass(frozen=True)
-class Stage:
+class EpisodeSetup:
     """The batch size, journal identity and backend with which a sampler plays episodes.
 
     Attributes:
@@ -126,8 +133,6 @@ class Sampler:
     is_recorded: bool = False
     warns_of_missing_answers: bool = False
 
-    # Sampling
-
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """Return k samples for each prompt, in the order of the prompts. All ranks call this, and get every sample.
 
@@ -144,8 +149,6 @@ class Sampler:
         """
         return self.sample(conversations, 1, params, draw)
 
-    # Before sampling
-
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Return the k to call :meth:`sample` with, if the user asks for ``wanted`` responses to each prompt."""
         return wanted
@@ -155,8 +158,6 @@ class Sampler:
 
     def check_prompts(self, prompts: Sequence[Prompt]) -> None:
         """Raise UserError if the sampler cannot answer these prompts."""
-
-    # Weights
 
     def running(self, width: int, num_samples: int) -> AbstractContextManager[object]:
         """Keep the weights loaded within this context, so that several calls of :meth:`sample` share them.
@@ -173,15 +174,16 @@ class Sampler:
         return None
 
     @contextmanager
-    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[Stage]:
+    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
         """Be ready to play episodes of up to ``width`` tokens within this context."""
         prompts_digest = digest([prompt.guided or prompt.messages, prompt.extra] for prompt in prompts)
-        yield Stage(EPISODES_AT_ONCE, [self.identity, prompts_digest])
-
-    # As a source of --candidates
+        yield EpisodeSetup(EPISODES_AT_ONCE, [self.identity, prompts_digest])
 
     def draw_for_candidates(self, draw: Draw, name: str) -> Draw:
-        """Return the draw to use as a source of ``--candidates``. ``name`` distinguishes this source from others."""
+        """Adapt a draw for ``--candidates``, where this sampler's responses compete with those of the policy.
+
+        ``name`` distinguishes this sampler from the others of that flag.
+        """
         return draw
 
     def asking(
@@ -211,7 +213,12 @@ def as_sampler(sampler: object) -> Sampler:
     return _WithDefaults(sampler)
 
 
-Written = tuple[int, str, str]  # index of the prompt, text, finish reason
+def sample_of(sample_id: int, index: int, prompt: Prompt, response: GeneratedResponse, texts: Texts) -> Sample:
+    """Join a backend's response with its prompt, which has the index ``index``, and with its decoded texts."""
+    text, as_sampled = texts
+    sample = Sample(sample_id, index, prompt, text, response.tokens, response.finish_reason, as_sampled=as_sampled)
+    sample.logprobs, sample.exits = response.logprobs, response.exits
+    return sample
 
 
 def text_samples(written: Sequence[Written], prompts: Sequence[Prompt], draw: Draw, source: str) -> list[Sample]:
@@ -223,14 +230,14 @@ def text_samples(written: Sequence[Written], prompts: Sequence[Prompt], draw: Dr
 
 
 def count_missing_as_wrong(samples: Sequence[Sample]) -> None:
-    """Mark the empty responses of :func:`one_each` as wrong, so that a missing answer never raises an accuracy."""
+    """Mark the empty responses of :func:`first_sample_per_prompt` as wrong, so that they never raise an accuracy."""
     if any(sample.correct is not None for sample in samples):
         for sample in samples:
             if sample.discarded == _NO_ANSWER:
                 sample.correct = False
 
 
-def one_each(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
+def first_sample_per_prompt(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sample]:
     """Take the first sample of each prompt. A prompt without a sample gets an empty response that is discarded."""
     first_samples: dict[int, Sample] = {}
     for sample in samples:
@@ -241,15 +248,8 @@ def one_each(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> list[Sampl
     return [first_samples[index] for index in range(len(prompts))]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Sampling the turns of episodes: the model answers, gets a reply, answers again, and so on.
-#
-# :class:`Rounds` works with any sampler, by sending the whole conversation for every turn.
-# ``raft.rollout.decoding.turn_slots`` keeps each conversation's KV cache instead.
-
-
 @dataclass(frozen=True)
-class Asked:
+class TurnRequest:
     """A request for the next turn of an episode.
 
     Attributes:
@@ -268,17 +268,20 @@ class Asked:
     known: Sequence[int] | None = None
 
 
-class Turns(Protocol):
-    """Answers the turns of several episodes.
+class TurnSampler(Protocol):
+    """A sampler of the turns of several episodes, to which new turns can be added while others are being sampled.
+
+    :class:`Rounds` works with any sampler, by sending the whole conversation for every turn.
+    ``raft.rollout.decoding.slots.TurnSlots`` keeps each conversation's KV cache instead.
 
     Attributes:
-        is_busy: whether a turn that was asked for has not ended.
+        is_busy: whether a requested turn has not ended.
     """
 
     @property
     def is_busy(self) -> bool: ...
 
-    def ask(self, turns: Sequence[Asked], finished: Sequence[int], *, is_last: bool) -> None:
+    def ask(self, turns: Sequence[TurnRequest], finished: Sequence[int], *, is_last: bool) -> None:
         """Start turns, and forget the ``finished`` episodes; ``is_last`` if no new episode will follow."""
 
     def advance(self) -> dict[int, Sample | None]:
@@ -286,7 +289,7 @@ class Turns(Protocol):
 
 
 class LaterTurn(SamplingParams):
-    """Sampling parameters for turns after the first. The length limit is the last item of ``Asked.key``."""
+    """Sampling parameters for turns after the first. The length limit is the last item of ``TurnRequest.key``."""
 
     @classmethod
     def after(cls, params: SamplingParams) -> LaterTurn:
@@ -298,23 +301,25 @@ class LaterTurn(SamplingParams):
 
 
 class Rounds:
-    """The implementation of :class:`Turns` for any sampler: one batch per turn index, each sampled to its end."""
+    """The implementation of :class:`TurnSampler` for any sampler: one batch per turn index, each sampled to its end."""
 
     def __init__(self, sampler: Sampler, params: SamplingParams, on_tokens: Callable[[int], None]) -> None:
-        self.sampler, self.params, self.on_tokens, self._waiting = sampler, params, on_tokens, list[Asked]()
+        self.sampler, self.params, self.on_tokens = sampler, params, on_tokens
+        self._waiting: list[TurnRequest] = []
 
     @property
     def is_busy(self) -> bool:
-        """See :class:`Turns`."""
+        """See :class:`TurnSampler`."""
         return bool(self._waiting)
 
-    def ask(self, turns: Sequence[Asked], finished: Sequence[int], *, is_last: bool) -> None:
-        """See :class:`Turns`."""
+    def ask(self, turns: Sequence[TurnRequest], finished: Sequence[int], *, is_last: bool) -> None:
+        """See :class:`TurnSampler`."""
         self._waiting += turns
 
     def advance(self) -> dict[int, Sample | None]:
-        """See :class:`Turns`."""
-        waiting, self._waiting, ended = self._waiting, [], dict[int, Sample | None]()
+        """See :class:`TurnSampler`."""
+        waiting, self._waiting = self._waiting, []
+        ended: dict[int, Sample | None] = {}
         for turn in sorted({request.turn for request in waiting}):
             batch = [request for request in waiting if request.turn == turn]
             keys, choices = [request.key for request in batch], [request.choice for request in batch]

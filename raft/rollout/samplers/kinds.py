@@ -13,7 +13,7 @@ from raft.rollout.samplers.interface import Sampler, as_sampler
 
 KINDS = {
     "llm:": "raft.rollout.samplers.endpoint:Endpoint",
-    "column:": "raft.rollout.samplers.column:Column",
+    "column:": "raft.rollout.samplers.text_sampler:Column",
 }
 """The sampler class of each prefix. A class is called with the flag's value, the flag's name and the options."""
 HELP = "llm:URL,model=NAME for an OpenAI-compatible endpoint, column:NAME for texts in the data, or FILE.py:CLASS"
@@ -39,14 +39,17 @@ class SamplerOptions:
 
 def names_model(text: str) -> bool:
     """Whether a text names a model, an adapter or a run, and not another kind of sampler."""
-    return not text.startswith(tuple(KINDS)) and not (FUNCTION.fullmatch(text) and not Path(text).exists())
+    if text.startswith(tuple(KINDS)):
+        return False
+    return not FUNCTION.fullmatch(text) or Path(text).exists()  # FILE.py:CLASS, unless a folder has that name
 
 
 def short_name(text: str) -> str:
     """Shorten a flag's value to its last part: the folder, model, column or class."""
-    if up_to_model := re.match("llm:.*?,model=[^,]*", text):
+    if up_to_model := re.match("llm:.*?,model=[^,]*", text):  # drops the options after an endpoint's model
         text = up_to_model[0]
-    return re.split("[/:=]", re.sub(r"(/final|/best)?/*$", "", text))[-1]
+    text = re.sub(r"(/final|/best)?/*$", "", text)  # a run's model is named after the run
+    return re.split("[/:=]", text)[-1]
 
 
 def load_sampler(text: str, flag: str, options: SamplerOptions) -> Sampler:
@@ -61,4 +64,4 @@ def _kind_of(text: str) -> str:
             return kind
     if names_model(text):
         return "raft.rollout.samplers.saved_model:load"
-    return "raft.rollout.samplers.text_sampler:OwnSampler"
+    return "raft.rollout.samplers.text_sampler:UserSampler"

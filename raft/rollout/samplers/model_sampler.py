@@ -4,7 +4,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import takewhile
 from typing import Any, Protocol
 
 from raft.core import distributed
@@ -14,20 +13,24 @@ from raft.data.chat.sampled_text import INCOMPLETE, answer_start, sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.messages import PREFILL
-from raft.rollout.decoding.backend_interface import Backend
-from raft.rollout.decoding.generate import NO_TOKEN, StopStrings, response_texts
+from raft.data.tokens.prefix_tree import common_prefix_length
+from raft.rollout.decoding.native_backend import NO_TOKEN
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.slots import finish_reason
-from raft.rollout.parameters import GeneratedResponse, SamplingParams
+from raft.rollout.generation import (
+    Backend,
+    GeneratedResponse,
+    SamplingParams,
+    StopStrings,
+    finish_reason,
+    response_texts,
+)
 from raft.rollout.prompts import Prompt
-from raft.rollout.samplers.interface import Draw, Sampler, Stage, TurnDraw
+from raft.rollout.samplers.interface import Draw, EpisodeSetup, Sampler, Texts, TurnDraw, sample_of
 from raft.rollout.samples import Sample
-
-Texts = tuple[str, str | None]  # a sample's response and as_sampled, from response_texts
 
 
 @dataclass(frozen=True)
-class Running:
+class ReadyBackend:
     """A backend that has its weights and is ready to sample.
 
     Attributes:
@@ -69,7 +72,7 @@ class Model(Protocol):
     @property
     def context(self) -> int: ...
 
-    def start(self, width: int, num_samples: int) -> AbstractContextManager[Running]:
+    def start(self, width: int, num_samples: int) -> AbstractContextManager[ReadyBackend]:
         """Be ready to sample ``num_samples`` rows of up to ``width`` tokens in this context. All ranks call this."""
         ...
 
@@ -82,13 +85,13 @@ class LiveModel:
         weights: returns a context that yields the model, as ``Engine.generating`` does.
     """
 
-    running: Running
+    running: ReadyBackend
     weights: Callable[[], AbstractContextManager[Any]]
     context: int
     identity: str = ""
 
     @contextmanager
-    def start(self, width: int, num_samples: int) -> Iterator[Running]:
+    def start(self, width: int, num_samples: int) -> Iterator[ReadyBackend]:
         """See :meth:`Model.start`."""
         with self.running.backend.sampling_from(self.weights()):
             yield self.running
@@ -104,7 +107,7 @@ class ModelSampler(Sampler):
         self.model = model
         self.identity = model.identity
         self.context = model.context
-        self._running: Running | None = None
+        self._running: ReadyBackend | None = None
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         if isinstance(draw, TurnDraw):  # a user's sampler gets turns through sample(), and may delegate them here
@@ -115,73 +118,72 @@ class ModelSampler(Sampler):
         def report(number: int, response: GeneratedResponse) -> None:
             if draw.on_ended:
                 index = number // k
-                texts = response_texts(response, params, tokenizer, prompts[index].tail)
-                draw.on_ended(self._read(sample_of(draw.first_id + number, index, prompts[index], response, texts)))
+                draw.on_ended(self._as_sample(draw.first_id + number, index, prompts[index], response, params))
 
         contexts = [prompt.context for prompt in prompts]
         with self.running(_width(prompts, params), len(prompts) * k) as running:
             if draw.beginnings:
-                responses = self._branches(running, contexts, params, draw)
+                responses = self._continue_beginnings(running, contexts, params, draw)
             else:
                 on_ended = report if draw.on_ended else None
                 responses = running.rollout_of(draw)(contexts, num_samples=k, sampling=params, on_ended=on_ended)
         samples = make_samples(dict(enumerate(prompts)), responses, k, params, tokenizer, first_id=draw.first_id)
-        return [*map(self._read, samples)]
+        return [with_calls_parsed(sample, self.template) for sample in samples]
 
-    def _branches(
-        self, running: Running, contexts: Sequence[Sequence[int]], params: SamplingParams, draw: Draw
+    def _continue_beginnings(
+        self, running: ReadyBackend, contexts: Sequence[Sequence[int]], params: SamplingParams, draw: Draw
     ) -> list[GeneratedResponse]:
         """Continue each forced prefix in ``draw.beginnings``, unless the prefix already ends the response."""
-        ends = running.backend.end_tokens(params)
-        stops = StopStrings(self.template.tokenizer, params.stop, ends)
+        end_ids = running.backend.end_tokens(params)
+        stops = StopStrings(self.template.tokenizer, params.stop)
 
-        def ended(tokens: list[int], start: int) -> GeneratedResponse | None:
-            for length in range(start, len(tokens) + 1):
-                if reason := finish_reason(tokens[:length], params.max_tokens, ends, stops):
+        def cut_at_end(tokens: list[int], min_length: int) -> GeneratedResponse | None:
+            for length in range(min_length, len(tokens) + 1):
+                if reason := finish_reason(tokens[:length], params.max_tokens, end_ids, stops):
                     return GeneratedResponse(tokens[:length], reason)
             return None
 
-        finished = {i: response for i, start in enumerate(draw.beginnings) if (response := ended([*start], len(start)))}
-        unfinished = {i: start for i, start in enumerate(draw.beginnings) if i not in finished}
+        responses: dict[int, GeneratedResponse] = {}
+        unfinished: dict[int, Sequence[int]] = {}
+        for i, beginning in enumerate(draw.beginnings):
+            if response := cut_at_end([*beginning], len(beginning)):
+                responses[i] = response
+            else:
+                unfinished[i] = beginning
         if unfinished:
-            extended, shortest = (
-                [[*contexts[i], *start] for i, start in unfinished.items()],
-                min(map(len, unfinished.values())),
-            )
-            rest_params = replace(params, max_tokens=params.max_tokens - shortest)
-            continued = running.rollout_of(draw)(extended, num_samples=1, sampling=rest_params)
-            for (i, start), suffix in zip(unfinished.items(), continued, strict=True):
-                tokens = [*start, *suffix.tokens]
-                finished[i] = ended(tokens, len(start)) or GeneratedResponse(tokens, suffix.finish_reason)
-                exits = (item._replace(position=len(start) + item.position) for item in suffix.exits)
-                finished[i].exits = [item for item in exits if item.position < len(finished[i].tokens)]
-        return [finished[i] for i in range(len(contexts))]
+            extended = [[*contexts[i], *beginning] for i, beginning in unfinished.items()]
+            # All rows share one limit, so a row with a longer beginning may exceed max_tokens, and is cut afterwards.
+            rest_params = replace(params, max_tokens=params.max_tokens - min(map(len, unfinished.values())))
+            suffixes = running.rollout_of(draw)(extended, num_samples=1, sampling=rest_params)
+            for (i, beginning), suffix in zip(unfinished.items(), suffixes, strict=True):
+                tokens = [*beginning, *suffix.tokens]
+                responses[i] = cut_at_end(tokens, len(beginning)) or GeneratedResponse(tokens, suffix.finish_reason)
+                exits = (item._replace(position=len(beginning) + item.position) for item in suffix.exits)
+                responses[i].exits = [item for item in exits if item.position < len(responses[i].tokens)]
+        return [responses[i] for i in range(len(contexts))]
 
-    def _read(self, sample: Sample) -> Sample:
-        return with_calls_read(sample, self.template)
+    def _as_sample(
+        self, sample_id: int, index: int, prompt: Prompt, response: GeneratedResponse, params: SamplingParams
+    ) -> Sample:
+        """Decode a response on this rank, and parse its tool calls."""
+        texts = response_texts(response, params, self.template.tokenizer, prompt.tail)
+        return with_calls_parsed(sample_of(sample_id, index, prompt, response, texts), self.template)
 
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
         tokenizer = self.template.tokenizer
         params = params.for_model(tokenizer)
         contexts, rows = _distinct_contexts(conversations)
-        on_step = None
-        if draw.on_text:
-            on_step = _stream_callback(TextStream(tokenizer, params.stop, draw.on_text, conversations[0].tail))
+        stream = TextStream(tokenizer, params.stop, draw.on_text, conversations[0].tail) if draw.on_text else None
 
         with (
             self.running(_width(conversations, params), len(conversations)) as running,
-            patched(running.backend, {"on_step": on_step}),
+            patched(running.backend, {"on_step": stream.add_first_row if stream else None}),
         ):
             responses = running.backend.generate(contexts, rows, draw.keys, params, draw.on_tokens)
-
-        samples = []
-        for index, (conversation, response) in enumerate(zip(conversations, responses, strict=True)):
-            texts = response_texts(response, params, tokenizer, conversation.tail)
-            samples.append(self._read(sample_of(index, index, conversation, response, texts)))
-        return samples
+        return [self._as_sample(i, i, conversations[i], response, params) for i, response in enumerate(responses)]
 
     @contextmanager
-    def running(self, width: int, num_samples: int) -> Iterator[Running]:
+    def running(self, width: int, num_samples: int) -> Iterator[ReadyBackend]:
         """See :meth:`Sampler.running`. If the model is running already, it stays as it is."""
         if self._running:
             yield self._running
@@ -199,10 +201,10 @@ class ModelSampler(Sampler):
         return self._running.backend.model
 
     @contextmanager
-    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[Stage]:
+    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
         """See :meth:`Sampler.stage`. The model starts once for all turns."""
         with self.running(width, num_episodes) as running:
-            yield Stage(running.batch_size, running.backend.identity, running.backend, running.may_stream)
+            yield EpisodeSetup(running.batch_size, running.backend.identity, running.backend, running.may_stream)
 
 
 def _width(prompts: Sequence[Prompt], params: SamplingParams) -> int:
@@ -215,26 +217,6 @@ def _distinct_contexts(prompts: Sequence[Prompt]) -> tuple[list[list[int]], list
     index_of: dict[tuple[int, ...], int] = {}
     rows = [index_of.setdefault(tuple(prompt.context), len(index_of)) for prompt in prompts]
     return [list(context) for context in index_of], rows
-
-
-def _stream_callback(stream: TextStream) -> Callable[[Any], None]:
-    """Return a function for ``Backend.on_step`` that adds the new token of the first row to a stream."""
-
-    def on_step(tokens: Any) -> None:
-        token = int(tokens[0])
-        if token != NO_TOKEN:
-            stream.add(token)
-
-    return on_step
-
-
-def sample_of(sample_id: int, index: int, prompt: Prompt, response: GeneratedResponse, texts: Texts) -> Sample:
-    """Join a response with its prompt and its decoded texts."""
-    text, as_sampled = texts
-    tokens, reason = response.tokens, response.finish_reason
-    sample = Sample(sample_id, index, prompt, text, tokens, reason, as_sampled=as_sampled)
-    sample.logprobs, sample.exits = response.logprobs, response.exits
-    return sample
 
 
 def make_samples(
@@ -265,10 +247,6 @@ def make_samples(
     return samples
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The text of a response, piece by piece while it is sampled.
-
-
 class TextStream:
     """Streams a response in pieces that add up to its ``Sample.response``.
 
@@ -296,9 +274,11 @@ class TextStream:
             text = sampled_texts(self._tokenizer, self._tokens, self._tail)[0].rstrip(INCOMPLETE)
             self._show(text[: self._num_safe_characters(text)].strip())
 
-    def finish(self, text: str) -> None:
-        """Emit the rest of ``text``, the full response."""
-        self._show(self.shown + rest_of(text, self.shown))
+    def add_first_row(self, tokens: Any) -> None:
+        """Add the first row's token of a decode step, unless that row has ended. This serves as ``Backend.on_step``."""
+        token = int(tokens[0])
+        if token != NO_TOKEN:
+            self.add(token)
 
     def _show(self, text: str) -> None:
         if len(text) > len(self.shown) and text.startswith(self.shown):
@@ -309,22 +289,18 @@ class TextStream:
         """Count the characters before the first stop string, complete or partial."""
         ends = [text.find(stop) for stop in self._stop if stop in text]
         for stop in self._stop:
-            partial = (size for size in range(min(len(stop), len(text)), 0, -1) if text.endswith(stop[:size]))
-            ends.append(len(text) - next(partial, 0))
+            overlaps = (size for size in range(min(len(stop), len(text)), 0, -1) if text.endswith(stop[:size]))
+            ends.append(len(text) - next(overlaps, 0))
         return min(ends, default=len(text))
 
 
 def rest_of(text: str, shown: str) -> str:
     """Return the part of a response that was not shown yet."""
     # Some tokenizers revise earlier text (spaces before punctuation); what was shown stays.
-    return text[sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(shown, text, strict=False))) :]
+    return text[common_prefix_length([shown, text]) :]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Parse the tool calls in sampled tokens, and sort their arguments for training.
-
-
-def with_calls_read(sample: Sample, template: ConversationTemplate) -> Sample:
+def with_calls_parsed(sample: Sample, template: ConversationTemplate) -> Sample:
     """Parse the tool calls in a new sample's tokens, and store them in ``called_in_tokens``."""
     messages, tail = sample.prompt.messages, sample.prompt.tail
     if schemas_of(messages):
@@ -336,8 +312,8 @@ def with_calls_read(sample: Sample, template: ConversationTemplate) -> Sample:
 def with_served_order(sample: Sample, template: ConversationTemplate) -> Sample:
     """Re-encode a training sample's tool calls with their arguments in the only order that llama-server allows."""
     prompt, sampled = sample.prompt, sample.response_tokens
-    own = sample.episode.loss_mask if sample.episode else [True] * len(sampled)
-    tokens, loss_mask = with_sorted_turns(template, prompt.messages, prompt.tail, sampled, own)
+    sampled_mask = sample.episode.loss_mask if sample.episode else [True] * len(sampled)
+    tokens, loss_mask = with_sorted_turns(template, prompt.messages, prompt.tail, sampled, sampled_mask)
     if tokens == sampled:
         return sample
     episode = replace(sample.episode, loss_mask=loss_mask) if sample.episode else None

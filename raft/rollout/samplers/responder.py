@@ -1,4 +1,4 @@
-"""A sampler that answers one conversation at a time, as in a chat."""
+"""Answer one conversation at a time, as ``raft chat`` does, with a loaded model or any other sampler."""
 
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext
@@ -11,12 +11,12 @@ from raft.data.chat.thoughts import Reading
 from raft.data.messages import Message
 from raft.models.config_json import max_context_length
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
-from raft.rollout.decoding.backend import NativeBackend
+from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.discards import has_malformed_call
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import Prompt, prompt_tail
 from raft.rollout.samplers.interface import Sampler, TurnDraw, as_sampler
-from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, Running, rest_of
+from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend, rest_of
 from raft.rollout.samplers.saved_model import Source, load_model, load_template, refuse_unknown_tokens
 
 
@@ -33,7 +33,13 @@ def sampling_of(config: AnswerConfig) -> SamplingParams:
 
 @dataclass
 class Answer:
-    """An answer: its text, the token IDs as sampled (EOS included) and why it ended."""
+    """The answer to one message.
+
+    Attributes:
+        tokens: the token IDs as sampled, EOS included.
+        turns: the messages to add to the conversation if there were tool calls; empty if ``text`` is all.
+        reading: the text, split into thoughts and final answer.
+    """
 
     text: str
     tokens: list[int]
@@ -58,7 +64,8 @@ class Responder:
         self.streams = True  # False if tool calls are only displayed, since they must be parsed first
         self._started = ExitStack()  # never closed, so that all answers share their CUDA graphs
         if template:
-            context, running = max_context_length(model.config), Running(NativeBackend(template.tokenizer), 1)
+            context = max_context_length(model.config)
+            running = ReadyBackend(NativeBackend(template.tokenizer), batch_size=1)
             self.sampler = sampler = ModelSampler(template, LiveModel(running, lambda: nullcontext(model), context))
             self._started.enter_context(sampler.running(context, 1))
         else:
@@ -133,8 +140,8 @@ def fit(messages: Sequence[Message], template: ConversationTemplate, context: in
                 f"the message has {len(tokens)} tokens with its template, but the model's context is {context}, and "
                 f"--max_new_tokens reserves {max_new_tokens} of them. Shorten the message or lower --max_new_tokens."
             )
-        next_user = (i for i, turn in enumerate(turns) if i and turn["role"] == "user")
-        turns = turns[next(next_user, len(turns) - 1) :]
+        later_user_turns = (i for i in range(1, len(turns)) if turns[i]["role"] == "user")
+        turns = turns[next(later_user_turns, len(turns) - 1) :]
 
 
 def load_responder(source: Source, loading: LoadingConfig) -> Responder:

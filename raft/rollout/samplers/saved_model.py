@@ -12,8 +12,8 @@ from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
 from raft.core.config import ModelConfig
+from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
-from raft.core.precision import resolve_dtype
 from raft.core.terminal import warn_once
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
@@ -26,14 +26,13 @@ from raft.models.pretrained import check_model_available, model_in
 from raft.models.sharding import moved_to
 from raft.models.tokenizer import load_tokenizer
 from raft.rollout.answering_config import LoadingConfig
-from raft.rollout.decoding.backend import NativeBackend, load_backend
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.capacity import Room, num_slots, slot_bytes, with_vllm_memory
-from raft.rollout.decoding.rollout import fitting_batch_size
-from raft.rollout.decoding.vllm_start import check_vllm
+from raft.rollout.decoding.capacity import GpuMemory, fitting_batch_size, num_slots, slot_bytes, with_vllm_memory
+from raft.rollout.decoding.native_backend import NativeBackend, load_backend
+from raft.rollout.decoding.vllm_process import check_vllm
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.kinds import SamplerOptions, names_model, short_name
-from raft.rollout.samplers.model_sampler import ModelSampler, Running
+from raft.rollout.samplers.model_sampler import ModelSampler, ReadyBackend
 
 ASSUMED_PROMPT_LENGTH = 1024  # tokens, to choose the batch size; an OOM with longer prompts halves the batch
 GUEST_ROWS = 64  # responses per batch of a model that shares its device with the policy
@@ -73,7 +72,7 @@ def find_sources(paths: Sequence[tuple[str, str]], adapter: str | None = None) -
     sources = []
     for index, (flag, path) in enumerate(paths):
         path, base = model_in(path), None
-        if adapter and not index:
+        if adapter and index == 0:
             flag, path, base = "--adapter", model_in(adapter), path
             if not is_adapter(path):
                 raise UserError(f"--adapter: {adapter} has no adapter_config.json, expected a LoRA adapter.")
@@ -97,8 +96,11 @@ def short_names(paths: Sequence[str]) -> list[str]:
         if parts[i] in parts[:i]:
             raise UserError(f"{path} is named twice. Name different models.")
     run_names = [_named_by_run(part) for part in parts]
-    parts = run_names if len(set(run_names)) == len(run_names) else parts
-    depth = next(n for n in range(1, 10**6) if len({part[-n:] for part in parts}) == len(parts))
+    if len(set(run_names)) == len(run_names):
+        parts = run_names
+    depth = 1
+    while len({part[-depth:] for part in parts}) < len(parts):
+        depth += 1
     return ["/".join(part[-depth:]) for part in parts]
 
 
@@ -106,11 +108,13 @@ def sampler_names(texts: Sequence[str], sources: Sequence[Source]) -> list[str]:
     """Give samplers of any kind unique names. ``sources`` has one entry for each text that names a model."""
     model_names = (source.name for source in sources)
     names = [next(model_names) if names_model(text) else short_name(text) for text in texts]
-    if duplicate := next((text for i, text in enumerate(texts) if text in texts[:i] and not names_model(text)), None):
-        raise UserError(f"{duplicate} is named twice. Name different models.")
-    return [
-        name if names_model(text) or names.count(name) == 1 else text for name, text in zip(names, texts, strict=True)
-    ]
+    unique_names = []
+    for i, (name, text) in enumerate(zip(names, texts, strict=True)):
+        if text in texts[:i] and not names_model(text):
+            raise UserError(f"{text} is named twice. Name different models.")
+        is_unique = names_model(text) or names.count(name) == 1
+        unique_names.append(name if is_unique else text)
+    return unique_names
 
 
 def _named_by_run(parts: tuple[str, ...]) -> tuple[str, ...]:
@@ -156,13 +160,12 @@ class SavedModel:
         check_vllm(options.backend, source.config(options.loading))
 
     @contextmanager
-    def start(self, width: int, num_samples: int) -> Iterator[Running]:
+    def start(self, width: int, num_samples: int) -> Iterator[ReadyBackend]:
         """Load the model, and free its memory afterwards."""
         options, name = self.options, self.source.path
         check_context_length(self.config, width, flags=options.length_flags)
-        if warning := rope_warning(
-            self.config, width, name=name, flags=options.length_flags or SamplerOptions.length_flags
-        ):
+        length_flags = options.length_flags or SamplerOptions.length_flags
+        if warning := rope_warning(self.config, width, name=name, flags=length_flags):
             warn_once(warning.removeprefix("warning: "))
         check_vllm(options.backend, self.source.config(options.loading), width=width)
         gc.collect()  # frees any model that sampled earlier
@@ -173,7 +176,7 @@ class SavedModel:
         backend = load_backend(settings, self.source.config(loading), self.tokenizer, width=width)
         backend.identity += [name, loading.dtype, fingerprint(model)]  # never resume another model's samples
         with backend.sampling_from(nullcontext(model)):
-            yield Running(backend, size)
+            yield ReadyBackend(backend, size)
         del model, backend
         gc.collect()
         torch.cuda.empty_cache()
@@ -183,7 +186,7 @@ class SavedModel:
         size, backend = self.options.batch_size, self.options.backend
         if distributed.device().type != "cuda":
             return size or fitting_batch_size(model, width, num_samples), backend
-        room = Room.measured().tightest()
+        room = GpuMemory.measured().tightest()
         slot = slot_bytes(model, width, min(width, ASSUMED_PROMPT_LENGTH))
         size = size or num_slots(model, room, slot, num_samples=num_samples, num_processes=distributed.world_size())
         return size, with_vllm_memory(backend, room, model, model.dtype)
@@ -202,12 +205,12 @@ class GuestModel:
         self.identity, self.context = fingerprint(self.model), max_context_length(self.model.config)
 
     @contextmanager
-    def start(self, width: int, num_samples: int) -> Iterator[Running]:
+    def start(self, width: int, num_samples: int) -> Iterator[ReadyBackend]:
         """Move the model to the device within this context."""
         check_context_length(self.model.config, width, flags=self.flags)
         backend = NativeBackend(self.tokenizer)
         with moved_to(self.model, distributed.device()), backend.sampling_from(nullcontext(self.model)):
-            yield Running(backend, min(fitting_batch_size(self.model, width), GUEST_ROWS), may_stream=False)
+            yield ReadyBackend(backend, min(fitting_batch_size(self.model, width), GUEST_ROWS), may_stream=False)
 
 
 class SavedModelSampler(ModelSampler):
@@ -241,14 +244,13 @@ def load(text: str, flag: str, options: SamplerOptions) -> ModelSampler:
     return SavedModelSampler(source, template, options)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Checks, before sampling starts, that a model fits its tokenizer and prompts.
-#
-# In these functions, ``name`` is the model's name. ``where`` is the message's prefix, such as the model's flag.
-
-
 def refuse_unknown_tokens(prompts: Iterable[Sequence[int]], num_ids: int, *, name: str, where: str) -> None:
-    """Raise UserError for the first prompt with a token ID >= ``num_ids``, the number of embeddings."""
+    """Raise UserError for the first prompt with a token ID >= ``num_ids``, the number of embeddings.
+
+    Args:
+        name: the model's name.
+        where: the start of the message, such as the model's flag.
+    """
     for prompt in prompts:
         _check_id(max(prompt, default=0), "a prompt", num_ids, name, where)
 
@@ -259,6 +261,7 @@ def check_tokenizer_matches_model(
     """Raise UserError if the pad token or an end token has an ID >= ``num_ids``, the number of embeddings.
 
     Args:
+        name, where: see :func:`refuse_unknown_tokens`.
         model, stop: see :func:`raft.data.chat.markup.end_tokens`.
     """
     _check_id(tokenizer.pad_token_id, "the pad token", num_ids, name, where)

@@ -1,6 +1,6 @@
 """Check that an inference server renders prompts, samples and returns tool calls as the model did in training.
 
-A *finding* is a message that describes one difference to the user.
+A *finding* is a message that describes one difference to the user. It refers to the server as "it".
 """
 
 import json
@@ -8,7 +8,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from copy import copy
 from dataclasses import replace
-from operator import itemgetter
 from typing import Any, NamedTuple
 
 from raft.core import text_files
@@ -22,14 +21,17 @@ from raft.data.chat.tool_syntax import common_start
 from raft.data.messages import Message
 from raft.models.endpoints.chat import NEUTRAL
 from raft.models.serving import WITHOUT_BOS
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samples import Sample
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Probe requests: the server's default sampling settings, and the prompt text that it renders.
-
-_PROBE_TOKENS = 32
+_PROBE_TOKENS = 32  # the length of the responses that reveal a server's sampling settings
+_QUOTED_CHARACTERS = 60  # of each text, from their first difference
+_NUM_COMPARED_TEXTS = 3
+_NUM_CALLS_REQUESTED = 4
+_CONTEXT_STEP = 256  # the contexts of servers are multiples of this
+Show = Callable[[Endpoint, ConversationTemplate, Sequence[Message]], str | None]
+"""Asks a server for its rendered prompt of a conversation, as :func:`served_prompt` does."""
 
 
 def decoding_finding(
@@ -41,31 +43,30 @@ def decoding_finding(
         has_flags: whether the command has flags, such as ``--temperature``, for the settings that clients send.
     """
     run_settings = NEUTRAL | {"temperature": params.temperature, "top_p": params.top_p, "top_k": params.top_k}
-    unsent = {
-        name: value for name, value in run_settings.items() if name in endpoint.unsent - {*endpoint.chat.extra_body}
-    }
-    explicit, short_params = copy(endpoint), replace(params, max_tokens=min(params.max_tokens, _PROBE_TOKENS))
+    left_to_server = endpoint.unsent - {*endpoint.chat.extra_body}
+    unsent = {name: value for name, value in run_settings.items() if name in left_to_server}
+    explicit = copy(endpoint)  # it sends the run's settings
     explicit.unsent = endpoint.unsent - {*unsent}
-    for seed, messages in enumerate(prompts):
-        replies = (client.ask(messages, short_params, seed) for client in (explicit, endpoint) * 2)
-        texts = (None if reply.lost else (reply.thoughts, reply.text) for reply in replies)
-        explicit_text, default_text = next(texts), next(texts)
+    short_params = replace(params, max_tokens=min(params.max_tokens, _PROBE_TOKENS))
+
+    def answer(client: Endpoint, seed: int) -> tuple[str, str] | None:
+        reply = client.ask(prompts[seed], short_params, seed)
+        return None if reply.lost else (reply.thoughts, reply.text)
+
+    def answers_differ(seed: int) -> bool:
+        with_settings, by_default = answer(explicit, seed), answer(endpoint, seed)
+        if not with_settings or not by_default or with_settings == by_default:
+            return False
         # The repetition rules out a server that ignores the seed.
-        if (
-            explicit_text
-            and default_text
-            and explicit_text != default_text
-            and next(texts) == explicit_text
-            and next(texts) == default_text
-        ):
-            values = ", ".join(f"{name} {value:g}" for name, value in sorted(unsent.items(), reverse=True))
-            issue = f"its default decoding differs from the run's ({values}). Serve it as the model's card says"
-            if not has_flags:
-                return f"{issue}, or let your clients send these values."
-            return (
-                f"{issue}. If your clients send their own values, pass them here as --temperature, --top_p or --top_k."
-            )
-    return None
+        return answer(explicit, seed) == with_settings and answer(endpoint, seed) == by_default
+
+    if not any(map(answers_differ, range(len(prompts)))):
+        return None
+    values = ", ".join(f"{name} {value:g}" for name, value in sorted(unsent.items(), reverse=True))
+    issue = f"its default decoding differs from the run's ({values}). Serve it as the model's card says"
+    if not has_flags:
+        return f"{issue}, or let your clients send these values."
+    return f"{issue}. If your clients send their own values, pass them here as --temperature, --top_p or --top_k."
 
 
 def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: Sequence[Message]) -> str | None:
@@ -87,46 +88,43 @@ def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: 
     )
     for path, extra_fields, extract in routes:
         with suppress(UserError, LookupError, TypeError, ValueError, OverflowError):
-            text = extract(
-                text_files.parse_json(client.request("POST", path, json.dumps(request | extra_fields).encode()), "")
-            )
+            reply = client.request("POST", path, json.dumps(request | extra_fields).encode())
+            text = extract(text_files.parse_json(reply, ""))
             if text and isinstance(text, str):
                 return text
     return None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Compare the server's rendered prompts with the prompts of training.
-
-SHOWN = 60  # characters of each text, from their first difference
-_NUM_COMPARED_TEXTS = 3
-Show = Callable[[Endpoint, ConversationTemplate, Sequence[Message]], str | None]
-"""Asks a server for its rendered prompt of a conversation, as :func:`served_prompt` does."""
-
-
 class PromptCheck:
-    """Compares token counts for all prompts, and rendered text for the shortest prompts, which no server truncates."""
+    """A comparison of the prompts that a server renders with the prompts of training.
+
+    It compares token counts for all prompts, and the text of the shortest prompts, which no server truncates.
+
+    Args:
+        prompts: for each prompt, the messages that a client sends, and the messages that training has rendered.
+    """
 
     def __init__(
         self, template: ConversationTemplate, prompts: Sequence[tuple[Sequence[Message], Sequence[Message]]], show: Show
     ) -> None:
-        self._show = show
-        self._template, self._shows_prompts, self._text_finding = template, False, ""
+        self._template, self._show = template, show
+        self._shows_prompts, self._text_finding = False, ""
         encoded = ((sent, in_training, template.encode_prompt(in_training)) for sent, in_training in prompts)
         self._prompts = sorted(encoded, key=lambda prompt: len(prompt[2]))
 
     def compare_texts(self, endpoint: Endpoint) -> None:
+        """Compare the text of the shortest prompts, and remember the first difference for :meth:`findings`."""
         for messages, in_training, tokens in self._prompts[:_NUM_COMPARED_TEXTS]:
             served, forms = self._show(endpoint, self._template, messages), self._forms(in_training, tokens)
             self._shows_prompts |= served is not None
             if served is not None and served not in forms:
-                num_same, closest = max(
-                    ((len(common_start([served, form])), form) for form in forms), key=itemgetter(0)
-                )
-                start = max(0, num_same - 10)
+                num_equal = {form: len(common_start([served, form])) for form in forms}
+                closest = max(forms, key=num_equal.__getitem__)
+                start = max(0, num_equal[closest] - 10)  # quote some equal text too
+                quoted = slice(start, start + _QUOTED_CHARACTERS)
                 self._text_finding = (
                     f"its chat template differs from training. From character {start} of a prompt, the server writes "
-                    f"{served[start : start + SHOWN]!r}, where training had {closest[start : start + SHOWN]!r}."
+                    f"{served[quoted]!r}, where training had {closest[quoted]!r}."
                     f"{self._thinking_remedy(endpoint, messages, forms)}"
                 )
                 return
@@ -143,10 +141,9 @@ class PromptCheck:
 
     def findings(self, endpoint: Endpoint) -> Iterator[str]:
         """Yield a finding for each difference. Prompts that the endpoint has already counted are not sent again."""
-        counts = [Count(len(tokens), endpoint._num_tokens_in(messages)) for messages, _, tokens in self._prompts]
-        failed, answered = (
-            [count.own for count in counts if (count.served < 0) == has_failed] for has_failed in (True, False)
-        )
+        counts = [Count(len(tokens), endpoint.num_prompt_tokens_of(messages)) for messages, _, tokens in self._prompts]
+        failed = [count.trained for count in counts if count.served < 0]
+        answered = [count.trained for count in counts if count.served >= 0]
         if failed and answered and min(failed) > max(answered):
             yield (
                 f"it refuses the {len(failed)} longest of {len(counts)} prompts, from {min(failed)} tokens. Give it a "
@@ -168,7 +165,7 @@ class PromptCheck:
     def _can_count(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
         """Whether the server's token counts are stable. Some omit cached tokens, as a repeated request shows."""
         for (messages, *_), count in zip(self._prompts, counts, strict=True):
-            if 0 < count.served < count.own:
+            if 0 < count.served < count.trained:
                 again = (endpoint.ask(messages, SamplingParams(0, max_tokens=1)) for _ in range(2))
                 return all(reply.num_prompt_tokens == count.served for reply in again)
         return True
@@ -176,10 +173,8 @@ class PromptCheck:
     def _thinking_remedy(self, endpoint: Endpoint, messages: Sequence[Message], forms: Sequence[str]) -> str:
         """Return advice if turning thinking off makes the server render one of the expected ``forms``; else ""."""
         no_thinking = copy(endpoint)
-        no_thinking.unsent, no_thinking.settings = (
-            endpoint.unsent - {SETTINGS_KEY},
-            endpoint.settings | {"enable_thinking": False},
-        )
+        no_thinking.unsent = endpoint.unsent - {SETTINGS_KEY}
+        no_thinking.settings = endpoint.settings | {"enable_thinking": False}
         if self._show(no_thinking, self._template, messages) not in forms:
             return ""
         return (
@@ -188,21 +183,15 @@ class PromptCheck:
         )
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Infer from a server's prompt token counts whether it truncates prompts or renders them differently.
-
-_CONTEXT_STEP = 256  # the contexts of servers are multiples of this
-
-
 class Count(NamedTuple):
-    """The token count of one prompt in training (``own``) and on the server (``served``)."""
+    """The token count of one prompt in training (``trained``) and on the server (``served``)."""
 
-    own: int
+    trained: int
     served: int
 
     @property
     def surplus(self) -> int:
-        return self.served - self.own
+        return self.served - self.trained
 
 
 def split_off_cut(counts: Sequence[Count]) -> tuple[list[Count], list[Count]]:
@@ -216,10 +205,10 @@ def split_off_cut(counts: Sequence[Count]) -> tuple[list[Count], list[Count]]:
         return [], []
     max_served, usual_surplus = max(count.served for count in counts), counts[0].surplus
     is_constant = usual_surplus < 0 and all(count.served == max_served for count in counts)
-    if is_constant and (counts[0].own < counts[-1].own or max_served % _CONTEXT_STEP == 0):
+    if is_constant and (counts[0].trained < counts[-1].trained or max_served % _CONTEXT_STEP == 0):
         return [], counts
     num_complete = next((i for i, count in enumerate(counts) if count.surplus != usual_surplus), len(counts))
-    if all(count.own + usual_surplus > max_served for count in counts[num_complete:]):
+    if all(count.trained + usual_surplus > max_served for count in counts[num_complete:]):
         return counts[:num_complete], counts[num_complete:]
     return counts, []
 
@@ -235,29 +224,25 @@ def count_findings(counts: Sequence[Count], *, has_bos: bool, is_same_text: bool
     if cut:
         yield (
             f"it cuts {len(cut)} of {len(counts)} prompts: it counts {cut[-1].served} tokens in one that had "
-            f"{cut[-1].own}. Give it a context of {cut[-1].own} tokens plus a response, in Ollama with num_ctx."
+            f"{cut[-1].trained}. Give it a context of {cut[-1].trained} tokens plus a response, in Ollama with num_ctx."
         )
     differing = [count for count in complete if count.surplus]
     if not differing or is_same_text is False:
         return
-    example = f"it counts {differing[0].served} tokens in a prompt that had {differing[0].own}"
+    example = f"it counts {differing[0].served} tokens in a prompt that had {differing[0].trained}"
     surpluses = {count.surplus for count in complete}
-    if surpluses == {1}:
-        remedy = "" if has_bos else f" Start llama-server with {WITHOUT_BOS}."
-        yield f"it seems to add a {'second ' * has_bos}BOS to every prompt: {example}.{remedy}"
+    if surpluses == {1} and has_bos:
+        yield f"it seems to add a second BOS to every prompt: {example}."
+    elif surpluses == {1}:
+        yield f"it seems to add a BOS to every prompt: {example}. Start llama-server with {WITHOUT_BOS}."
     elif surpluses == {-1} and has_bos:
         yield f"it seems to omit the BOS of every prompt: {example}."
     else:
-        is_tokenizer = is_same_text or len(surpluses) > 1
-        cause = "its chat template or its tokenizer" if is_tokenizer else "its chat template"
-        cause = "its tokenizer" if is_same_text else cause
+        if is_same_text:
+            cause = "its tokenizer"
+        else:  # a template shifts all counts equally
+            cause = "its chat template" if len(surpluses) == 1 else "its chat template or its tokenizer"
         yield f"{cause} differs from training in {len(differing)} of {len(complete)} prompts: {example}."
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Check that a server returns the tool calls that the model made in its run.
-
-_NUM_ASKED = 4
 
 
 def parsing_finding(
@@ -268,7 +253,9 @@ def parsing_finding(
     Args:
         prompts: the messages to send, one conversation for each sample in ``trained``.
     """
-    asked = [messages for messages, sample in zip(prompts, trained, strict=True) if _first_calls(sample)][:_NUM_ASKED]
+    asked = [messages for messages, sample in zip(prompts, trained, strict=True) if _first_calls(sample)][
+        :_NUM_CALLS_REQUESTED
+    ]
     replies = [(messages, endpoint.ask(messages, params)) for messages in asked]
     replies = [(messages, reply) for messages, reply in replies if not (reply.lost or reply.cut_off)]
     if not replies or any(reply.calls for _, reply in replies):

@@ -1,14 +1,17 @@
-"""Text-only samplers: a base class that handles ranks and resuming, and the adapter for a user's sampler class."""
+"""Samplers without a model or tokens: a base class, the adapter for a user's class, and answers from a data column."""
 
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from typing import Any
 
 from raft.core.config import require
-from raft.core.errors import brief
+from raft.core.errors import UserError, brief, did_you_mean
 from raft.core.terminal import warn_once
+from raft.data.cells import messages_in
+from raft.data.dialects import with_openai_messages
+from raft.data.messages import parse_content, parse_messages
 from raft.rewards.functions.loading import call_user_code, load_function, source_code
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, Written, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, short_name
@@ -58,12 +61,8 @@ def _with_guidance(prompts: Sequence[Prompt]) -> list[Prompt]:
     return [replace(prompt, messages=prompt.guided or prompt.messages, guided=()) for prompt in prompts]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# A user's class as a sampler: ``FILE.py:CLASS``. The class needs only a method ``sample`` that returns samples.
-
-
-class OwnSampler(TextSampler):
-    """Calls the user's class, and checks what it returns."""
+class UserSampler(TextSampler):
+    """The user's class, named as ``FILE.py:CLASS``. It needs only a method ``sample``, whose results are checked."""
 
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
         super().__init__(text, flag, options)
@@ -88,3 +87,86 @@ class OwnSampler(TextSampler):
         require(isinstance(text, str), f"{prefix} the response {brief(text)}, expected a text.")
         require(reason in ("eos", "stop", "length"), f"{prefix} {reason!r}, expected eos, stop or length.")
         return index, text, reason
+
+
+class Column(Sampler):
+    """The answers in a column of the prompt data (``column:NAME``): a text, a list of texts, or a conversation.
+
+    In a conversation, the last answer is the response. With tools or an environment, all answers after the last user
+    message are replayed, and their tool calls are run.
+    """
+
+    is_recorded = True
+
+    def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
+        self.identity = text.removeprefix("column:")
+        self.flag = flag
+
+    def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
+        if isinstance(draw, TurnDraw):  # a user's sampler gets turns through sample(), and may delegate them here
+            return self.next_turn(prompts, params, draw)
+        answers = []
+        for index, prompt in enumerate(prompts):
+            answers += [(index, turns[-1], "eos") for turns in self._responses(prompt)]
+        return text_samples(answers, prompts, draw, self.identity)
+
+    def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
+        """See :meth:`Sampler.next_turn`. A conversation gets no answer once its recorded turns are used up."""
+        answers = []
+        for index, conversation in enumerate(conversations):
+            responses, choice = self._responses(conversation), draw.choices[index]
+            if choice < len(responses) and draw.turn < len(responses[choice]):
+                answers.append((index, responses[choice][draw.turn], "eos"))
+        return text_samples(answers, conversations, draw, self.identity)
+
+    def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
+        """Return the largest number of responses to any prompt. Raise UserError if the column is missing or invalid."""
+        name, columns = self.identity, {key for prompt in prompts for key in prompt.extra}
+        require(name in columns, f"{self.flag}: no prompt has the column {name}.{did_you_mean(name, columns)}")
+        return max(1, *(len(self._responses(prompt)) for prompt in prompts))
+
+    def check_prompts(self, prompts: Sequence[Prompt]) -> None:
+        """See :meth:`Sampler.check_prompts`. Counting the responses reads every value of the column."""
+        self.responses_per_prompt(prompts, 1)
+
+    def _responses(self, prompt: Prompt) -> list[list[str]]:
+        """Read the responses to a prompt, each as the texts of its turns."""
+        value = prompt.extra.get(self.identity)
+        if isinstance(value, str) and value.lstrip().startswith("["):
+            value = messages_in(value) or value
+        if _is_conversation(value):
+            return [self._final_answers(value, prompt)]
+        values = value if isinstance(value, list) else [value]
+        if values and all(map(_is_conversation, values)):
+            return [self._final_answers(item, prompt) for item in values]
+        texts = [self._content(item, prompt) if isinstance(item, dict) else item for item in values]
+        if any(isinstance(item, dict | list) for item in texts):
+            where = f'{prompt.source}: field "{self.identity}"'
+            raise UserError(f"{where}: got {brief(value)}, expected one or more texts.")
+        return [[str(item).strip()] for item in texts if item is not None and str(item).strip()]
+
+    def _content(self, message: dict[str, Any], prompt: Prompt) -> Any:
+        content = message.get("content", message)
+        return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
+
+    def _final_answers(self, value: object, prompt: Prompt) -> list[str]:
+        """Return the texts of a conversation's answers after its last user message."""
+        value = with_openai_messages(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[
+            self.identity
+        ]
+        messages = parse_messages(value, prompt.source, self.identity)
+        if messages[-1]["role"] != "assistant":
+            actual = f"a conversation that ends with a {messages[-1]['role']} message"
+            raise UserError(f'{prompt.source}: field "{self.identity}": got {actual}, expected an answer at its end.')
+        start = max((i for i, message in enumerate(messages) if message["role"] == "user"), default=0)
+        return [message["content"].strip() for message in messages[start:] if message["role"] == "assistant"]
+
+
+def _roles(value: object) -> list[object]:
+    messages = value if isinstance(value, list) else []
+    return [message.get("role", message.get("from")) for message in messages if isinstance(message, dict)]
+
+
+def _is_conversation(value: object) -> bool:
+    """Whether a value has a message that is not the assistant's. A list of only answers is several responses."""
+    return any(role not in (None, "assistant") for role in _roles(value))

@@ -39,9 +39,9 @@ from raft.functional.engine_memory import can_gather_weights
 from raft.models.config_json import max_context_length
 from raft.models.forward import target_logits
 from raft.models.kv_cache import measured_cache_bytes
-from raft.rollout.decoding.capacity import Room
-from raft.rollout.decoding.generate import generate
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.capacity import GpuMemory
+from raft.rollout.decoding.native_backend import generate
+from raft.rollout.generation import SamplingParams
 from raft.stages.planning.machine import Machine
 from raft.stages.planning.parts import Pass, RunParts
 
@@ -54,7 +54,7 @@ def fits_whole(engine: Engine) -> bool:
         return True
     device = distributed.device()
     weight_bytes = sum(full_shape(weight).numel() * weight.element_size() for weight in engine.module.parameters())
-    used_bytes = Room.measured().held if device.type == "cuda" else memory_in_use(device)
+    used_bytes = GpuMemory.measured().held if device.type == "cuda" else memory_in_use(device)
     return all(
         distributed.all_gather(
             can_gather_weights(used_bytes, weight_bytes, device_memory(device, distributed.world_size()))

@@ -17,9 +17,9 @@ from transformers.utils import is_flash_attn_2_available
 
 from raft.core import hub
 from raft.core.config import LoraConfig, ModelConfig
+from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
-from raft.core.internals.of_transformers import with_older_names, without_downloaded_kernels
-from raft.core.precision import resolve_dtype
+from raft.core.internals.of_transformers import import_remote_code, without_downloaded_kernels
 from raft.engine.build import stored_16bit_dtype
 from raft.models.adapter_loading import load_merged_config
 from raft.models.adapter_settings import is_adapter, needs_merged_copy
@@ -143,7 +143,7 @@ def _build(
         try:
             build = model_class(auto_class, model_config).from_config
             return freeze_other_modalities(
-                with_older_names(lambda: build(model_config, dtype=torch.float32, **options))
+                import_remote_code(lambda: build(model_config, dtype=torch.float32, **options))
             )
         except (ValueError, ImportError) as error:
             refuse_attention(error, attention, name)

@@ -11,7 +11,7 @@ import torch
 
 from raft.core.config import TrainingConfig
 from raft.core.internals.of_deepspeed import full_shape
-from raft.core.internals.of_transformers import accepted, cache_of
+from raft.core.internals.of_transformers import accepted_arguments, cache_of
 from raft.data.tokens.batching import Batch
 from raft.engine.settings import deepspeed_config, sums_in_fp32
 from raft.engine.sums import LossSums
@@ -20,8 +20,8 @@ from raft.functional.sampling import draw_tokens
 from raft.models.forward import row_scores
 from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
 from raft.models.sharding import largest_layer, num_streamed
-from raft.rollout.decoding.steps import EagerDecoder
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.decoding.decoders import EagerDecoder
+from raft.rollout.generation import SamplingParams
 from raft.stages.planning.machine import Machine
 
 
@@ -193,7 +193,7 @@ def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingPar
     if not has_kv_cache(module):
         size = num_responses * measured_cache_bytes(module, mask.shape[1] + sampling.max_tokens)
         states = mask.new_empty(size, dtype=torch.uint8)
-        module(input_ids=batch.input_ids, use_cache=False, **accepted(module, logits_to_keep=1))
+        module(input_ids=batch.input_ids, use_cache=False, **accepted_arguments(module, logits_to_keep=1))
         del states
         return
     prompt_indices = torch.arange(num_responses, device=mask.device) * len(mask) // num_responses

@@ -28,7 +28,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.raft import anchored_loss, with_predictions
 from raft.algorithms.registry import algorithm_of
 from raft.core.config import ModelConfig, PreferenceLossConfig, TrainingConfig, require
-from raft.core.precision import resolve_dtype
+from raft.core.devices import resolve_dtype
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.batching import (

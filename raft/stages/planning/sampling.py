@@ -12,20 +12,20 @@ import torch
 
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.sampler_setup import filling_advice
-from raft.core.internals.of_torch import to_pack
-from raft.core.internals.peft_layers import experts_fit_on_cpu, merged_expert_bytes
+from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes
+from raft.core.internals.of_torch import layers_to_pack
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.token_rows import TokenRow
 from raft.functional.engine_memory import can_gather_weights
 from raft.models.kv_cache import measured_cache_bytes
 from raft.rollout.decoding.capacity import (
     HOST_FRACTION,
-    Room,
+    GpuMemory,
+    default_rollout_batch_size,
     num_slots,
     slot_bytes,
     with_vllm_memory,
 )
-from raft.rollout.decoding.rollout import default_rollout_batch_size
 from raft.stages.planning.activations import counting, will_pack
 from raft.stages.planning.cache import remembered
 from raft.stages.planning.machine import Machine
@@ -64,14 +64,14 @@ def sampling_pass(
     return make_pass(prompts, generate, gathers=_gathers_all_weights(config, policy, room, machine))
 
 
-def _memory_budget(models: Sequence[Model], machine: Machine) -> Room:
+def _memory_budget(models: Sequence[Model], machine: Machine) -> GpuMemory:
     """Return the device's total memory, and the part of it that is already in use before sampling."""
     engines = [model.memory(machine) for model in models]
     held = machine.libraries + sum(engine.weights + engine.optimizer for engine in engines)
-    return Room(machine.memory, held + (machine.taken if machine.on_gpu else 0))  # as a run measures it
+    return GpuMemory(machine.memory, held + (machine.taken if machine.on_gpu else 0))  # as a run measures it
 
 
-def _gathers_all_weights(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> bool:
+def _gathers_all_weights(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> bool:
     """Whether ZeRO-3 would gather all weights for the built-in sampler."""
     if config.backend.sampling_weights == "auto":
         return can_gather_weights(room.held, policy.memory(machine).gathered, machine.memory)
@@ -102,7 +102,8 @@ def _linear_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) 
     must_merge = config.lora.use_lora and config.backend.merge_for_sampling == "true"
     if not machine.on_gpu:
         return sum(
-            layer.weight.nbytes for layer in to_pack(policy.module, sys.maxsize if must_merge else machine.memory)
+            layer.weight.nbytes
+            for layer in layers_to_pack(policy.module, sys.maxsize if must_merge else machine.memory)
         )
     return policy.memory(machine).weights if must_merge else 0
 
@@ -115,7 +116,7 @@ def kept_copy(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
     return _linear_copy_bytes(config, policy, machine) // 2 if merges and is_built_in else 0
 
 
-def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> int:
+def _batch_size(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> int:
     """Return ``--inference_batch_size_per_device``, or choose its default."""
     if config.sampling.inference_batch_size_per_device:
         return config.sampling.inference_batch_size_per_device
@@ -138,7 +139,9 @@ def _batch_size(config: OnPolicyConfig, policy: Model, room: Room, machine: Mach
     )
 
 
-def _budget_and_slot_bytes(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> tuple[Room, int]:
+def _budget_and_slot_bytes(
+    config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine
+) -> tuple[GpuMemory, int]:
     """Return the GPU's memory budget for slots, and the bytes of one slot."""
     prompt_length = config.sampling.prompt_max_length
     max_length = prompt_length + config.sampling.output_max_length
@@ -150,7 +153,7 @@ def _budget_and_slot_bytes(config: OnPolicyConfig, policy: Model, room: Room, ma
     return room.holding(gathered + _weight_copy_bytes(config, policy, machine)), bytes_per_slot
 
 
-def _vllm_bytes(config: OnPolicyConfig, policy: Model, room: Room, machine: Machine) -> int:
+def _vllm_bytes(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> int:
     backend = config.backend
     if machine.on_gpu:
         backend = with_vllm_memory(backend, room, policy.module, policy.module.dtype)

@@ -14,7 +14,7 @@ from raft.data.tokens.token_rows import TokenRow
 from raft.engine.losses import next_token_loss
 from raft.models.kv_cache import cache_bytes
 from raft.models.lora import attach
-from raft.rollout.parameters import SamplingParams
+from raft.rollout.generation import SamplingParams
 from raft.stages.planning.activations import RETURNED, LiveBytes, counting
 from raft.stages.planning.memory import count
 from raft.stages.planning.meta_models import language_model, score_model

@@ -1,28 +1,109 @@
-"""Reach into a DeepSpeed engine: its gradients, hooks, master weights and partitioned parameters."""
+"""Import DeepSpeed, and reach into the non-public parts of its engine. Importing this module does not import DeepSpeed.
 
+The ``optimizer`` that ``deepspeed.initialize`` returns is one of four kinds, which differ in their attributes:
+
+    fp32 without ZeRO   torch's own optimizer, which checks nothing
+    bf16 without ZeRO   a wrapper with ``overflow_checker``
+    ZeRO 1 and 2        a wrapper with ``scaled_global_norm`` and ``has_overflow``
+    ZeRO 3              a wrapper with ``_get_norm_groups`` and ``has_overflow``
+
+DeepSpeed calls a gradient with NaN or infinite values an *overflow*. The *master weights* are the fp32 copies that the
+optimizer updates, and copies to the model after each step. Under ZeRO-3, a parameter is *partitioned*: it is an empty
+tensor most of the time, and each rank holds one flat shard of its values in the ``ds_*`` attributes.
+"""
+
+import io
+import logging
 import math
+import os
+import sys
+import warnings
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, redirect_stdout, suppress
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 
+from raft.core import distributed
+from raft.core.errors import UserError
 from raft.core.internals.patching import patched
 from raft.functional.engine_memory import UNSHARDED_BUCKET
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Average, measure and discard gradients at every ZeRO stage.
-#
-# The ``optimizer`` that ``deepspeed.initialize`` returns is one of four kinds, which differ in their attributes:
-#
-#     fp32 without ZeRO   torch's own optimizer, which checks nothing
-#     bf16 without ZeRO   a wrapper with ``overflow_checker``
-#     ZeRO 1 and 2        a wrapper with ``scaled_global_norm`` and ``has_overflow``
-#     ZeRO 3              a wrapper with ``_get_norm_groups`` and ``has_overflow``
-#
-# DeepSpeed calls a gradient with NaN or infinite values an "overflow".
+
+def import_deepspeed() -> Any:
+    """Import DeepSpeed for training, and join its process group."""
+    if torch.cuda.is_available() and os.environ.get("DS_ACCELERATOR") == "cpu":
+        raise UserError("DS_ACCELERATOR is cpu, but torch uses a GPU. Unset it, or set CUDA_VISIBLE_DEVICES= too.")
+    deepspeed = import_silently()
+
+    # On CPUs, DeepSpeed would compile a shared-memory all-reduce, which takes a minute and needs a compiler.
+    # Reading its table of ops prints a warning for every optional op that this machine cannot compile.
+    with ignore_warnings(), _silenced():
+        deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
+    import_muon_uncompiled()
+
+    distributed.initialize()
+    deepspeed.init_distributed(dist_backend=distributed.process_group_backend(), verbose=False)
+    # The groups that DeepSpeed creates would get torch's default timeout: 30 minutes with gloo, 10 with NCCL.
+    deepspeed.comm.comm.cdb.new_group = partial(torch.distributed.new_group, timeout=distributed.timeout())
+    return deepspeed
+
+
+def import_silently() -> Any:
+    """Import DeepSpeed for the device that torch finds, without its warnings and log lines.
+
+    Call this before ``save_pretrained``, which would otherwise import DeepSpeed and let it print them.
+    """
+    if not torch.cuda.is_available():
+        os.environ.setdefault("DS_ACCELERATOR", "cpu")
+    with ignore_warnings(), _silenced():
+        import deepspeed
+    return deepspeed
+
+
+def import_muon_uncompiled() -> None:
+    """Import DeepSpeed's Muon optimizer with ``torch.compile`` disabled.
+
+    The toolkit does not use Muon, but the first step under ZeRO imports it. Its ``torch.compile`` decorator would then
+    import the entire compiler, which takes 3 s of CPU time, or 40 s on a cold disk.
+    """
+    from deepspeed.runtime import compiler
+
+    original = compiler.compile
+    compiler.compile = lambda: lambda function: function
+    try:
+        with suppress(ImportError):
+            import deepspeed.runtime.zero.muon.muon_optimizer  # noqa: F401
+    finally:
+        compiler.compile = original
+
+
+@contextmanager
+def ignore_warnings() -> Iterator[None]:
+    """Ignore all Python warnings inside the ``with`` block."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        yield
+
+
+@contextmanager
+def _silenced() -> Iterator[None]:
+    """Hide what DeepSpeed prints and logs inside the ``with`` block. Afterwards, DeepSpeed logs only errors."""
+    logger = logging.getLogger("DeepSpeed")
+    disabled_level = logging.root.manager.disable
+    logging.disable(max(disabled_level, logging.WARNING))
+    try:
+        with redirect_stdout(io.StringIO()) as hidden:
+            yield
+    finally:
+        logging.disable(disabled_level)
+        logger.setLevel(logging.ERROR)
+        # A handler that DeepSpeed created inside the block would keep writing to the hidden stream.
+        for handler in logger.handlers:
+            if isinstance(handler, logging.StreamHandler) and handler.stream is hidden:
+                handler.setStream(sys.stdout)
 
 
 def reduce_in_small_buckets(engine: Any, num_elements: int = UNSHARDED_BUCKET) -> None:
@@ -84,7 +165,7 @@ def force_overflow(optimizer: Any) -> Iterator[None]:
 def clear_offloaded_sums(optimizer: Any) -> None:
     """Clear the fp32 gradient sums of ZeRO-2 with offload, after a step was dropped.
 
-    DeepSpeed 0.19 keeps these sums, and would add them to the gradient of the next step.
+    DeepSpeed keeps these sums, and would add them to the gradient of the next step.
     """
     if getattr(optimizer, "cpu_offload", False):
         optimizer.averaged_gradients = dict.fromkeys(optimizer.averaged_gradients)
@@ -113,10 +194,6 @@ def abandon_backward(optimizer: Any) -> None:
     optimizer.extra_large_param_to_reduce.clear()
     optimizer.all_grad_tensors.clear()
     optimizer._release_ipg_buffers()
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Remove DeepSpeed's hooks for a while, to sample from a model during training.
 
 
 @contextmanager
@@ -160,10 +237,6 @@ def without_timer_hooks(module: nn.Module) -> Iterator[None]:
             hooks[key] = hook
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Set the master weights: the fp32 copies that the optimizer updates, and copies to the model after each step.
-
-
 def set_master_weights(optimizer: Any, parameters: Sequence[nn.Parameter], values: Iterable[torch.Tensor]) -> None:
     """Replace the master weights of all trained parameters.
 
@@ -195,12 +268,6 @@ def reset_adam_step(optimizer: Any) -> None:
     for masters, weights in zip(optimizer.fp32_groups, optimizer.fp16_groups, strict=True):
         for master, weight in zip(masters, weights, strict=True):
             master.data.copy_(weight.data)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Inspect, gather and release the parameters that ZeRO-3 partitions, through their ``ds_*`` attributes.
-#
-# Under ZeRO-3, a parameter is an empty tensor most of the time. Each rank holds one flat shard of its values.
 
 
 def is_partitioned(parameter: torch.Tensor) -> bool:

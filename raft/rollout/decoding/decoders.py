@@ -1,33 +1,47 @@
-"""Decode steps: the last token of every row -> the logits of its next one.
+"""Decoders: each takes the last token of every row of a batch, and returns the logits of the next token.
 
-Two decoders with the same results up to rounding:
+All give the same results up to rounding. The model and the device decide which one is used:
 
 * :class:`EagerDecoder` appends to a preallocated KV cache and attends to its filled part.
 * :class:`CudaGraphDecoder` runs the step as one CUDA graph over fixed-width, masked buffers. A step of a small model
   is a thousand kernels of microseconds; launched individually, they leave the GPU launch-bound.
+* :func:`decoder_kind` chooses one of three decoders for models with more state than a KV cache, such as recurrent ones.
+* :class:`LongRopeDecoder` is for responses that cross the original context of a model with LongRoPE.
 
 ``raft.rollout.decoding.shared_prompts`` has two more decoders for several responses per prompt on a CPU.
 
 Shapes: R rows, P prompts, L cache length, V vocabulary.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
+from weakref import WeakKeyDictionary
 
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 from transformers import Cache
 
-from raft.core.errors import reason_of
-from raft.core.internals.of_transformers import attention_name, attention_replaced, cache_argument
+from raft.core import distributed
+from raft.core.errors import UserError, reason_of
+from raft.core.internals.of_transformers import (
+    accepted_arguments,
+    attention_name,
+    attention_replaced,
+    cache_argument,
+    cache_of,
+)
 from raft.core.memory import is_out_of_memory
 from raft.core.terminal import note
 from raft.models.kv_cache import StaticLayer, expand_with_capacity, is_plain_kv
+from raft.rollout.decoding.prefill import prefill, prefill_by_length, reporting_progress, shared_prefix_length
 
 WIDTH_STEP = 64  # buffer sizes are rounded up to these multiples, so that many chunks share few graphs
 ROWS_STEP = 32
+GROUPED = "raft_grouped_sdpa"  # the name under which transformers knows grouped_query_attention
+Prompts = Sequence[Sequence[int]]
 
 
 class Decoder(Protocol):
@@ -97,8 +111,8 @@ class CudaGraphDecoder:
         self, graphs: CudaGraphs, cache: Cache, rows: torch.Tensor, mask: torch.Tensor, max_new_tokens: int
     ) -> None:
         prompt_width = mask.shape[1]
-        self._graphs, self._num_rows, self._size = graphs, len(rows), _round_up(len(rows), ROWS_STEP)
-        graphs.allocate(self._size, _round_up(prompt_width + max_new_tokens, WIDTH_STEP))
+        self._graphs, self._num_rows, self._size = graphs, len(rows), round_up(len(rows), ROWS_STEP)
+        graphs.allocate(self._size, round_up(prompt_width + max_new_tokens, WIDTH_STEP))
         layers: list[Any] = cache.layers
         for static, layer in zip(graphs.layers, layers, strict=True):
             static.fill(layer.keys, layer.values, rows)
@@ -141,7 +155,7 @@ class CudaGraphs:
         heads, head_size = _kv_heads(config)
         weight = self._model.get_input_embeddings().weight
         options: dict[str, Any] = {"device": weight.device}
-        self._column = torch.zeros(1, dtype=torch.long, **options)
+        self._column = torch.zeros(1, dtype=torch.long, **options)  # where the next token goes in the KV cache
         self._tokens = torch.zeros(num_rows, 1, dtype=torch.long, **options)
         self._position = torch.zeros(num_rows, 1, dtype=torch.long, **options)
         # Additive, -inf where masked. Idle rows also see the newest position: a fully masked softmax would be NaN.
@@ -175,9 +189,9 @@ class CudaGraphs:
         return self._run(size)
 
     def _run(self, size: int) -> torch.Tensor:
-        if not (self._tokens.is_cuda and self._model.get_input_embeddings().weight.numel()):  # empty under ZeRO-3
-            return self._forward(size)
-        if hasattr(self._model, "raft_graph_fault"):
+        """Run the step for the first ``size`` rows, by its graph if possible."""
+        is_on_gpu = self._tokens.is_cuda and self._model.get_input_embeddings().weight.numel()  # empty under ZeRO-3
+        if not is_on_gpu or hasattr(self._model, "raft_graph_fault"):
             return self._forward(size)
         if size not in self._captured:
             self._captured[size] = self._capture(size)
@@ -252,7 +266,8 @@ def has_usual_heads(config: Any, cache: Cache) -> bool:
     Multi-query and latent attention may cache other shapes.
     """
     layers: Any = cache.layers
-    shapes = {tuple(part.shape[1::2]) for layer in layers for part in (layer.keys, layer.values)}
+    tensors = (tensor for layer in layers for tensor in (layer.keys, layer.values))
+    shapes = {tuple(tensor.shape[1::2]) for tensor in tensors}  # (heads, head size) of (rows, heads, tokens, head size)
     is_uniform = len(shapes) == 1 and len(layers) == config.num_hidden_layers
     return is_uniform and shapes == {_kv_heads(config)} and not getattr(config, "alibi", False)
 
@@ -263,13 +278,8 @@ def _kv_heads(config: Any) -> tuple[int, int]:
     return heads, getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
 
 
-def _round_up(number: int, step: int) -> int:
+def round_up(number: int, step: int) -> int:
     return -(-number // step) * step
-
-
-# ---------------------------------------------------------------- attention with few queries per row
-
-GROUPED = "raft_grouped_sdpa"
 
 
 def grouped_query_attention(
@@ -283,8 +293,8 @@ def grouped_query_attention(
 ) -> tuple[torch.Tensor, None]:
     """Grouped-query attention for T new tokens per row, usually one, without copying the KV cache.
 
-    The query heads of a group become the queries of their key head. transformers before 5.20 copies the KV cache
-    once per query head instead: seven times the memory traffic for groups of three heads.
+    The query heads of a group become the queries of their key head. Copying the KV cache once per query head would
+    instead take seven times the memory traffic, for groups of three heads.
 
     Args:
         query: (R, heads, T, size).
@@ -302,16 +312,10 @@ def grouped_query_attention(
     return output.reshape(rows, heads, length, output.shape[-1]).transpose(1, 2), None
 
 
-@contextmanager
-def grouped_attention(model: Any) -> Iterator[None]:
+def grouped_attention(model: Any) -> AbstractContextManager[None]:
     """Run a model with :func:`grouped_query_attention` within this context."""
-    with attention_replaced(model.config, GROUPED, grouped_query_attention):
-        yield
+    return attention_replaced(model.config, GROUPED, grouped_query_attention)
 
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Find operators that make the host wait for the GPU. A CUDA graph cannot contain such a sync, and a failed capture may
-# leave the stream and the random generator unusable, so the decode step is checked before it is captured.
 
 VALUE_READING_OPS = {
     "_local_scalar_dense", "equal", "nonzero", "masked_select", "bincount", "_unique2", "unique_consecutive",
@@ -322,7 +326,11 @@ INDEXING = {"index", "index_put", "index_put_", "_index_put_impl_"}
 
 
 class HostSyncs(TorchDispatchMode):
-    """A dispatch mode that collects in ``found`` the operators in this thread that cause a host sync."""
+    """A dispatch mode that collects in ``found`` the operators of this thread that make the host wait for the GPU.
+
+    A CUDA graph cannot contain such a sync, and a failed capture may leave the stream and the random generator
+    unusable. The decode step is therefore checked before it is captured.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -353,3 +361,216 @@ def _causes_sync(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], tens
     if name == "repeat_interleave":
         return kwargs.get("output_size") is None
     return name == "lift_fresh" and (tensors[0].dim() > 0 or tensors[0].is_cuda)  # torch.tensor(...)
+
+
+def check_drawn(largest: int, num_ids: int) -> None:
+    """Raise UserError if logits were not finite: ``draw_tokens`` then returns ``num_ids``, which is not a token ID."""
+    if largest >= num_ids:
+        raise UserError(
+            "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
+        )
+
+
+class UnpaddedRows:
+    """Rows of equal length, continued in the model's own cache or without one; ``logits`` are those of the prompts."""
+
+    def __init__(self, model: Any, ids: torch.Tensor, *, use_cache: bool) -> None:
+        self._model, self._ids, self._use_cache = model, ids, use_cache
+        self.cache: Any = None
+        self.logits = self._forward()
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """Append a token to each row, and return the logits of the next."""
+        self._ids = torch.cat([self._ids, tokens[:, None]], dim=1)
+        return self._forward()
+
+    def _forward(self) -> torch.Tensor:
+        model, ids, options = self._model, self._ids, accepted_arguments(self._model, logits_to_keep=1)
+        if self.cache is not None:
+            ids = ids[:, -1:]
+            options |= cache_argument(model, self.cache)
+            options |= accepted_arguments(model, position_ids=torch.full_like(ids, self._ids.shape[1] - 1))
+        output = model(input_ids=ids, use_cache=self._use_cache, **options)
+        self.cache = cache_of(output) if self._use_cache else None
+        return output.logits[:, -1].clone()
+
+
+def _groups_by_length(model: Any, texts: Prompts, *, use_cache: bool) -> list[tuple[list[int], UnpaddedRows]]:
+    """Encode texts in groups of equal length, the longest first; return each group with the indices of its texts."""
+    device, groups = model.get_input_embeddings().weight.device, []
+    for length in sorted({len(text) for text in texts}, reverse=True):
+        members = [i for i, text in enumerate(texts) if len(text) == length]
+        ids = torch.tensor([[*texts[i]] for i in members], device=device)
+        with reporting_progress(model, [texts[i] for i in members]):
+            groups.append((members, UnpaddedRows(model, ids, use_cache=use_cache)))
+    return groups
+
+
+class JoinedDecoder:
+    """Decodes all rows in one batch, from one prefill per prompt: each row has its state and a left-padded KV cache."""
+
+    compacts_below = 7 / 8
+
+    def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
+        logits, self._cache, self._mask = prefill_by_length(model, prompts, shared_prefix_length(model, prompts))
+        self._model, self.logits = model, logits[rows]
+        self._has_attention = any(hasattr(layer, "keys") for layer in self._cache.layers)
+        self.keep(rows)
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """See :class:`Decoder`."""
+        options = accepted_arguments(self._model, position_ids=self._mask.sum(1, keepdim=True))
+        self._mask = torch.cat([self._mask, self._mask.new_ones(len(tokens), 1)], dim=1)
+        options |= cache_argument(self._model, self._cache)
+        if self._has_attention:
+            options["attention_mask"] = self._mask
+        return self._model(input_ids=tokens[:, None], use_cache=True, **options).logits[:, -1]
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """See :class:`Decoder`."""
+        self._cache.reorder_cache(rows)
+        self._mask = self._mask[rows]
+
+
+class GroupedDecoder:
+    """Decodes one batch per prompt length. A batch keeps running until all of its rows have ended."""
+
+    compacts_below = 7 / 8
+    use_cache = True
+
+    def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
+        self._groups = _groups_by_length(model, [prompts[i] for i in rows.tolist()], use_cache=self.use_cache)
+        self._active = torch.arange(len(rows), device=rows.device)
+        order = torch.tensor([i for members, _ in self._groups for i in members], device=rows.device)
+        self.logits = torch.cat([group.logits for _, group in self._groups])[order.argsort()]
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """See :class:`Decoder`."""
+        all_tokens = tokens.new_zeros(len(self.logits)).index_copy_(0, self._active, tokens)
+        logits = torch.empty_like(self.logits)
+        for members, group in self._groups:
+            logits[members] = group.step(all_tokens[members])
+        return logits[self._active]
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """See :class:`Decoder`."""
+        self._active = self._active[rows]
+        active = set(self._active.tolist())
+        self._groups = [(members, group) for members, group in self._groups if active.intersection(members)]
+
+
+class UncachedDecoder(GroupedDecoder):
+    """Runs the whole sequence through the model again for each token."""
+
+    use_cache = False
+
+
+DecoderClass = type[JoinedDecoder] | type[GroupedDecoder]
+_DECODER_OF_MODEL: WeakKeyDictionary[Any, DecoderClass] = WeakKeyDictionary()
+
+
+def decoder_kind(model: Any) -> DecoderClass:
+    """Choose the decoder for a model with recurrent, convolution or compressed layers. Tested once per model.
+
+    Padding would corrupt the state of such layers, so only prompts of equal length share a prefill. The model, in eval
+    mode, gets the fastest decoder whose logits equal those of a forward pass without a cache.
+    """
+    if model not in _DECODER_OF_MODEL:
+        expected = _trial_logits(model, UncachedDecoder)
+        fastest_first: list[DecoderClass] = [JoinedDecoder, GroupedDecoder]
+        correct = (kind for kind in fastest_first if _matches_expected(model, kind, expected))
+        kind = _DECODER_OF_MODEL[model] = next(correct, UncachedDecoder)
+        if kind is not JoinedDecoder and distributed.is_main():
+            how = "without a cache" if kind is UncachedDecoder else "in one batch per prompt length"
+            print(f"{model.config.model_type} is sampled {how}, which is slower", file=sys.stderr)
+    return _DECODER_OF_MODEL[model]
+
+
+def _matches_expected(model: Any, kind: DecoderClass, expected: torch.Tensor) -> bool:
+    try:
+        errors = (_trial_logits(model, kind) - expected).norm(dim=1) / expected.norm(dim=1)
+    except (RuntimeError, TypeError, ValueError, AttributeError, LookupError, StopIteration) as error:
+        if is_out_of_memory(error):
+            raise
+        return False
+    if model.get_input_embeddings().weight.dtype == torch.float32:
+        return bool(errors.max() < 1e-3)
+    return bool(errors.median() < 0.1)  # rounding may send single tokens to other experts
+
+
+def _trial_logits(model: Any, kind: DecoderClass) -> torch.Tensor:
+    """Decode three steps of arbitrary tokens, in which most rows are padded, one is repeated and one ends."""
+    rows = torch.tensor([0, 1, 2, 0], device=model.get_input_embeddings().weight.device)
+    decoder = kind(model, [[9, 5], [*range(4, 15)], [8, 7, 6, 12, 4]], rows)
+    first = decoder.step(rows.flip(0) + 4)
+    decoder.keep(rows[:3] + 1)
+    return torch.cat([first, decoder.step(rows[:3] + 7), decoder.step(rows[:3] + 10)]).float()
+
+
+class LongRopeDecoder:
+    """Decodes across the original context of a model with LongRoPE, such as Phi-3.
+
+    Once one row exceeds that context, the model switches the whole batch to other RoPE factors, which invalidates the
+    KV cache. Short and long rows therefore get separate batches, and a row that becomes long is prefilled again.
+
+    Args:
+        switch: the length of the original context, in tokens.
+
+    Attributes:
+        logits: (R, V), of the prompts.
+    """
+
+    compacts_below = 7 / 8
+
+    def __init__(
+        self, model: Any, prompts: Sequence[Sequence[int]], rows: torch.Tensor, switch: int, max_new_tokens: int
+    ) -> None:
+        self._model, self._switch, self._capacity, self._device = model, switch, max_new_tokens, rows.device
+        self._texts = [[*prompts[i]] for i in rows.tolist()]
+        self._active = [*range(len(rows))]
+        self._batches: list[tuple[list[int], EagerDecoder]] = []
+        short = [i for i in self._active if len(self._texts[i]) <= switch]
+        long = [i for i in self._active if len(self._texts[i]) > switch]
+        self.logits = self._stacked(self._start(short) | self._start(long))
+
+    def step(self, tokens: torch.Tensor) -> torch.Tensor:
+        """See :class:`Decoder`."""
+        for i, token in zip(self._active, tokens.tolist(), strict=True):
+            self._texts[i].append(token)
+        self._capacity -= 1
+        crossing = [i for i in self._active if len(self._texts[i]) == self._switch + 1]
+        self._keep_only({*self._active} - {*crossing})
+        logits: dict[int, torch.Tensor] = {}
+        for members, decoder in self._batches:
+            last_tokens = torch.tensor([self._texts[i][-1] for i in members], device=self._device)
+            logits.update(zip(members, decoder.step(last_tokens), strict=True))
+        return self._stacked(logits | self._start(crossing))
+
+    def keep(self, rows: torch.Tensor) -> None:
+        """See :class:`Decoder`. The next step removes the other rows from their batches."""
+        self._active = [self._active[row] for row in rows.tolist()]
+
+    def _start(self, members: list[int]) -> dict[int, torch.Tensor]:
+        """Prefill some rows as a new batch, with duplicates encoded once. Return the logits by row."""
+        if not members:
+            return {}
+        row_of_text: dict[tuple[int, ...], int] = {}
+        rows = [row_of_text.setdefault(tuple(self._texts[i]), len(row_of_text)) for i in members]
+        logits, cache, mask = prefill(self._model, [*row_of_text], 0)
+        decoder = EagerDecoder(self._model, cache, torch.tensor(rows, device=self._device), mask, self._capacity)
+        self._batches.append((members, decoder))
+        return {i: logits[row] for i, row in zip(members, rows, strict=True)}
+
+    def _keep_only(self, kept: set[int]) -> None:
+        batches = []
+        for members, decoder in self._batches:
+            kept_rows = [row for row, i in enumerate(members) if i in kept]
+            if not kept_rows:
+                continue
+            if len(kept_rows) < len(members):
+                decoder.keep(torch.tensor(kept_rows, device=self._device))
+            batches.append(([members[row] for row in kept_rows], decoder))
+        self._batches = batches
+
+    def _stacked(self, logits: dict[int, torch.Tensor]) -> torch.Tensor:
+        return torch.stack([logits[i] for i in self._active])

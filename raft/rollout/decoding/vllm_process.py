@@ -1,26 +1,35 @@
-"""Start and shut down vLLM, or report why it cannot sample from a model. Every vLLM call runs in ``VLLM.active()``."""
+"""Run vLLM inside the training process: check that it can sample from a model, start it, and shut it down.
+
+vLLM expects a process of its own. It makes another CUDA stream current, caps torch's allocator, and sets threads,
+matmul precision and environment variables. vLLM then relies on its values, and training relies on the original values.
+Every call to vLLM therefore runs in ``VLLM.active()``, which exchanges the two sets of values.
+"""
 
 import gc
 import inspect
 import logging
 import os
+import random
 import traceback
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, MutableMapping
+from contextlib import contextmanager, nullcontext
 from copy import deepcopy
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 import torch.distributed as dist
 from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
 from raft.core.config import ModelConfig, require
+from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError, reason_of
+from raft.core.internals.of_torch import allocator_settings, set_allocator_settings
+from raft.core.internals.of_transformers import registered_configs
 from raft.core.internals.patching import patched
-from raft.core.internals.process_state import GuestState
 from raft.core.optional_work import extra
-from raft.core.precision import resolve_dtype
 from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.models.adapter_loading import load_merged_config, outside_layers
@@ -32,11 +41,8 @@ from raft.rollout.decoding.capacity import HOST_FRACTION
 
 FLAG = "--rollout_backend vllm"
 NATIVE = "Use --rollout_backend native."
-# Isolates the process-wide state that vLLM changes, such as its CUDA stream, from training. One per process.
-VLLM = GuestState()
-_RUNNING: list[tuple[Any, bool]] = []  # keeps the LLM alive: when collected, it destroys the run's process group
 LORA_RANKS = (8, 16, 32, 64, 128, 256, 512)  # the values of max_lora_rank that vLLM may be started with
-ENVIRONMENT = {
+REQUIRED_ENVIRONMENT = {
     "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the weight sync passes tensors in memory
     "VLLM_MAX_STOP_STRINGS": "1000000",  # the default of 4 protects a public server
 }
@@ -45,6 +51,157 @@ DEFAULT_ENVIRONMENT = {
     # Up to 0.33, vLLM's warm-up compiles this sampler with nvcc. vLLM never uses it for seeded requests like ours.
     "VLLM_USE_FLASHINFER_SAMPLER": "0",
 }
+Setting = tuple[Callable[[], Any], Callable[[Any], object]]  # a getter and its setter
+_END: Any = object()
+_BACKENDS: Any = torch.backends  # its annotations lack some settings
+
+
+class GuestState:
+    """The process-wide settings of vLLM (the guest). They apply only inside :meth:`active`.
+
+    They start as a copy of the settings of training (the host). *Values* are those of :func:`_settings`, and *entries*
+    are those of the mappings in :func:`_tables`.
+    """
+
+    def __init__(self) -> None:
+        self._guest_values: dict[str, Any] = {}
+        self._guest_entries: dict[str, dict[str, Any]] = {}  # the library's edits to _tables(); None: deleted
+        self._host_values: dict[str, Any] = {}
+        self._starts_or_ends = False
+        self._host_entries: dict[str, dict[str, Any]] = {}
+
+    @contextmanager
+    def active(self, *, starts_or_ends: bool = False) -> Iterator[None]:
+        """Use the library's settings in this block. Restore the host's settings afterwards, also after an error.
+
+        Args:
+            starts_or_ends: whether the library starts or shuts down in this block. Only then does it change the
+                environment, or the random states of Python and NumPy. At other times, such a change comes from another
+                thread, and is kept.
+        """
+        self._starts_or_ends = starts_or_ends
+        num_frozen = gc.get_freeze_count()  # vLLM exempts all existing objects from garbage collection
+        devices = [distributed.device()] if torch.cuda.is_available() else []
+        with torch.random.fork_rng(devices=devices), _restoring_random_states() if starts_or_ends else nullcontext():
+            self._enter()
+            try:
+                yield
+            finally:
+                self._leave()
+                if gc.get_freeze_count() > num_frozen:  # otherwise no model of this process could ever be freed
+                    gc.unfreeze()
+
+    def from_host[T](self, items: Iterable[T]) -> Iterator[T]:
+        """Yield items to the library, within :meth:`active`. Each is computed with the settings of the process."""
+        iterator = iter(items)
+        while True:
+            self._leave()
+            try:
+                item = next(iterator, _END)
+            finally:
+                self._enter()
+            if item is _END:
+                return
+            yield item
+
+    def _enter(self) -> None:
+        settings, tables = _settings(), _tables()
+        self._host_values = {name: read() for name, (read, _) in settings.items()}
+        self._host_entries = {name: dict(table) for name, table in tables.items()}
+        _apply(settings.items(), self._guest_values)
+        for name, entries in self._guest_entries.items():
+            _update(tables[name], entries)
+
+    def _leave(self) -> None:
+        settings = _settings()
+        self._guest_values = {name: read() for name, (read, _) in settings.items()}
+        for name, table in _tables().items():
+            before, now = self._host_entries[name], dict(table)
+            if self._starts_or_ends:
+                self._guest_entries[name] = {
+                    key: now.get(key) for key in {*before, *now} if now.get(key) != before.get(key)
+                }
+            _update(table, {key: before.get(key) for key in self._guest_entries.get(name, ())})
+        _apply(reversed(settings.items()), self._host_values)
+
+
+def _settings() -> dict[str, Setting]:
+    """Return the getter and the setter of each setting, in the order in which they are applied."""
+    settings: dict[str, Setting] = {
+        "threads": (torch.get_num_threads, lambda number: torch.set_num_threads(number)),  # late binding: see below
+        "default dtype": (torch.get_default_dtype, torch.set_default_dtype),
+        "matmul precision": (_matmul_precision, _set_matmul_precision),
+        "cuDNN's attention": (torch.backends.cuda.cudnn_sdp_enabled, torch.backends.cuda.enable_cudnn_sdp),
+    }
+    if torch.cuda.is_available():
+        cuda, gpu = torch.cuda, distributed.device()
+        settings |= {
+            "device": (cuda.current_device, cuda.set_device),
+            "stream": (cuda.current_stream, _switch_stream),
+            "memory fraction": (
+                partial(cuda.get_per_process_memory_fraction, gpu),
+                partial(cuda.set_per_process_memory_fraction, device=gpu),
+            ),
+            "allocator": (allocator_settings, set_allocator_settings),
+        }
+    # vLLM replaces these two functions. They come last, so that the settings above always call the originals.
+    for module, name in ((torch, "set_num_threads"), (torch.cuda, "set_stream")):
+        settings[name] = partial(getattr, module, name), partial(setattr, module, name)
+    return settings
+
+
+def _matmul_precision() -> tuple[str, str, str]:
+    """Read the fp32 matmul precision from torch's old API, and from its new API for GPUs and CPUs."""
+    try:
+        legacy = torch.get_float32_matmul_precision()
+    except RuntimeError:  # the process uses the new API
+        legacy = "highest"
+    return legacy, _BACKENDS.cuda.matmul.fp32_precision, _BACKENDS.mkldnn.matmul.fp32_precision
+
+
+def _set_matmul_precision(values: tuple[str, str, str]) -> None:
+    torch.set_float32_matmul_precision(values[0])  # it overwrites the others
+    _BACKENDS.cuda.matmul.fp32_precision, _BACKENDS.mkldnn.matmul.fp32_precision = values[1:]
+
+
+def _tables() -> dict[str, MutableMapping[str, Any]]:
+    """Return the process-wide mappings that a library may edit, by name."""
+    return {"environment": os.environ, "classes of AutoConfig": registered_configs()}
+
+
+def _apply(settings: Iterable[tuple[str, Setting]], values: dict[str, Any]) -> None:
+    for name, (read, write) in settings:
+        if name in values and read() != values[name]:
+            write(values[name])
+
+
+def _update(table: MutableMapping[str, Any], entries: dict[str, Any]) -> None:
+    for key, value in entries.items():
+        if value is None:
+            table.pop(key, None)
+        else:
+            table[key] = value
+
+
+def _switch_stream(stream: Any) -> None:
+    """Make a stream current. The stream first waits for the queued work, whose tensors it may read or reuse."""
+    stream.wait_stream(torch.cuda.current_stream())
+    torch.cuda.set_stream(stream)
+
+
+@contextmanager
+def _restoring_random_states() -> Iterator[None]:
+    """Restore the random states of Python and NumPy, which reward functions need."""
+    state, numpy_state = random.getstate(), np.random.get_state()
+    try:
+        yield
+    finally:
+        random.setstate(state)
+        np.random.set_state(numpy_state)
+
+
+VLLM = GuestState()  # one per process
+_RUNNING: list[tuple[Any, bool]] = []  # keeps the LLM alive: when collected, it destroys the run's process group
 
 
 def check_vllm(config: BackendConfig, model: ModelConfig, *, width: int = 0, lora_rank: int = 0) -> None:
@@ -112,7 +269,7 @@ def import_vllm() -> Any:
         defaults["VLLM_CONFIGURE_LOGGING"] = "0"  # vLLM's logging setup would close all log files of the process
         logging.getLogger("vllm").setLevel(logging.ERROR)
     with VLLM.active(starts_or_ends=True):
-        os.environ.update(defaults | dict(os.environ) | ENVIRONMENT)
+        os.environ.update(defaults | dict(os.environ) | REQUIRED_ENVIRONMENT)
         try:
             import vllm
 

@@ -1,7 +1,7 @@
-"""Detect NVIDIA GPUs through their driver, and choose a torch build that supports them.
+"""Check that torch can use this machine's NVIDIA GPUs, choose a torch build for them, and choose the device's dtype.
 
-torch is imported only to check the installed build. ``python -m raft.core.gpu`` needs no other package, so the scripts
-can use it to choose the build to install.
+The install scripts run ``python -m raft.core.devices`` before any package is installed. The functions that need torch
+therefore import it themselves.
 """
 
 import os
@@ -16,10 +16,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from importlib import metadata
 from pathlib import Path
+from typing import Literal
 
 from raft.core.errors import UserError
 from raft.core.requirements import installer
 from raft.core.terminal import warn_once
+
+Dtype = Literal["auto", "bf16", "fp32"]
+StoredDtype = Literal["bf16", "fp32"]
 
 INDEX = "https://download.pytorch.org/whl"
 WSL = "/usr/lib/wsl/lib"  # the driver's files under Windows Subsystem for Linux
@@ -50,12 +54,18 @@ BUILDS = (
     Build("cu126", "2.14.1", 525, {"x86_64": (50, 60, 70, 75, 80, 86, 90), "aarch64": (80, 90)}),
 )
 INTEGRATED_CAPABILITIES = (53, 62, 72, 87)  # Jetson and DRIVE, which need kernels for their exact capability
-THOR = {101, 110}  # one GPU, which CUDA 13 has renumbered
+THOR = {101, 110}  # the capabilities of Jetson Thor, which CUDA 13 has renumbered
 
 
 @dataclass(frozen=True)
 class Gpus:
-    """The driver's major version (None: unknown), compute capabilities such as 86, and nvidia-smi's error."""
+    """The GPUs of this machine, as NVIDIA's driver reports them.
+
+    Attributes:
+        driver: the driver's major version; None if it is unknown.
+        capabilities: the compute capability of each card, such as 86 for 8.6.
+        fault: the error message of nvidia-smi, if it has failed.
+    """
 
     driver: int | None = None
     capabilities: tuple[int, ...] = ()
@@ -119,21 +129,31 @@ def _nvidia_smi_path() -> str | None:
 
 def find_gpus() -> Gpus:
     """Query nvidia-smi. If that fails, read only the driver version from the kernel module."""
-    visible, fault = os.environ.get("CUDA_VISIBLE_DEVICES", ""), ""
+    gpus = _query_nvidia_smi()
+    if gpus.driver is None:
+        with suppress(OSError):
+            if version := re.search(r" (\d{3,})\.\d+", VERSION_FILE.read_text(errors="replace")):  # as in " 580.65"
+                return Gpus(int(version[1]), fault=gpus.fault)
+    return gpus
+
+
+def _query_nvidia_smi() -> Gpus:
+    tool, fault = _nvidia_smi_path(), ""
+    if tool is None:
+        return Gpus()
+    options = ["--format=csv,noheader"]
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
     # CUDA lists the fastest GPU first, so its indices may differ from nvidia-smi's. If in doubt, query all GPUs.
-    can_select_by_id = visible.startswith("GPU-") or (visible and os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID")
-    options = ["--format=csv,noheader", *([f"--id={visible}"] if can_select_by_id else [])]
-    # Old versions of nvidia-smi lack compute_cap.
-    for fields in ("driver_version,compute_cap", "driver_version") if (tool := _nvidia_smi_path()) else ():
+    if visible.startswith("GPU-") or (visible and os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"):
+        options.append(f"--id={visible}")
+    for fields in ("driver_version,compute_cap", "driver_version"):  # old versions of nvidia-smi lack compute_cap
         with suppress(OSError, subprocess.SubprocessError):
-            command = [str(tool), f"--query-gpu={fields}", *options]
+            command = [tool, f"--query-gpu={fields}", *options]
             process = subprocess.run(command, capture_output=True, text=True, check=False, timeout=30)
+            # Each card has a line such as "580.65.06, 8.6".
             if rows := re.findall(r"^(\d+)\.[\d.]+(?:, (\d+)\.(\d))?", process.stdout, re.MULTILINE):
                 return Gpus(int(rows[0][0]), tuple(int(major + minor) for _, major, minor in rows if major))
             fault = (process.stdout + process.stderr).strip().partition("\n")[0] if process.returncode else ""
-    with suppress(OSError):
-        if version := re.search(r" (\d{3,})\.\d+", VERSION_FILE.read_text(errors="replace")):
-            return Gpus(int(version[1]), fault=fault)
     return Gpus(fault=fault)
 
 
@@ -164,10 +184,13 @@ def problem() -> str | None:
 
 
 def _missing_kernels() -> str | None:
+    """Return a message if the installed torch has no kernels for one of the GPUs in use, or None."""
     import torch
 
+    # "sm_86" is a compiled kernel. "compute_86" is PTX code, which the driver compiles for this or any later card.
     archs = re.findall(r"(sm|compute)_(\d+)", " ".join(torch.cuda.get_arch_list()))
-    kernels, ptx = ([int(number) for kind, number in archs if kind == prefix] for prefix in ("sm", "compute"))
+    kernels = [int(number) for kind, number in archs if kind == "sm"]
+    ptx = [int(number) for kind, number in archs if kind == "compute"]
     capabilities = [10 * major + minor for major, minor in map(torch.cuda.get_device_capability, _local_gpu_indices())]
     for i, capability in zip(_local_gpu_indices(), capabilities, strict=True):
         if archs and not has_kernels(kernels, capability) and not any(number <= capability for number in ptx):
@@ -220,13 +243,13 @@ def check_usable() -> None:
 
 
 def describe(num_processes: int) -> str:
-    """Name the device of a run."""
+    """Name the devices of a run, as in "2 x NVIDIA H100 (cuda)" or "CPU, 8 threads"."""
     import torch
 
     if torch.cuda.is_available():
         return f"{num_processes} x {torch.cuda.get_device_name()} (cuda)"
-    threads = torch.get_num_threads()
-    return f"CPU, {f'{num_processes} processes with ' * (num_processes > 1)}{threads} thread{'s' * (threads > 1)}"
+    threads = "1 thread" if torch.get_num_threads() == 1 else f"{torch.get_num_threads()} threads"
+    return f"CPU, {threads}" if num_processes == 1 else f"CPU, {num_processes} processes with {threads}"
 
 
 def main() -> None:
@@ -235,6 +258,28 @@ def main() -> None:
     if (build := gpus.build()) is None:
         raise SystemExit(gpus.remedy())
     print(*([] if build == BUILDS[0] else pip_arguments(build)))
+
+
+def resolve_dtype(dtype: Dtype) -> StoredDtype:
+    """Return ``dtype``, with ``auto`` replaced by the fast dtype of this process's device."""
+    if dtype != "auto":
+        return dtype
+    return "bf16" if has_native_bf16() else "fp32"
+
+
+def has_native_bf16() -> bool:
+    """Whether the GPU has native bf16 matmul. Without a GPU, check the CPU.
+
+    Emulated bf16 is several times slower than fp32: 7 against 40 GFLOP/s on a core of an EPYC 7003.
+    """
+    import torch
+
+    if torch.cuda.is_available():
+        return torch.cuda.get_device_capability() >= (8, 0)
+    if platform.machine().lower() in ("x86_64", "amd64"):
+        tests = (getattr(torch.cpu, name, None) for name in ("_is_avx512_bf16_supported", "_is_amx_tile_supported"))
+        return any(test() for test in tests if test is not None)
+    return bool(torch.ops.mkldnn._is_mkldnn_bf16_supported()) if torch.backends.mkldnn.is_available() else False
 
 
 if __name__ == "__main__":

@@ -1,12 +1,25 @@
-"""Read a ZeRO checkpoint without an engine, on another number of ranks, or at another ZeRO stage."""
+"""Save and load DeepSpeed's checkpoints: safely, without an engine, on another number of ranks, or at another stage.
+
+Under ZeRO, each rank holds a shard of the fp32 master weights and of Adam's moments, and saves it in its own file. The
+stages shard differently. With the weights ``AAAA`` and ``BB``, and two ranks:
+
+    stages 1 and 2   concatenate all weights, then split the result     rank 0: AAA   rank 1: ABB
+    stage 3          split each weight, then concatenate the pieces     rank 0: AAB   rank 1: AAB
+
+DeepSpeed loads these files only on the same number of ranks. Its "universal checkpoints" lift that limit, but would
+write every checkpoint two more times. Here, each rank memory-maps all files and copies its new shard out of them.
+"""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+import os
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from glob import escape, glob
 from pathlib import Path
+from pickle import UnpicklingError
 from typing import Any
+from unittest import mock
 
 import torch
 from torch import nn
@@ -14,25 +27,96 @@ from torch.utils.serialization import config as serialization
 
 from raft.core import distributed
 from raft.core.errors import UserError
-from raft.core.internals.of_deepspeed.checkpoint_files import loading_only_data
-from raft.core.internals.of_deepspeed.engine_state import set_master_weights, shard_of
+from raft.core.internals.of_deepspeed import set_master_weights, shard_of
 from raft.core.internals.patching import patched
 from raft.core.text_files import entries
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Load a ZeRO checkpoint on another number of ranks.
-#
-# Under ZeRO, each rank holds a shard of the fp32 master weights and of Adam's moments, and saves it in its own file.
-# The stages shard differently. With the weights ``AAAA`` and ``BB``, and two ranks:
-#
-#     stages 1 and 2   concatenate all weights, then split the result     rank 0: AAA   rank 1: ABB
-#     stage 3          split each weight, then concatenate the pieces     rank 0: AAB   rank 1: AAB
-#
-# DeepSpeed loads these files only on the same number of ranks. Its "universal checkpoints" lift that limit, but would
-# write every checkpoint two more times. Here, each rank memory-maps all files and copies its new shard out of them.
-
 Shard = Mapping[str, Any]  # the optimizer state that one rank saved
+TAG = "engine"  # DeepSpeed's subfolder in a checkpoint
 MOMENTS = ("exp_avg", "exp_avg_sq")  # the keys of Adam's two moments
+MASTER = "master"  # names the fp32 master weights, as the keys in MOMENTS name Adam's moments
+# With these variables, torch.load ignores the weights_only=False that DeepSpeed passes.
+_WEIGHTS_ONLY_ENV = {"TORCH_FORCE_WEIGHTS_ONLY_LOAD": "1", "TORCH_FORCE_NO_WEIGHTS_ONLY_LOAD": "0"}
+_ENUM_LOADER = "builtins.getattr"  # some versions of Python pickle the member of an enum by this function
+
+
+def saving_by(engine: Any, write: Callable[[Any, Path], object]) -> AbstractContextManager[None]:
+    """Make DeepSpeed call ``write(state, path)`` instead of ``torch.save`` for each file of a checkpoint.
+
+    The caller can then hash a file while it is written, or write it later.
+    """
+    return patched(engine.checkpoint_engine, {"save": lambda state_dict, path: write(state_dict, Path(path))})
+
+
+def allow_any_folder_name(engine: Any) -> None:
+    """Let DeepSpeed find checkpoints in a folder such as ``run[v1]``, which some versions read as a glob pattern.
+
+    The other versions escape the name themselves, and find nothing if the name is already escaped.
+    """
+    find = engine._get_all_ckpt_names
+    engine._get_all_ckpt_names = lambda directory, tag: find(escape(str(directory)), tag) or find(directory, tag)
+
+
+def loss_scalers() -> list[type]:
+    """Return the only classes whose objects DeepSpeed takes from a checkpoint and keeps using."""
+    from deepspeed.runtime.fp16.loss_scaler import DynamicLossScaler, LossScaler
+
+    return [LossScaler, DynamicLossScaler]
+
+
+class _Placeholder:
+    """A stand-in for DeepSpeed's own classes in a checkpoint, so that reading the file runs none of their code."""
+
+    def __init__(self, *arguments: Any) -> None:
+        pass
+
+
+@contextmanager
+def loading_only_data(files: Iterable[Path], classes: Iterable[type] = ()) -> Iterator[None]:
+    """Make every ``torch.load`` inside the ``with`` block create only tensors, plain values and these ``classes``.
+
+    Raises:
+        UserError: if one of the ``files`` has an object that DeepSpeed does not write.
+    """
+    allowed: dict[str, Any] = {f"{kind.__module__}.{kind.__qualname__}": kind for kind in classes}
+    for file in files:
+        try:
+            names = torch.serialization.get_unsafe_globals_in_checkpoint(file)
+        except (UnpicklingError, ValueError) as error:
+            raise _unsafe_file_error(file, "another kind of pickle") from error
+        for name in names:
+            if not name.startswith("deepspeed.") and name != _ENUM_LOADER:
+                raise _unsafe_file_error(file, name)
+            allowed.setdefault(name, _Placeholder)
+    stand_ins = [(kind, name) for name, kind in allowed.items()]
+    with mock.patch.dict(os.environ, _WEIGHTS_ONLY_ENV), torch.serialization.safe_globals([*stand_ins]):
+        yield
+
+
+def _unsafe_file_error(file: Path, item: str) -> UserError:
+    return UserError(
+        f"{file}: found {item}, which could run code, expected only tensors and plain values. Use another checkpoint."
+    )
+
+
+def save_states(engine: Any, directory: Path, client_state: dict[str, Any]) -> Callable[[], None]:
+    """Save an engine's states on all ranks. Return a function that writes DeepSpeed's remaining small files.
+
+    DeepSpeed would write those files between two barriers. A full disk would then stop one rank while the others wait.
+    """
+    folders: list[str] = []
+    with patched(engine, {"_copy_recovery_script": folders.append}):
+        engine.save_checkpoint(
+            str(directory), tag=TAG, client_state=client_state, save_latest=False, exclude_frozen_parameters=True
+        )
+
+    def write_other_files() -> None:
+        for folder in folders:
+            engine._copy_recovery_script(folder)
+        if engine.global_rank == 0:
+            (directory / "latest").write_text(TAG)
+
+    return write_other_files
 
 
 @contextmanager
@@ -180,11 +264,11 @@ def copy_flat_range(flats: Sequence[torch.Tensor], *, start: int, length: int, e
 
 def _without_moments(state: Shard) -> dict[str, Any]:
     """Copy the entries of Adam's state that are the same on all ranks, such as the step count."""
-    entries = {key: value for key, value in state.items() if key not in MOMENTS}
-    for key, value in entries.items():
+    step_state = {key: value for key, value in state.items() if key not in MOMENTS}
+    for key, value in step_state.items():
         if torch.is_tensor(value):
-            entries[key] = value.clone()  # torch increments the step in place, so groups must not share it
-    return entries
+            step_state[key] = value.clone()  # torch increments the step in place, so groups must not share it
+    return step_state
 
 
 def _unsupported(reason: str) -> UserError:
@@ -192,14 +276,6 @@ def _unsupported(reason: str) -> UserError:
         f"--resume: cannot re-shard the optimizer state for a different number of processes: {reason}. Resume with the "
         "original number."
     )
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Read a checkpoint of any ZeRO stage and any number of ranks, without an engine.
-#
-# The first section describes how the stages divide the weights over the ranks.
-
-MASTER = "master"  # names the fp32 master weights, as the keys in MOMENTS name Adam's moments
 
 
 def read_trained_weights(directory: Path) -> dict[str, torch.Tensor]:
@@ -297,10 +373,6 @@ def _adam_state(shard: Shard) -> Any:
 def _read(file: Path) -> Any:
     with loading_only_data([file]):
         return torch.load(file, map_location="cpu", weights_only=True, mmap=True)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Resume from a checkpoint that was saved at another ZeRO stage, which DeepSpeed cannot do itself.
 
 
 def has_other_stage(directory: Path, stage: int) -> bool:
