@@ -28,6 +28,8 @@ from raft.data.files.locations import TEST
 from raft.data.rows import Row
 from raft.data.seen_prompts import split_again
 from raft.evaluation.reward_evaluation import (
+    BEGIN,
+    END,
     RewardEvaluation,
     ScoredPairs,
     as_markdown,
@@ -35,7 +37,6 @@ from raft.evaluation.reward_evaluation import (
     evaluate,
     evaluation_figure,
     measure_probe,
-    with_section,
 )
 from raft.functional.perturbations import PROBES, Probe
 from raft.models.pretrained import silence_libraries
@@ -281,3 +282,17 @@ def _title(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> st
     if percent := config.pairs.validation_split_percentage:
         data = f"the held-out {percent:g}% of {data}"
     return f"{names} on {data} ({num_pairs} pairs)"
+
+
+def with_section(card: str, section: str, *, source: str) -> str:
+    """Replace the section of a model card, or append it.
+
+    Raises:
+        UserError: if the two comments do not occur once each, in their order.
+    """
+    if BEGIN not in card and END not in card:
+        return card.rstrip("\n") + f"\n\n{section}\n"
+    begin, end = card.find(BEGIN), card.find(END)
+    if card.count(BEGIN) != 1 or card.count(END) != 1 or end < begin:
+        raise UserError(f'{source}: expected "{BEGIN}" and "{END}" once each, in this order, or neither.')
+    return card[:begin] + section + card[end + len(END) :]

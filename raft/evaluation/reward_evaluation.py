@@ -15,7 +15,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from raft.core import terminal
-from raft.core.errors import UserError
 from raft.evaluation.plots import BLUE, INK, VERMILION, dress
 from raft.functional.perturbations import Probe
 from raft.functional.statistics import (
@@ -443,9 +442,7 @@ def _probe_label(probe: ProbeResult) -> str:
 
 def weaknesses(evaluation: RewardEvaluation) -> list[str]:
     """Describe the statistically significant weaknesses of the reward, one sentence each."""
-    return [
-        *_accuracy_findings(evaluation), *_length_findings(evaluation.length), *_probe_findings(evaluation.probes),
-    ]  # fmt: skip
+    return [*_accuracy_findings(evaluation), *_length_findings(evaluation.length), *_probe_findings(evaluation.probes)]
 
 
 def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
@@ -524,12 +521,7 @@ def as_text(title: str, evaluation: RewardEvaluation) -> str:
 
 
 def as_markdown(title: str, evaluation: RewardEvaluation, figure: str | None) -> str:
-    """Format an evaluation as a section of a model card, enclosed in two comments.
-
-    Args:
-        title: the reward and the data.
-        figure: link to the plot; None: no plot.
-    """
+    """Format an evaluation as a section of a model card, between two comments. ``figure`` is the plot's link."""
     parts = ["## Evaluation", f"`raft evaluate-reward`: {title}. 95% intervals: Wilson; for means, bootstrap."]
     parts.append("\n".join(f"- {finding}" for finding in weaknesses(evaluation)) or NO_WEAKNESS)
     if figure:
@@ -539,20 +531,6 @@ def as_markdown(title: str, evaluation: RewardEvaluation, figure: str | None) ->
         lines = ["| " + " | ".join(row) + " |" for row in (table.header, separator, *table.rows)]
         parts += [f"### {table.title}", "\n".join(lines), " ".join(table.remarks)]
     return "\n\n".join([BEGIN, *parts, END])
-
-
-def with_section(card: str, section: str, *, source: str) -> str:
-    """Replace the section of a model card, or append it.
-
-    Raises:
-        UserError: if the two comments do not occur once each, in their order.
-    """
-    if BEGIN not in card and END not in card:
-        return card.rstrip("\n") + f"\n\n{section}\n"
-    begin, end = card.find(BEGIN), card.find(END)
-    if card.count(BEGIN) != 1 or card.count(END) != 1 or end < begin:
-        raise UserError(f'{source}: expected "{BEGIN}" and "{END}" once each, in this order, or neither.')
-    return card[:begin] + section + card[end + len(END) :]
 
 
 def _share_cells(value: Share) -> tuple[str, str]:

@@ -3,6 +3,7 @@
 import numpy as np
 import pytest
 
+from raft.commands.evaluate_reward import with_section
 from raft.core.errors import UserError
 from raft.evaluation.plots import save
 from raft.evaluation.reward_evaluation import (
@@ -17,7 +18,6 @@ from raft.evaluation.reward_evaluation import (
     measure_probe,
     tables,
     weaknesses,
-    with_section,
 )
 from raft.functional.perturbations import PROBES
 
