@@ -181,7 +181,7 @@ class HttpClient:
         while True:
             start = time.monotonic()
             try:
-                with self._slot():
+                with self._limiting_requests():
                     reply = self._send_once(method, path, body, limit)
                 check(reply)
             except TransientError as error:
@@ -252,7 +252,9 @@ class HttpClient:
 
     def _note_silence(self, seconds: float) -> None:
         """Warn that a request has been running for long. Subclasses that watch their server call this."""
-        _say(f"warning: {self.flag}: no answer for {seconds:.0f} s. The model is slow, or it hangs. Still waiting.")
+        _print_on_any_rank(
+            f"warning: {self.flag}: no answer for {seconds:.0f} s. The model is slow, or it hangs. Still waiting."
+        )
 
     def _warn_of_downtime(self, failure: TransientError, seconds: float) -> None:
         """Warn that the run is waiting for the server, at most once a minute across all requests."""
@@ -265,17 +267,17 @@ class HttpClient:
                 text += f" Waiting up to {seconds_left:.0f} s more."
                 if isinstance(failure, TimedOut) and self.flag.startswith(("--reward", "--judge")):
                     text += " If it is only slow, lower --reward_requests or raise --reward_timeout."
-                _say(text)
+                _print_on_any_rank(text)
 
     def _note_answer(self) -> None:
         """Record that the server works, and report its return if a warning has reported its absence."""
         with self._condition:
             if self._last_notice is not None:
-                _say(f"{self.flag}: the server answers again.")
+                _print_on_any_rank(f"{self.flag}: the server answers again.")
             self._has_answered, self._last_notice = True, None
 
     @contextmanager
-    def _slot(self) -> Iterator[None]:
+    def _limiting_requests(self) -> Iterator[None]:
         """Limit concurrent requests. Halve the limit if together they overflow llama.cpp's shared KV cache."""
         with self._condition:
             self._condition.wait_for(lambda: self._num_running < self._max_running)
@@ -313,9 +315,9 @@ class HttpClient:
             raise TransientError(_describe_cause(error)) from error
         except httpx2.InvalidURL as error:
             raise UserError(f"{self.flag}: the address of the server or its proxy is invalid: {error}.") from error
-        return self._accept(f"{method} {path}", response, reply)
+        return self._body_or_error(f"{method} {path}", response, reply)
 
-    def _accept(self, request: str, response: httpx2.Response, reply: bytes) -> bytes:
+    def _body_or_error(self, request: str, response: httpx2.Response, reply: bytes) -> bytes:
         """Return the body of a reply with status 200, and raise the exception for any other status."""
         if self.token and len(self.token) >= SHORTEST_SECRET and (response.status_code != 200 or b'"error"' in reply):
             reply = reply.replace(self.token.encode(), b"...")  # some servers quote a key in their errors
@@ -407,7 +409,7 @@ def _sleep(seconds: float) -> None:
     time.sleep(seconds)
 
 
-def _say(text: str) -> None:
+def _print_on_any_rank(text: str) -> None:
     """Print to stderr on any rank, because this rank may be the only one that waits."""
     where = "" if os.environ.get("RANK", "0") == "0" else f" ({describe_rank()})"
     print(visible(without_passwords(text)) + where, file=sys.stderr, flush=True)

@@ -1,4 +1,8 @@
-"""``Sample``, the record of one response, its row in samples.jsonl, and statistics by prompt. Does not import torch."""
+"""``Sample``, the record of one response: its fields, its row in samples.jsonl, and statistics over samples.
+
+A *reward source* is whatever scores responses, such as a reward model or a function. A *checker* is a reward source
+that says whether a response is correct. This module does not import torch.
+"""
 
 import json
 import math

@@ -253,7 +253,7 @@ def test_a_silent_judge_is_reported_while_the_request_waits(far, monkeypatch):
     assert 1.1 * hosted_services.REPORTED_AFTER <= 120, "the manual promises two minutes"
     reported = threading.Event()
     monkeypatch.setattr(hosted_services, "REPORTED_AFTER", 0.01)
-    monkeypatch.setattr(http_client, "_say", lambda text: "no answer for" in text and reported.set())
+    monkeypatch.setattr(http_client, "_print_on_any_rank", lambda text: "no answer for" in text and reported.set())
     far.answer = lambda body: said(f"Score: {9 if reported.wait(10) else 1}")
     assert scores(far, "format=json", "a") == [9]
 

@@ -112,11 +112,11 @@ def matrix_of(base: Any) -> Any:
 
 
 @contextmanager
-def merged_copies(model: nn.Module, *, kept: Fp16Cache | None = None) -> Iterator[None]:
+def merged_copies(model: nn.Module, *, fp16_cache: Fp16Cache | None = None) -> Iterator[None]:
     """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change.
 
-    On a CPU, the merged copy is packed for oneDNN, and replaces the packed copy of the base layer. If ``kept`` has a
-    16-bit copy of the base layer, the adapter's output is added to that copy's output instead. This is faster, because
+    On a CPU, the merged copy is packed for oneDNN, and replaces the packed copy of the base layer. If ``fp16_cache``
+    has a copy of the base layer, the adapter's output is added to that copy's output instead. This is faster, because
     merged weights need 32 bits.
     """
     from peft.tuners.lora import Linear
@@ -128,7 +128,7 @@ def merged_copies(model: nn.Module, *, kept: Fp16Cache | None = None) -> Iterato
             if not is_plain or any(up.bias is not None for up in layer.lora_B.values()):
                 continue
             is_large = type(base) is nn.Linear and gains_from_packing(base.weight)
-            if kept and is_large and (fp16_linear := kept.product(base)):
+            if fp16_cache and is_large and (fp16_linear := fp16_cache.product(base)):
                 forward = _with_adapters(fp16_linear, layer)
             else:
                 forward = linear_with(_merged_weight(layer), base.bias)

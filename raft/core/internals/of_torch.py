@@ -111,15 +111,15 @@ def gains_from_packing(weight: torch.Tensor) -> bool:
 class _PackedForward:
     """The forward pass of a linear layer. It packs the weights at the first batch that is large enough."""
 
-    def __init__(self, layer: nn.Linear, kept: Fp16Cache | None) -> None:
-        self.layer, self.kept = layer, kept
+    def __init__(self, layer: nn.Linear, fp16_cache: Fp16Cache | None) -> None:
+        self.layer, self.fp16_cache = layer, fp16_cache
         self.weight = layer.weight
         self.bias = layer.bias
         self.min_input_size = MIN_ROWS * layer.in_features
 
     @cached_property
-    def half(self) -> Product | None:
-        return self.kept.product(self.layer) if self.kept else half_product(self.weight, self.bias)
+    def fp16_linear(self) -> Product | None:
+        return self.fp16_cache.product(self.layer) if self.fp16_cache else fp16_product(self.weight, self.bias)
 
     @cached_property
     def packed(self) -> Any:
@@ -127,8 +127,8 @@ class _PackedForward:
 
     def __call__(self, inputs: torch.Tensor) -> torch.Tensor:
         if inputs.dtype == torch.float32 and inputs.dim() > 1 and not torch.is_grad_enabled():
-            if self.half:  # the 16-bit copy is faster even for a single row
-                return self.half(inputs)
+            if self.fp16_linear:  # the 16-bit copy is faster even for a single row
+                return self.fp16_linear(inputs)
             if inputs.numel() >= self.min_input_size:
                 return packed_linear(inputs, self.packed, self.bias)
         return nn.functional.linear(inputs, self.weight, self.bias)
@@ -149,14 +149,16 @@ def layers_to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
 
 
 @contextmanager
-def packed_weights(model: nn.Module, num_tokens: int | None = None, *, kept: Fp16Cache | None = None) -> Iterator[None]:
+def packed_weights(
+    model: nn.Module, num_tokens: int | None = None, *, fp16_cache: Fp16Cache | None = None
+) -> Iterator[None]:
     """Run the fp32 linear layers of a model on a CPU with packed copies of their weights, if these fit in memory.
 
     The weights must not change inside the ``with`` block.
 
     Args:
         num_tokens: the number of tokens that the model will process in large batches, or None if it is unknown.
-        kept: a cache of 16-bit copies, which later calls reuse.
+        fp16_cache: keeps the 16-bit copies for later calls.
     """
     saves_time = num_tokens is None or num_tokens >= MIN_TOKENS
     layers = []
@@ -166,7 +168,7 @@ def packed_weights(model: nn.Module, num_tokens: int | None = None, *, kept: Fp1
         if layers and can_pack():
             stack.callback(release_free_memory)
             for layer in layers:
-                stack.enter_context(patched(layer, {"forward": _PackedForward(layer, kept)}))
+                stack.enter_context(patched(layer, {"forward": _PackedForward(layer, fp16_cache)}))
         yield
 
 
@@ -175,7 +177,7 @@ _ROWS_PER_CHUNK = 256  # test a matrix in chunks of N rows, so that the temporar
 _BITS_THAT_FP16_LACKS = 0x1FFF  # the 13 lowest mantissa bits of an fp32 value
 
 
-def half_product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product | None:
+def fp16_product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product | None:
     """Return a linear function for inference on an fp16 copy of the weights; None if results would differ from fp32."""
     is_supported = weight.device.type == "cpu" and weight.dtype == torch.float32 and weight.is_contiguous()
     return _product(weight, bias) if is_supported and has_kernel() and _fits_fp16(weight.detach()) else None
@@ -188,12 +190,12 @@ class Fp16Cache:
         self._by_layer: dict[nn.Linear, tuple[float, Product | None]] = {}  # the checksum and the copy
 
     def product(self, layer: nn.Linear) -> Product | None:
-        """Return :func:`half_product` of a layer. The sum of its weights shows whether a cached copy is stale."""
+        """Return :func:`fp16_product` of a layer. The sum of its weights shows whether a cached copy is stale."""
         if any(parameter.requires_grad for parameter in layer.parameters()):
-            return half_product(layer.weight, layer.bias)
+            return fp16_product(layer.weight, layer.bias)
         checksum = sum(float(parameter.sum()) for parameter in layer.parameters())
         if layer not in self._by_layer or self._by_layer[layer][0] != checksum:
-            self._by_layer[layer] = checksum, half_product(layer.weight, layer.bias)
+            self._by_layer[layer] = checksum, fp16_product(layer.weight, layer.bias)
         return self._by_layer[layer][1]
 
 

@@ -80,9 +80,9 @@ class NativeBackend(Backend):
     def sampling_from(self, policy: AbstractContextManager[Any]) -> Iterator[None]:
         with (
             policy as model,
-            merged_copies(model, kept=self._fp16_cache) if self._merges else nullcontext(),
+            merged_copies(model, fp16_cache=self._fp16_cache) if self._merges else nullcontext(),
             merged_experts(model) if self._merges_experts else nullcontext(),
-            packed_weights(model, kept=self._fp16_cache),
+            packed_weights(model, fp16_cache=self._fp16_cache),
         ):
             self._model, self._graphs = model, CudaGraphs(model)
             try:

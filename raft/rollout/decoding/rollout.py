@@ -1,8 +1,8 @@
 """The rollout: sample responses to all prompts on all ranks.
 
-With continuous batching (a *stream*), each rank samples a fixed share and writes every response to the journal, from
-which a run resumes. Policies and backends that cannot stream sample in *chunks*: fixed batches that the ranks pull from
-a shared counter, one at a time.
+With continuous batching (a *stream*), each rank samples a fixed share and writes every response to the *journal*, the
+on-disk record from which a run resumes. Policies and backends that cannot stream sample in *chunks*: fixed batches that
+the ranks pull from a shared counter, one at a time.
 
 The random numbers of a sample depend only on (run seed, purpose, iteration, sample). Ranks and chunk sizes therefore
 do not change the samples, except through rounding.
@@ -72,7 +72,9 @@ def rollout(
     Args:
         backend: of the same kind on every rank; the caller has entered its ``sampling_from``.
         prompts: token IDs.
-        seed, iteration, purpose, attempt, first_id, numbers, notes_exits: see :class:`Draw`.
+        seed, iteration, purpose, first_id, numbers: decide the random numbers; see :class:`Draw`.
+        attempt: distinguishes calls with the same random numbers in the journal.
+        notes_exits: whether to record likely alternative tokens; see :class:`raft.rollout.generation.Exit`.
         may_stream: whether to use continuous batching if the responses do not fit in one batch.
         on_ended: called once for each response of this rank as soon as it ends, with its ID counted from 0.
 

@@ -54,7 +54,7 @@ class SharedPromptDecoder:
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""
         self._position = self._position + 1
-        with self._prompts.of_step(self._model, self._owner.tolist()):
+        with self._prompts.replacing_attention(self._model, self._owner.tolist()):
             return self._model(
                 input_ids=tokens[:, None],
                 position_ids=self._position[:, None],
@@ -181,7 +181,7 @@ class PromptAttention:
         self._bands, self._owners = [band for band in self._bands if band.lengths], []
         self._pending = {numbers: cache for numbers, cache in self._pending.items() if not needed.isdisjoint(numbers)}
 
-    def of_step(
+    def replacing_attention(
         self, model: Any, owners: Sequence[int], response_mask: torch.Tensor | None = None
     ) -> AbstractContextManager[None]:
         """Replace the attention of a model for one decode step.

@@ -135,6 +135,7 @@ class Slots(CudaGraphs):
         return self._logits(self._tokens[:size], position, cache, width)
 
     def _logits(self, tokens: torch.Tensor, columns: torch.Tensor, cache: Cache, width: int) -> torch.Tensor:
+        """Run the model on tokens (S, T) that lie at ``columns`` (S, T) of buffers that are ``width`` columns wide."""
         is_later = torch.arange(width, device=columns.device) > columns[:, None, :, None]
         mask = torch.zeros_like(is_later, dtype=self._mask.dtype).masked_fill_(is_later, -torch.inf)
         with self._attention(mask):
@@ -226,7 +227,7 @@ class _SharingSlots(Slots):
         return super().advance(tokens, columns)
 
     def _attention(self, mask: torch.Tensor) -> AbstractContextManager[None]:
-        return self._prompts.of_step(self._model, self._owners, mask)
+        return self._prompts.replacing_attention(self._model, self._owners, mask)
 
     def _positions(self, columns: torch.Tensor) -> torch.Tensor:
         return columns + torch.tensor(self._prompt_lengths)[:, None]

@@ -62,7 +62,7 @@ class _SamplingCall:
     """One call of :class:`Episodes`, which plays k episodes for each prompt. Episode i belongs to prompt ``i // k``.
 
     Attributes:
-        limit: maximum tokens of a prompt, including the text that ``reset`` returns.
+        limit: maximum tokens of a prompt, including the text that an environment's ``reset`` returns.
         slots: the backend that keeps the KV cache of the episodes between turns; None if every turn is encoded again.
         streams: whether new episodes start as others end.
     """
@@ -71,7 +71,7 @@ class _SamplingCall:
     k: int
     params: SamplingParams
     draw: Draw
-    stage: EpisodeSetup
+    setup: EpisodeSetup
     limit: int
     slots: Backend | None = None
     streams: bool = False
@@ -115,9 +115,9 @@ class Episodes(Sampler):
         contexts = [prompt.context for prompt in prompts]
         with self._sampling_call(prompts, k, params, draw) as call:
             call = self._with_slots(call)
-            chunk_size = 1 if call.streams else call.stage.size
+            chunk_size = 1 if call.streams else call.setup.size
             chunks = plan_chunks([len(context) for context in contexts], k, chunk_size)
-            identity = [*call.stage.identity, "episodes"]
+            identity = [*call.setup.identity, "episodes"]
             with shared_chunks(chunks, contexts, call.params, draw, identity) as (units, on_tokens):
                 if call.streams:
                     self._play_stream(call, chunks, units, on_tokens)
@@ -151,21 +151,21 @@ class Episodes(Sampler):
         if self.agent.factories:
             requested = self.max_prompt_length or limit + RESET_TOKENS
             limit = max(limit, min(requested, self.context - params.max_tokens))
-        with self.sampler.stage(prompts, limit + params.max_tokens, len(prompts) * k) as stage:
-            yield _SamplingCall(prompts, k, params, draw, stage, limit)
+        with self.sampler.ready_for_episodes(prompts, limit + params.max_tokens, len(prompts) * k) as setup:
+            yield _SamplingCall(prompts, k, params, draw, setup, limit)
 
     def _with_slots(self, call: _SamplingCall) -> _SamplingCall:
         """Use the slots of the sampler's backend, if it has them on every rank. All ranks call this."""
-        backend = call.stage.backend
+        backend = call.setup.backend
         if backend is None:
             return call
         if not all(distributed.all_gather(backend.model is not None and backend.streams())):
             return call
         if crosses_rope_switch(backend.model.config, call.limit + call.params.max_tokens):
             return call
-        exceeds_slots = len(call.prompts) * call.k > call.stage.size
+        exceeds_slots = len(call.prompts) * call.k > call.setup.size
         # Reward functions that read the environments need a whole chunk at a time, which rules out streaming.
-        streams = call.stage.may_stream and exceeds_slots and not self.agent.scorers
+        streams = call.setup.may_stream and exceeds_slots and not self.agent.scorers
         return replace(call, slots=backend, streams=streams)
 
     def _play_chunks(self, call: _SamplingCall, chunks: Sequence[Chunk], units: Units, on_tokens: OnTokens) -> None:
@@ -196,7 +196,7 @@ class Episodes(Sampler):
         """
         remaining = dict.fromkeys(numbers)
         while remaining.keys() - known.keys():
-            size = min(call.stage.size, len(numbers))
+            size = min(call.setup.size, len(numbers))
             if call.slots:
                 size = min(size, call.slots.max_rows)
             try:

@@ -174,7 +174,7 @@ class Sampler:
         return None
 
     @contextmanager
-    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
+    def ready_for_episodes(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
         """Be ready to play episodes of up to ``width`` tokens within this context."""
         prompts_digest = digest([prompt.guided or prompt.messages, prompt.extra] for prompt in prompts)
         yield EpisodeSetup(EPISODES_AT_ONCE, [self.identity, prompts_digest])

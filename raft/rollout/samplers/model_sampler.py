@@ -201,8 +201,8 @@ class ModelSampler(Sampler):
         return self._running.backend.model
 
     @contextmanager
-    def stage(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
-        """See :meth:`Sampler.stage`. The model starts once for all turns."""
+    def ready_for_episodes(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
+        """See :meth:`Sampler.ready_for_episodes`. The model starts once for all turns."""
         with self.running(width, num_episodes) as running:
             yield EpisodeSetup(running.batch_size, running.backend.identity, running.backend, running.may_stream)
 

@@ -153,5 +153,5 @@ def test_commands_warn_of_rotary_positions_that_change(
     }[command]
     done = run_raft(command, *flags, "--dataset_path", prompts, "--dtype", "fp32")
     limits = {"align": "--prompt_max_length and --output_max_length", "compare": "--max_new_tokens"}[command]
-    assert f"Beyond 8, the rotary positions of {model} depend on the longest" in done.stderr
-    assert f"lower {limits} to avoid this" in done.stderr
+    (warning,) = {line for line in done.stderr.splitlines() if "rotary positions" in line}
+    assert all(part in warning for part in ("Beyond 8,", model, f"lower {limits} "))
