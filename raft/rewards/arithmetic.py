@@ -12,9 +12,9 @@ from typing import Any
 from raft.rewards.answers.extraction import after_hashes
 from raft.rewards.answers.normalisation import plain_numbers
 
-# A minus sign belongs to a number unless a digit precedes it: "5-3" is two numbers, "= -3" is one.
+# "-1,024.5", ".5". A minus sign belongs to a number unless a digit precedes it, so 5-3 is two numbers.
 _NUMBER = re.compile(r"(?:(?<!\d)-)?(?:\d+(?:,\d{3})*(?:\.\d+)?|(?<!\d)\.\d+)")
-_VULGAR = re.compile(r"\d{0,15}[¼-¾⅐-⅞]")
+_FRACTION_CHARACTER = re.compile(r"\d{0,15}[¼-¾⅐-⅞]")  # "½", "1½"
 
 
 def correct(responses: Sequence[str], answer: Sequence[Any], **columns: Any) -> list[float | None]:
@@ -24,10 +24,10 @@ def correct(responses: Sequence[str], answer: Sequence[Any], **columns: Any) -> 
     In a run, only the part of a response after its thoughts counts.
     """
     responses = columns.get("final_answers") or responses
-    return [_correct(response, expected) for response, expected in zip(responses, answer, strict=True)]
+    return [_score(response, expected) for response, expected in zip(responses, answer, strict=True)]
 
 
-def _correct(response: str, answer: Any) -> float | None:
+def _score(response: str, answer: Any) -> float | None:
     try:
         expected: Decimal | None = Decimal(str(answer))
     except InvalidOperation:
@@ -37,7 +37,7 @@ def _correct(response: str, answer: Any) -> float | None:
 
 def last_number(text: str) -> Decimal | None:
     """Parse the last number in a text, such as -1,024 or 0.5; None if there is none."""
-    text = _VULGAR.sub(lambda match: str(float(Fraction(plain_numbers(match[0])))), text)
+    text = _FRACTION_CHARACTER.sub(lambda match: str(float(Fraction(plain_numbers(match[0])))), text)
     numbers = _NUMBER.findall(after_hashes(plain_numbers(text)))
     return Decimal(numbers[-1].replace(",", "")) if numbers else None
 

@@ -14,7 +14,7 @@ from raft.data.formats import parse_row
 from raft.data.tokens.encoding import encode_rows
 from raft.rewards.answers.rules import Exact, Math
 from raft.rewards.builtin_rules import Characters, Length, Regex
-from raft.rewards.rules.json_fields import Json
+from raft.rewards.rules.json_fields import JsonRule
 from raft.rollout.generation import GeneratedResponse, SamplingParams
 from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import make_samples
@@ -44,7 +44,7 @@ def trained(tokenizer, raw):
 @EVERY
 def test_rules_judge_the_answer_also_of_a_stored_sample(tiny_model, family, opens):
     tokenizer = thinker(tiny_model, family, opens)
-    rules = (Exact(), Json(), Math(), Regex("Maybe"), Characters("?"), Length(max=1, unit="words"))
+    rules = (Exact(), JsonRule(), Math(), Regex("Maybe"), Characters("?"), Length(max=1, unit="words"))
     for thoughts, answer, scores in [
         ("Maybe 7?", "8", [0, 0, 0, 0, 0, 0]),
         ("Maybe 8?", "7", [-1, 0, -1, 0, 0, 0]),

@@ -29,7 +29,6 @@ def scores(text: str, answer: object, *responses: str) -> list[float | NoScore]:
 
 
 def test_equivalent_mathematical_answers_are_correct() -> None:
-    pytest.importorskip("math_verify")
     halves = ["0.5", "It is 1/2.", r"So \boxed{\frac{2}{4}}", r"\(x = \frac12\)", "first 3, then 0.50"]
     for answer in ("1/2", r"\frac{1}{2}", 0.5, r"We add them and get \boxed{0.5}.", "1 - 1/2 = 0.5\n#### 0.5"):
         assert scores("rule:math", answer, *halves) == [0.0] * len(halves), answer
@@ -52,13 +51,11 @@ def test_equivalent_mathematical_answers_are_correct() -> None:
     ],
 )  # fmt: skip
 def test_final_answers_are_found_however_they_are_marked(response: str) -> None:
-    pytest.importorskip("math_verify")
     assert scores("rule:math", "#### 72", response) == [0.0]
     assert scores("rule:math", "#### 71", response) == [-1.0]
 
 
 def test_numbers_in_the_reasoning_are_not_answers() -> None:
-    pytest.importorskip("math_verify")
     wrong = [
         "<think>It is 24 plus 72.</think><answer>99</answer>",
         "<think>72</think> 71",
@@ -74,7 +71,6 @@ def test_numbers_in_the_reasoning_are_not_answers() -> None:
      "2x", r"\{1,2\}", "x = 3", "B"],
 )  # fmt: skip
 def test_every_accepted_answer_equals_itself(answer: str) -> None:
-    pytest.importorskip("math_verify")
     assert scores("rule:math", answer, answer) == [0.0]
 
 
@@ -84,19 +80,16 @@ def test_every_accepted_answer_equals_itself(answer: str) -> None:
      r"\text{Evelyn}", "sqrt(3)", "sin(x)", r"\frac{3\sqrt{2}}{2}", r"x \in [1, 2]"],
 )  # fmt: skip
 def test_expressions_with_words_equal_themselves_in_a_box(answer: str) -> None:
-    pytest.importorskip("math_verify")
     assert scores("rule:math", answer, rf"The answer is $\boxed{{{answer}}}$.") == [0.0]
 
 
 def test_headings_after_the_answer_are_not_answers() -> None:
-    pytest.importorskip("math_verify")
     boxed = "The final answer is $\\boxed{72}$\n\n#### Note\nall clips"
     assert scores("rule:math", "72", boxed, "#### Answer\n72", "It is 72.\n#### 72\n") == [0.0] * 3
     assert scores("rule:math", "B", r"The answer is $\boxed{B}$. A quick check confirms it.") == [0.0]
 
 
 def test_answers_that_are_all_words_are_refused_before_sampling() -> None:
-    pytest.importorskip("math_verify")
     prompts = [Candidate([], "", extra={"answer": answer}) for answer in ("Billing", "Returns", "72")]
     Math().check_prompts(prompts)
     Math().check_prompts([Candidate([], "", extra={"answer": "Billing", "choices": ["Billing", "Returns"]})])
@@ -105,7 +98,6 @@ def test_answers_that_are_all_words_are_refused_before_sampling() -> None:
 
 
 def test_multiple_choice_and_answers_without_mathematics() -> None:
-    pytest.importorskip("math_verify")
     right = ["B", "(B)", r"\boxed{B}", "The answer is B.", "A is wrong, so B"]
     assert scores("rule:math", "B", *right, "The answer is C.", "none") == [0.0] * 5 + [-1.0] * 2
     for answer, reason in (("yes", "found no mathematics in the answer"), ({"value": 4}, "not a text or a number")):
@@ -133,14 +125,12 @@ def test_multiple_choice_and_answers_without_mathematics() -> None:
     ],
 )
 def test_the_choice_among_other_letters(right: str, response: str) -> None:
-    pytest.importorskip("math_verify")
     wrong = right.translate(str.maketrans("ABCDE", "BCDAF"))  # 0 for every answer would pass otherwise
     assert (scores("rule:math", right, response), scores("rule:math", wrong, response)) == ([0.0], [-1.0])
 
 
 def test_an_expression_without_end_is_wrong_in_any_thread() -> None:
     """A server scores in threads, which get no signals."""
-    pytest.importorskip("math_verify")
     with ThreadPoolExecutor(1) as pool:
         assert pool.submit(scores, "rule:math", "9", "9**9**9**9", "9").result(timeout=60) == [-1.0, 0.0]
 
@@ -151,9 +141,9 @@ def test_a_script_that_scores_in_a_thread_runs_only_once(tmp_path):
 import sys
 sys.path.insert(0, {str(ROOT)!r})
 from concurrent.futures import ThreadPoolExecutor
-from raft.rewards.answers.symbolic import Formula, same_formula
+from raft.rewards.answers.symbolic import same_formula
 print("start")
-print(*ThreadPoolExecutor(2).map(same_formula, [Formula("2x")] * 2, [Formula("x+x"), Formula("x+2")]))
+print(*ThreadPoolExecutor(2).map(same_formula, ["2x"] * 2, ["x+x", "x+2"]))
 """)
     done = subprocess.run([sys.executable, "-W", "error", "script.py"], cwd=tmp_path, capture_output=True, text=True)
     assert (done.stdout, done.stderr) == ("start\nTrue False\n", "")
@@ -179,7 +169,6 @@ def test_json_with_and_without_a_schema(tmp_path: Path) -> None:
     assert scores("rule:json", None, '{"answer": 1}', "[]", "{'a': 1}", 'Here: {"a": 1}', "NaN", "", "[" * 9999) == [
         0.0, 0.0, -1.0, -1.0, -1.0, -1.0, -1.0,
     ]  # fmt: skip
-    pytest.importorskip("jsonschema")
     responses = ('{"answer": 1}', '{"answer": "1"}', '{"answer": 1, "why": 2}', "[]")
     assert scores("rule:json,schema=raft:answer_schema", None, *responses) == [0.0, -1.0, -1.0, -1.0]
     path = tmp_path / "schema.json"
@@ -192,14 +181,13 @@ def test_json_with_and_without_a_schema(tmp_path: Path) -> None:
 
 def verdicts(answer: object, response: str, **columns: object) -> list[float | NoScore]:
     """Score with both rules that share the checker."""
-    pytest.importorskip("math_verify")
     candidate = Candidate([], response, extra={"answer": answer, **columns})
     return [Math()(candidate), FinalAnswer()(candidate)]
 
 
 @pytest.fixture
 def without_math_verify(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(symbolic, "math_verify", lambda: None)
+    monkeypatch.setattr(symbolic, "same_formula", lambda expected, given: False)
 
 
 compared_once = cache(symbolic.same_formula)  # all lines lead to the same few comparisons, which SymPy makes slowly
@@ -312,7 +300,7 @@ def test_numbers_as_they_are_written(right: object, response: str, wrong: str) -
 
 
 @pytest.mark.usefixtures("without_math_verify")
-def test_numbers_and_choices_need_no_package(capsys: pytest.CaptureFixture[str]) -> None:
+def test_numbers_and_choices_are_compared_without_math_verify(capsys: pytest.CaptureFixture[str]) -> None:
     for right, response, wrong in [*PLAIN, *CHOSEN]:
         got = [FinalAnswer()(Candidate([], response, extra={"answer": answer})) for answer in (right, wrong)]
         assert got == [0, -1], response
@@ -378,7 +366,6 @@ def test_a_point_may_look_like_a_number_with_a_thousands_separator() -> None:
 
 
 def test_a_time_is_not_a_ratio() -> None:
-    pytest.importorskip("math_verify")
     assert scores("rule:math", "6:20", r"\boxed{06:20}", "Answer: 6:20 pm", r"\boxed{3:10}") == [0, 0, -1]
     assert scores("rule:math", "3:4", r"\boxed{12:16}", r"\boxed{4:3}") == [0, -1]
 
@@ -463,7 +450,6 @@ def test_a_choice_counts_by_its_letter_or_its_text() -> None:
     ],
 )
 def test_an_index_is_refused_unless_its_start_is_given(columns: dict[str, object]) -> None:
-    pytest.importorskip("math_verify")
     for rule in (Math, FinalAnswer, Exact):
         score = rule()(Candidate([], "B", extra=columns))
         assert isinstance(score, NoScore)
@@ -525,7 +511,6 @@ def judged(reward: str, answer: object, *responses: str) -> list[str]:
     ],
 )
 def test_one_field_is_not_the_whole_object(answer: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    pytest.importorskip("math_verify")
     monkeypatch.setattr("gc.collect", lambda: 0)  # after each call of raft.score, it would search all of SymPy
     whole = json.dumps(answer)
     for reward, cell in (("rule:exact", answer), ("rule:math", answer), ("rule:math", whole)):
@@ -540,7 +525,6 @@ def test_one_field_is_not_the_whole_object(answer: object, monkeypatch: pytest.M
 
 
 def test_objects_in_texts_are_found_by_their_structure() -> None:
-    pytest.importorskip("math_verify")
     fenced = '```json\n{"x": 1, "y": 5}\n```'
     for answer in ("{1: 2, 3: 5}", fenced):
         (score,) = scores("rule:math", answer, "5")
@@ -553,7 +537,6 @@ def test_objects_in_texts_are_found_by_their_structure() -> None:
 
 
 def test_a_blank_reference_gives_no_reward() -> None:
-    pytest.importorskip("math_verify")
     for rule, blank in (("exact", ""), ("exact", " "), ("exact", [""]), ("math", "")):
         for score in scores(f"rule:{rule},column=answer.number", {"number": blank}, "", " ", "\n"):
             assert isinstance(score, NoScore)
@@ -561,7 +544,6 @@ def test_a_blank_reference_gives_no_reward() -> None:
 
 
 def test_a_named_field_and_a_single_field_are_answers() -> None:
-    pytest.importorskip("math_verify")
     of_verl = {"style": "rule", "ground_truth": {"target": ["5", "five"]}}
     assert judged("rule:exact,column=answer.ground_truth.target", of_verl, "Five", "rule") == ["correct", "wrong"]
     for answer in ('{"answer": 5}', '{"text": ["5"], "answer_start": [9]}'):
@@ -575,7 +557,6 @@ def test_objects_without_texts_are_refused_and_their_fields_can_be_named() -> No
         assert ".FIELD to the field" in score.detail
     assert scores("rule:exact", '{"value": 4}', '{"value": 4}', "4") == [0, -1]
     assert scores("rule:exact,column=answer.gold", {"gold": "18"}, "18", "17") == [0, -1]
-    pytest.importorskip("math_verify")
     assert scores("rule:math,column=answer.gold", {"gold": ["18"]}, "It is 18.", "17") == [0, -1]
     assert isinstance(scores("rule:math", [3, 5], "5")[0], NoScore)
 
@@ -605,18 +586,6 @@ def test_benchmarks_of_any_subject(
         request.getfixturevalue("without_math_verify")
     got = [FinalAnswer()(Candidate([], response, extra={"answer": answer})) for response in right + wrong]
     assert got == [0] * len(right) + [-1] * len(wrong)
-
-
-@pytest.mark.usefixtures("without_math_verify")
-def test_a_missing_package_is_refused() -> None:
-    responses = (r"Answer: 2 \sqrt{3}", r"\sqrt{12}", "5")
-    same, *others = (FinalAnswer()(Candidate([], text, extra={"answer": r"2\sqrt{3}"})) for text in responses)
-    assert same == 0
-    assert all(isinstance(score, NoScore) for score in others)
-    with pytest.raises(UserError, match="final answers needs the package math-verify"):
-        FinalAnswer().check_prompts([Candidate([], "", extra={"answer": "5"})])
-    with pytest.raises(UserError, match="rule:math needs the package math-verify"):
-        Math()
 
 
 @pytest.mark.usefixtures("without_math_verify")

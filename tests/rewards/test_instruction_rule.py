@@ -12,7 +12,6 @@ import pytest
 import raft
 from raft.core.errors import UserError
 from raft.core.resources import located
-from raft.rewards.rules import instructions as instruction_rule
 from raft.rewards.rules.instructions import CHECKS
 from raft.runs.files import read_jsonl
 from tests.conftest import ROOT
@@ -121,12 +120,9 @@ def test_invalid_instructions_are_refused(given, message):
         verdicts([given])
 
 
-def test_a_wrong_option_and_a_missing_package_are_refused(monkeypatch):
-    with pytest.raises(UserError, match="loose: got 'maybe', expected true or false"):
+def test_a_wrong_option_is_refused():
+    with pytest.raises(UserError, match="loose: got 'maybe'"):
         verdicts([row("a", ("title", {}))], ",loose=maybe")
-    monkeypatch.setattr(instruction_rule, "find_spec", lambda name: name != "langdetect")
-    with pytest.raises(UserError, match=r"needs langdetect: pip install 'langdetect"):
-        verdicts([row("a", ("title", {}))])
 
 
 @pytest.mark.parametrize("source", ["included", "ifeval"])

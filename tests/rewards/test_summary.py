@@ -17,7 +17,7 @@ POINTS = ["Repairs start on Monday.", "The pool has a cracked pipe.", "Members m
     [
         ("Repairs start on Monday.", 0.6),
         ("The pool has a cracked pipe.", 0.2),
-        ("The pool has a cracked pipe, so repairs start on Monday.", 0.8),  # two seams are free
+        ("The pool has a cracked pipe, so repairs start on Monday.", 0.8),  # two new pairs of words are free
         ("Repairs start on Friday.", 0.6 * (2 / 3) ** 2 - 0.04),
         ("Repairs start on Monday Monday.", 0.6 - 0.05),
         (TEXT, 1 - 3 * 0.3),

@@ -1,16 +1,13 @@
-"""The checker of final answers, for ``rule:math`` and ``--benchmark``. The modules of this package work in four steps:
+"""Check the final answer of a response against a reference, for ``rule:math`` and ``--benchmark``.
 
-1. ``final`` narrows a text to the span of its final answer. It finds boxes, phrases such as "Answer:", and
-   expressions between words. ``choices`` finds chosen letters. ``text`` first normalises the text, and replaces the
-   Chinese words that matter by English ones.
-2. ``values`` reads the span into a value, with ``numbers``. **A new form of answer goes there.**
-3. ``reading`` caches the results of both steps, so that each reference and each response is read once.
-4. ``values`` also compares two values, and passes formulas to ``symbolic``.
+``Reference``, ``Response`` and ``Question`` parse the three texts, lazily and only once, with the other modules:
 
-This module decides what to compare: choice letters, words or values. To be correct, a matching answer must also be the
+1. ``normalisation`` removes markup, and translates the Chinese words that matter.
+2. ``extraction`` finds the text of the answer. It defines the terms *final part*, *mark* and *reading*.
+3. ``choices`` finds chosen letters, and ``values`` parses and compares numbers and formulas.
+
+``check_answer`` decides whether to compare letters, words or values. To be correct, a matching answer must also be the
 only answer, be fully worked out (391, not 17 * 23), and not be copied from the question.
-
-A *mark* is a ``\\boxed{}``, an ``<answer>`` tag or a ``####`` that contains or precedes an answer.
 """
 
 import re
@@ -24,52 +21,72 @@ from raft.rewards.answers.choices import (
     Choice,
     chosen_letters,
     final_guesses,
+    multi_select_letters,
     only_letter,
     read_choice,
-    selection_in,
     selects_choice,
     separate_letters,
 )
 from raft.rewards.answers.extraction import (
-    Stated,
+    FoundAnswer,
     announced_text,
     boxes_in,
     expressions_in,
     final_part,
+    find_answer,
+    has_tag_or_hashes,
     is_list_of_numbers,
-    is_sentence,
-    is_set_apart,
     marks_in,
-    stated_answer,
 )
 from raft.rewards.answers.normalisation import (
-    LONGEST_LINE,
-    as_asked,
+    MAX_LINE_LENGTH,
     has_words,
     normalised,
     parts_of,
     plain_numbers,
+    reverse_verdicts_if_asked,
     trimmed,
     unwrapped,
 )
 from raft.rewards.answers.numbers import (
     MAGNITUDE,
-    has_groups,
-    in_digits,
+    has_thousands_or_decimal,
     is_list_or_decimal,
-    needs_commas,
-    suggests_commas,
-    with_points,
+    needs_decimal_commas,
+    number_word_to_digits,
+    suggests_decimal_commas,
+    to_decimal_points,
 )
 from raft.rewards.answers.values import Brackets, Value, is_finished, read_value, same_value
 from raft.rewards.rules.languages import Language, language_of_response, seems_english
+
+MAX_EXPRESSIONS = 8
+"""The number of expressions at the end of a question that may be the one which it asks to rewrite."""
+_SHORT_WORD_PROSE = re.compile(r"(?i)\b(?:is|it|so|we)\b|=.*\n|: ")  # prose without a long word: "So it is 5"
+_DATE_OR_RANGE = re.compile(r"\d+([-/.])\d+(?:\1\d+)+|\d+[-:]\d+")  # "2024-07-04", "1.2.3", "3-5", "6:20"
+_IN_DOLLARS = re.compile(r"(?<!\\)\$([^$\s](?:[^$]*[^$\s\\])?)\$(?!\d)")  # "$x$", but not the prices $5 or $6
+_PROPER_NOUN = re.compile(r"[A-Z][a-z]{2}")  # "July"
+_FORMULA = re.compile(r"\d|[a-z] ?[+<>] ?[a-z]| - ")  # "5", "x + y"
+# The word in "x = 1 \text{ und } y = 2"
+_WORD_BETWEEN_VALUES = re.compile(r"(?<=\S) ?\\text ?\{ ?[^\s\d{}]+ ?\} ?(?=[a-z](?:_\w)? ?=)")
+_FULL_WIDTH_THOUSANDS = re.compile(r"\d，\d{3}(?!\d)")  # "1，024"
+_SPLIT_THOUSANDS = re.compile(r"(?<=\d), (?=\d{3}(?!\d))")  # the same after normalisation: "1, 024"
+_SENTENCE = re.compile(r"(?:[^\n.?!]|[.?!](?=\S)|(?<=\b[A-J])\.)+[.?!]?")  # "B. 2.5 is too large."
+_ONE_CHOICE = re.compile(r" ?\(?[A-J][.):] (?!.*\b[A-J][.):] )")  # "(B) Jupiter", with no second label
+_WORD = re.compile(r"[^\W\d]{2,}")  # "of"
+_NUMBER = re.compile(r"\d+(?:[./]\d+)?%?")  # "2.5", "1/2", "50%"
+_LABEL = re.compile(r"(?<![A-Za-z])([A-J])[.):．）：、]")  # "A.", "B)"
+_MAGNITUDES = re.compile(rf"(?:{MAGNITUDE})+")  # "million", "百万"
+# "how many million", "in thousands", "多少万"
+_ASKED_MAGNITUDE = re.compile(rf"(?:多少|[几幾]|[单單]位:|\( ?\)|(?i:\bhow many|\bin)) ?({_MAGNITUDES.pattern})")
+# "\pi", "x", "2.5". An operator such as "\cdot" matches without the group, and so is skipped.
+_SYMBOL = re.compile(r"\\(?:cdot|times|frac)|(\\[A-Za-z]+|[A-Za-z!^]|\d*\.?\d+)")
 
 
 class Verdict(Enum):
     """The result of a check. For a wrong answer, the enum's value is the failure reason that runs count."""
 
     CORRECT = "correct"
-    UNDECIDED = "only the missing package math-verify could tell"
     OTHER = "other answer"
     SEVERAL = "several answers"
     UNFINISHED = "unfinished answer"
@@ -85,7 +102,7 @@ def check_answer(
     *,
     any_subject: bool = False,
     marked: bool = False,
-    has_commas: bool | None = None,
+    has_commas: bool = False,
 ) -> Verdict:
     """Tell whether a response ends with the correct answer.
 
@@ -98,13 +115,12 @@ def check_answer(
         has_commas: whether the answer and the choices use decimal commas, so that ``2,5`` is not a list. Otherwise a
             comma is a decimal comma only where nothing else fits, as in ``0,05``.
     """
-    notation_args = () if has_commas is None else (has_commas,)  # an explicit None would be a separate cache key
-    expected, given = read_reference(answer, *notation_args), read_response(response, question, bool(has_commas))
+    expected, given = read_reference(answer, has_commas), read_response(response, question, has_commas)
     if any_subject and same_plain_text(answer, response):
         return Verdict.CORRECT
     if marked and not given.is_enclosed:
         return Verdict.UNMARKED
-    options = {label: read_reference(text, *notation_args) for label, text in choices.items()}
+    options = {label: read_reference(text, has_commas) for label, text in choices.items()}
     verdict = _check(given, expected, options, any_subject)
     if marked and verdict is Verdict.CORRECT and _has_conflicting_marks(given, expected, options, any_subject):
         return Verdict.SEVERAL
@@ -114,7 +130,8 @@ def check_answer(
 def _check(given: Response, expected: Reference, options: Mapping[str, Reference], any_subject: bool) -> Verdict:
     """Compare the final answer of a response by its letter, its words or its value."""
     selection = expected.selection_among({*options} or given.labels)
-    if selection and all(option.plain != expected.plain for option in options.values()) and given.selects(selection):
+    is_choice_text = any(option.plain == expected.plain for option in options.values())  # a choice may read "A and C"
+    if selection and not is_choice_text and given.selects(selection):
         return Verdict.CORRECT
     if given.guesses and len(expected.value.parts) == 1:  # correct only if the guesses form one answer: -2 and 2 for ±2
         verdict = _check_value(given.guesses, given, expected)
@@ -138,10 +155,7 @@ def _check(given: Response, expected: Reference, options: Mapping[str, Reference
 
 def _check_value(value: Value, given: Response, expected: Reference) -> Verdict:
     """Compare one reading of a response with the reference."""
-    is_equal = same_value(expected.value, value)
-    if is_equal is None:
-        return Verdict.UNDECIDED
-    if not is_equal:
+    if not same_value(expected.value, value):
         return Verdict.OTHER
     if not is_finished(value, expected.value):
         return Verdict.UNFINISHED
@@ -159,12 +173,13 @@ def _has_conflicting_marks(
     if not all(mark.values for mark in wrong_marks):
         return True
     marked_parts = {part.spelling: part for mark in wrong_marks for part in mark.values[0].parts}
-    if all(any(same_value(piece, part) for piece in _pieces(expected.value)) for part in marked_parts.values()):
+    components = _components(expected.value)
+    if all(any(same_value(component, part) for component in components) for part in marked_parts.values()):
         return False
     return not same_value(expected.value, read_value(", ".join(marked_parts)))  # 2 and -2 are the parts of ±2
 
 
-def _pieces(value: Value) -> tuple[Value, ...]:
+def _components(value: Value) -> tuple[Value, ...]:
     """List the parts of an answer, those of a union, or the items of a point, an interval or a set."""
     if "\\cup" in value.spelling:
         return tuple(map(read_value, value.spelling.split("\\cup")))
@@ -176,7 +191,10 @@ def _pieces(value: Value) -> tuple[Value, ...]:
 def _picks_correct_letter(given: Response, expected: Reference, options: Mapping[str, Reference]) -> bool | None:
     """Tell whether the response picks the correct choice letter; None if letters cannot decide the comparison."""
     if letter := expected.letter_among(options):
-        return _chosen_labels(given, options) == {letter}
+        if given.marked_letters:
+            return given.marked_letters == {letter}
+        labels_by_text = {label for label, option in options.items() if _has_same_words(given, option)}
+        return (labels_by_text or given.letters) == {letter}
     if expected.choice:
         return _matches_labelled_choice(given, expected.choice, has_options=bool(options))
 
@@ -185,14 +203,6 @@ def _picks_correct_letter(given: Response, expected: Reference, options: Mapping
     if labels and given.marked_letters and not _has_same_words(given, expected):
         return len(given.marked_letters) == 1 and given.marked_letters <= labels
     return None
-
-
-def _chosen_labels(given: Response, options: Mapping[str, Reference]) -> set[str]:
-    """Return the chosen labels: those marked by letter, else those stated by their text, else those just mentioned."""
-    if given.marked_letters:
-        return given.marked_letters
-    labels_by_text = {label for label, option in options.items() if _has_same_words(given, option)}
-    return labels_by_text or given.letters
 
 
 def _matches_labelled_choice(given: Response, expected: Choice, *, has_options: bool) -> bool:
@@ -209,23 +219,8 @@ def _has_same_words(given: Response, expected: Reference) -> bool:
     return bool(expected.words) and any(same_text(expected.words, words) for words in given.words)
 
 
-_SHORT_PROSE = re.compile(r"(?i)\b(?:is|it|so|we)\b|=.*\n|: ")  # for solutions without a word of three letters
-_DATE_OR_RANGE = re.compile(r"\d+([-/.])\d+(?:\1\d+)+|\d+[-:]\d+")  # also a version or a time
-_IN_DOLLARS = re.compile(r"(?<!\\)\$([^$\s](?:[^$]*[^$\s\\])?)\$(?!\d)")  # not prices, as in "$5 or $6"
-_PROPER_NOUN = re.compile(r"[A-Z][a-z]{2}")
-_FORMULA = re.compile(r"\d|[a-z] ?[+<>] ?[a-z]| - ")
-_WORD_BETWEEN_VALUES = re.compile(r"(?<=\S) ?\\text ?\{ ?[^\s\d{}]+ ?\} ?(?=[a-z](?:_\w)? ?=)")
-_FULL_WIDTH_THOUSANDS = re.compile(r"\d，\d{3}(?!\d)")
-_SPLIT_THOUSANDS = re.compile(r"(?<=\d), (?=\d{3}(?!\d))")  # matches such a group after normalisation
-
-
-def plain_text(text: str) -> str:
-    """Normalise a text to compare it as a whole: case, the white space at its ends, and typographic numbers."""
-    return folded(plain_numbers(text).strip())
-
-
 def same_plain_text(left: str, right: str) -> bool:
-    """Compare two texts as :func:`plain_text` normalises them, and also by the Turkish rule for capitals."""
+    """Compare two whole texts, ignoring case, the white space at their ends, and the typography of numbers."""
     return same_text(plain_numbers(left).strip(), plain_numbers(right).strip())
 
 
@@ -233,78 +228,76 @@ class Reference:
     """A correct answer, a solution that ends with one, or the text of a choice.
 
     Args:
-        has_commas: whether the reference column uses decimal commas, so that ``2,5`` is not a list; None if unknown.
+        has_commas: whether the reference column uses decimal commas, so that ``2,5`` is not a list.
     """
 
-    def __init__(self, text: str, has_commas: bool | None = None) -> None:
+    def __init__(self, text: str, has_commas: bool = False) -> None:
         self._text, self._has_commas = text, has_commas
-        self._part = final_part(text)
-        self.plain = plain_text(text)
-        self.words = _as_words(self._part)
+        self._final_part = final_part(text)
+        self.plain = folded(plain_numbers(text).strip())  # the whole text, to recognise it among the choices
+        self.words = _as_words(self._final_part)
 
     @cached_property
-    def _span(self) -> str:
+    def _answer_text(self) -> str:
         """The answer with decimal points."""
-        span = self.as_written
-        return with_points(span) if self._has_commas or needs_commas(span) else span
+        text = self.as_written
+        return to_decimal_points(text) if self._has_commas or needs_decimal_commas(text) else text
 
     @cached_property
     def as_written(self) -> str:
         """The whole text if it is only an answer; else the answer with which the solution ends."""
-        part = self._part
-        is_prose = is_sentence(part) or not part.isascii() or _SHORT_PROSE.search(part)
+        part = self._final_part
+        is_prose = "\\boxed" in part or has_words(part) or not part.isascii() or _SHORT_WORD_PROSE.search(part)
         if not is_prose or is_list_of_numbers(part):
             return trimmed(" ".join(part.split())).partition("\\approx")[0]
-        return next(iter(stated_answer(part).readings), "")
+        return next(iter(find_answer(part).readings), "")
 
     @cached_property
     def value(self) -> Value:
         """The answer as a number, an expression or another form."""
-        return read_value(self._span)
-
-    @cached_property
-    def _letter(self) -> str | None:
-        return only_letter(self._span)
+        return read_value(self._answer_text)
 
     def letter_among(self, labels: Container[str]) -> str | None:
         """Return the letter if the answer is just a letter. Lower-case ``b`` is a variable unless B is a label."""
-        capital = self._span.upper()
-        return only_letter(capital) if capital in labels else self._letter
+        capital = self._answer_text.upper()
+        return only_letter(capital if capital in labels else self._answer_text)
 
     def selection_among(self, labels: Collection[str]) -> list[str]:
         """List the letters of a multi-select answer such as ``AC``. Unless they are all labels, ``AC`` is a formula."""
-        letters = selection_in(self._span) or selection_in(self._part) if labels else []
+        if not labels:
+            return []
+        letters = multi_select_letters(self._answer_text) or multi_select_letters(self._final_part)
         return letters if {"A", "B", *letters} <= {*labels} else []
 
     @cached_property
     def choice(self) -> Choice | None:
         """The answer as a letter with its text, such as ``(B) Jupiter``."""
-        return read_choice(self._part) or read_choice(self._span)
+        return read_choice(self._final_part) or read_choice(self._answer_text)
 
     @cached_property
     def is_mathematics(self) -> bool:
         """Whether the answer has a number, an expression, a choice or a boxed word, and not only prose."""
-        span = self._span
-        if not span:
+        answer = self._answer_text
+        if not answer:
             return False
-        is_symbolic = span.isascii() and not has_words(span)
-        return bool(is_symbolic or "\\boxed" in self._text or expressions_in(span) or read_choice(span))
+        is_symbolic = answer.isascii() and not has_words(answer)
+        return bool(is_symbolic or "\\boxed" in self._text or expressions_in(answer) or read_choice(answer))
 
     @cached_property
     def is_unclear(self) -> bool:
         """Whether the text has several ``$...$`` formulas and marks none, so that picking the answer is a guess."""
         formulas = _IN_DOLLARS.findall(self._text)
-        if len(formulas) < 2 or is_set_apart(self._text) or stated_answer(self._part).is_marked:
+        if len(formulas) < 2 or has_tag_or_hashes(self._text) or find_answer(self._final_part).is_marked:
             return False
-        first = trimmed(final_part(formulas[0]))
-        return "".join(first.split()) not in "".join(self._span.split())
+        first_formula = trimmed(final_part(formulas[0]))
+        return "".join(first_formula.split()) not in "".join(self._answer_text.split())
 
     @cached_property
     def is_name(self) -> bool:
         """Whether the answer is a name or a date, though it may contain a number: "Apollo 11", "4 July"."""
-        part = trimmed(self._part)
+        part = trimmed(self._final_part)
         has_latex = any(symbol in part.replace("\\$", "") for symbol in "\\^=")
-        if has_latex or stated_answer(part).is_marked:
+        if has_latex or find_answer(part).is_marked:
             return False
         if read_value(part).is_numeric:
             return bool(_PROPER_NOUN.search(part))
@@ -320,35 +313,37 @@ class Response:
     """
 
     def __init__(self, text: str, question: str = "", has_commas: bool = False) -> None:
-        self._text, self._asked, self._has_commas = text, question, has_commas
-        self._part = as_asked(final_part(text), text, question)
+        self._text, self._question_text, self._has_commas = text, question, has_commas
+        self._final_part = reverse_verdicts_if_asked(final_part(text), text, question)
         self.question = read_question(question)
         self.labels = self.question.labels
 
     @cached_property
     def _part_without_question(self) -> str:
         """The final part. If no answer is marked, the sentences that repeat the question are removed."""
-        if self._marked.is_marked:
-            return self._part
-        return self.question.removed_from(self._part)
+        if self._answer_with_question.is_marked:
+            return self._final_part
+        return self.question.removed_from(self._final_part)
 
     @cached_property
-    def _marked(self) -> Stated:
+    def _answer_with_question(self) -> FoundAnswer:
         """The answer as found in the whole final part, before any repeated question is removed."""
-        return stated_answer(self._part, self.question.numbers)
+        return find_answer(self._final_part, self.question.numbers)
 
     @cached_property
-    def _stated(self) -> Stated:
+    def _answer(self) -> FoundAnswer:
         """The answer as found in the final part without the repeated question."""
-        return self._marked if self._part_without_question == self._part else stated_answer(self._part_without_question)
+        if self._part_without_question == self._final_part:
+            return self._answer_with_question
+        return find_answer(self._part_without_question)
 
     @cached_property
     def is_enclosed(self) -> bool:
         """Whether its answer is in a box, in ``<answer>`` or after ``####``."""
-        if self._stated.is_boxed or is_set_apart(self._text):
+        if self._answer.is_boxed or has_tag_or_hashes(self._text):
             return True
-        boxes = boxes_in(self._part)  # "Final answer: 5" may repeat the last box
-        boxed = self._meanings(trimmed(boxes[-1].text)) if boxes else []
+        boxes = boxes_in(self._final_part)  # "Final answer: 5" may repeat the last box
+        boxed = self._interpretations(trimmed(boxes[-1].text)) if boxes else []
         return any(same_value(read_value(text), value) for text in boxed for value in self.values)
 
     @cached_property
@@ -357,8 +352,8 @@ class Response:
 
         A mark that also appears in the question is a format example, and is skipped.
         """
-        marks = [mark for mark in marks_in(self._text) if not self.question.shows(mark)]
-        if not (marks[1:] or is_set_apart(self._text)):
+        marks = [mark for mark in marks_in(self._text) if not self.question.contains(mark)]
+        if len(marks) < 2 and not has_tag_or_hashes(self._text):
             return []
         return [_Mark(mark, self) for mark in marks]
 
@@ -372,74 +367,75 @@ class Response:
         return value if len(value.parts) > 1 else None
 
     @cached_property
-    def plain(self) -> str:
-        """The whole response, normalised as by :func:`plain_text`."""
-        return plain_text(self._text)
-
-    @cached_property
     def values(self) -> tuple[Value, ...]:
         """The final answer: usually one value, but one for each reading if it is ambiguous, as ``5!`` is."""
-        readings = (text for reading in self._stated.readings for text in self._meanings(reading))
+        readings = (text for reading in self._answer.readings for text in self._interpretations(reading))
         return tuple(map(read_value, dict.fromkeys(readings)))
 
     @cached_property
     def _language(self) -> Language:
-        return language_of_response(self._text, self._asked)
+        return language_of_response(self._text, self._question_text)
 
     @cached_property
     def _writes_commas(self) -> bool:
         """Whether the response uses decimal commas, judged by the reference column or else by text and question."""
         if self._has_commas:
-            return not self._language.is_read
-        text = f"{self._asked}\n{self._text}".replace("{,}", ",")
-        return (needs_commas(text) or is_list_or_decimal(text)) and self._language is Language.EUROPEAN_SCRIPT
+            return not self._language.is_supported
+        text = f"{self._question_text}\n{self._text}".replace("{,}", ",")
+        may_have_commas = needs_decimal_commas(text) or is_list_or_decimal(text)
+        return may_have_commas and self._language is Language.EUROPEAN_SCRIPT
 
     @cached_property
     def _writes_points(self) -> bool:
         """Whether the response uses decimal points: it is English or Chinese, and the column has no decimal commas."""
-        if self._has_commas or self._language is not Language.UNKNOWN:
-            return self._language.is_read and not self._has_commas
-        return seems_english(f"{self._asked}\n{self._text}")
+        if self._has_commas:
+            return False
+        if self._language is Language.UNKNOWN:
+            return seems_english(f"{self._question_text}\n{self._text}")
+        return self._language.is_supported
 
-    def _meanings(self, text: str) -> list[str]:
+    def _interpretations(self, text: str) -> list[str]:
         """List what an expression may mean in this response, and as an answer to its question."""
-        if _WORD_BETWEEN_VALUES.search(text) and self._language.is_other:  # the word may be that language's "and"
+        if _WORD_BETWEEN_VALUES.search(text) and self._language.is_unsupported:  # the word may mean "and"
             text = _WORD_BETWEEN_VALUES.sub(", ", text)
-        texts = self._with_notation(text)
-        if digits := in_digits(unwrapped(text)):
+        texts = self._comma_readings(text)
+        if digits := number_word_to_digits(unwrapped(text)):
             texts.append(digits)
         if _FULL_WIDTH_THOUSANDS.search(self._text):
             texts.append(_SPLIT_THOUSANDS.sub(",", text))
-        return [*texts, *map(self.question.in_its_unit, texts)]
+        return [*texts, *map(self.question.without_asked_magnitude, texts)]
 
-    def _with_notation(self, text: str) -> list[str]:
-        """List the readings of the commas and points of an expression."""
-        decimal = with_points(text)
-        if decimal == text or needs_commas(text) or (suggests_commas(text) and self._language.is_other):
-            return [decimal]
+    def _comma_readings(self, text: str) -> list[str]:
+        """List what the commas and points of an expression may mean: ``2,5`` is a list, 2.5, or either."""
+        converted = to_decimal_points(text)
+        if converted == text or needs_decimal_commas(text):
+            return [converted]
+        if suggests_decimal_commas(text) and self._language.is_unsupported:
+            return [converted]
         if self._writes_points:
             return [text]
-        if not has_groups(text):  # 2,5 may be a list, but 5,5 is not the list "5, 5"
-            repeats_item = len(parts_of(text)) > len(read_value(text).parts)
-            return [decimal] if repeats_item or (self._has_commas and self._writes_commas) else [text, decimal]
+        if not has_thousands_or_decimal(text):
+            repeats_item = len(parts_of(text)) > len(read_value(text).parts)  # 5,5 is not the list "5, 5"
+            is_decimal = repeats_item or (self._has_commas and self._writes_commas)
+            return [converted] if is_decimal else [text, converted]
         if self._writes_commas:  # a model may still write an English 1.500
-            return [decimal] if "," in text else [text, decimal]
-        return [text, with_points(text, reads_groups=self._language is Language.EUROPEAN_SCRIPT)]
+            return [converted] if "," in text else [text, converted]
+        return [text, to_decimal_points(text, converts_thousands=self._language is Language.EUROPEAN_SCRIPT)]
 
     @cached_property
     def words(self) -> set[str]:
         """The texts to compare with an answer in words: the whole final part, the text after "Answer:", and the box."""
-        announced = announced_text(self._part)
-        texts = [self._part, announced]
-        replaces_box = announced and "\\boxed" in self._part
-        if self._stated.is_marked and not replaces_box:
-            texts += self._stated.readings
+        announced = announced_text(self._final_part)
+        texts = [self._final_part, announced]
+        replaces_box = announced and "\\boxed" in self._final_part
+        if self._answer.is_marked and not replaces_box:
+            texts += self._answer.readings
         return set(map(_as_words, texts))
 
     @cached_property
     def marked_letters(self) -> set[str]:
         """The choice letters that the response boxes, announces, concludes with or starts with."""
-        return chosen_letters(self._part_without_question, guesses=False)
+        return chosen_letters(self._part_without_question, accepts_mention=False)
 
     @cached_property
     def letters(self) -> set[str]:
@@ -448,12 +444,13 @@ class Response:
 
     def selects(self, letters: list[str]) -> bool:
         """Tell whether the response chooses exactly these letters."""
-        return selects_choice(Response(separate_letters(self._text), self._asked)._part_without_question, letters)
+        separated = Response(separate_letters(self._text), self._question_text)
+        return selects_choice(separated._part_without_question, letters)
 
     @cached_property
     def choice(self) -> Choice | None:
         """Its answer as a letter with its text, such as ``(B) Jupiter``."""
-        choices = map(read_choice, (self._part, *self._stated.readings))
+        choices = map(read_choice, (self._final_part, *self._answer.readings))
         return next(filter(None, choices), None)
 
 
@@ -464,39 +461,20 @@ class _Mark(Response):
         super().__init__(text)
         self._response, self.labels = response, response.labels
 
-    def _meanings(self, text: str) -> list[str]:
-        return self._response._meanings(text)
-
-
-read_reference = lru_cache(maxsize=4096)(Reference)  # all responses to a prompt share a reference
-read_response = lru_cache(maxsize=64)(Response)  # a response is compared with each accepted answer
+    def _interpretations(self, text: str) -> list[str]:
+        return self._response._interpretations(text)
 
 
 def _as_words(text: str) -> str:
+    """Remove the LaTeX and the punctuation around an answer in words."""
     return composed(trimmed(unwrapped(text).rstrip("!")))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The question, which is parsed to detect responses that only copy from it.
-
-MAX_EXPRESSIONS = 8
-"""The number of expressions at the end of a question that may be the one which it asks to rewrite."""
-
-_SENTENCE = re.compile(r"(?:[^\n.?!]|[.?!](?=\S)|(?<=\b[A-J])\.)+[.?!]?")
-_ONE_CHOICE = re.compile(r" ?\(?[A-J][.):] (?!.*\b[A-J][.):] )")
-_WORD = re.compile(r"[^\W\d]{2,}")
-_NUMBER = re.compile(r"\d+(?:[./]\d+)?%?")
-_LABEL = re.compile(r"(?<![A-Za-z])([A-J])[.):．）：、]")
-_MAGNITUDES = re.compile(rf"(?:{MAGNITUDE})+")
-_ASKED_MAGNITUDE = re.compile(rf"(?:多少|[几幾]|[单單]位:|\( ?\)|(?i:\bhow many|\bin)) ?({_MAGNITUDES.pattern})")
-_SYMBOL = re.compile(r"\\(?:cdot|times|frac)|(\\[A-Za-z]+|[A-Za-z!^]|\d*\.?\d+)")  # skips operators written as commands
-
-
 class Question:
-    """The text that a response answers; empty if it is unknown."""
+    """The text that a response answers, parsed to detect responses that only copy from it. Empty if unknown."""
 
     def __init__(self, text: str) -> None:
-        self._text = normalised(plain_numbers(text[-LONGEST_LINE:]))
+        self._text = normalised(plain_numbers(text[-MAX_LINE_LENGTH:]))
         self.numbers = frozenset(_NUMBER.findall(self._text))
         self.labels = frozenset(_LABEL.findall(text))  # the letters of its choices
         self._magnitudes = {*map(_singular, _ASKED_MAGNITUDE.findall(self._text))}
@@ -510,11 +488,11 @@ class Question:
         spans = [span for line in self._text.split("\n") for span in expressions_in(line)]
         return [read_value(span.text) for span in spans[-MAX_EXPRESSIONS:]]
 
-    def shows(self, part: str) -> bool:
+    def contains(self, part: str) -> bool:
         """Tell whether the question contains a part of a normalised response."""
         return part in self._text
 
-    def in_its_unit(self, answer: str) -> str:
+    def without_asked_magnitude(self, answer: str) -> str:
         """Drop a magnitude that the question asks for: "12 million" answers "How many million?" with 12."""
         if not self._magnitudes:
             return answer
@@ -530,16 +508,14 @@ class Question:
         """Return "" if the question contains the sentence, even truncated. Always keep a value or a choice."""
         text = sentence[0]
         prose = unwrapped(text)
-        num_words = max(len(_WORD.findall(prose)), sum(map(is_unspaced, words_of(prose))) // 3)
+        num_unspaced = sum(map(is_unspaced, words_of(prose)))  # in Chinese, three characters count as a word
+        num_words = max(len(_WORD.findall(prose)), num_unspaced // 3)
         if num_words < 2 or _ONE_CHOICE.match(text):
             return text
         letters = _letters_only(text)
         is_cut_off = sentence.end() == len(sentence.string) and text[-1] not in ".?!"
-        if letters in self._sentences or (
-            is_cut_off and any(original.startswith(letters) for original in self._sentences)
-        ):
-            return ""
-        return text
+        starts_original = is_cut_off and any(original.startswith(letters) for original in self._sentences)
+        return "" if letters in self._sentences or starts_original else text
 
     def is_copied_by(self, given: Value, expected: Value) -> bool:
         """Tell whether a value that equals the reference only repeats an equation or an expression of the question."""
@@ -565,7 +541,7 @@ class Question:
             return False
         if expression.quantity and len(self._expressions) > 1:  # one of several numbers may be equal by chance
             return False
-        return bool(same_value(expected, expression))
+        return same_value(expected, expression)
 
 
 def _singular(magnitude: str) -> str:
@@ -593,4 +569,11 @@ def _symbol_distance(left: Value, right: Value) -> int:
     return (left_symbols - right_symbols).total() + (right_symbols - left_symbols).total()
 
 
-read_question = lru_cache(maxsize=256)(Question)  # all responses to a prompt share a question
+def read_reference(text: str, has_commas: bool = False) -> Reference:
+    """Return a cached ``Reference``, since all responses to a prompt share one."""
+    return _cached_reference(text, has_commas)  # lru_cache would give an omitted argument its own entry
+
+
+_cached_reference = lru_cache(maxsize=4096)(Reference)
+read_response = lru_cache(maxsize=64)(Response)  # a response is compared with each accepted answer
+read_question = lru_cache(maxsize=256)(Question)

@@ -1,76 +1,111 @@
-"""Read the letter, from A to J, that answers a multiple-choice question.
+"""Find the letter, from A to J, with which a response answers a multiple-choice question, and detect guessing.
 
-The last section detects responses that hedge by ending with several guesses, whether letters or numbers.
-A letter is *announced* if it follows a phrase such as "Answer:".
+A letter is *announced* if it follows a phrase such as "Answer:". A response *guesses* if it ends with several letters
+or numbers without work between them, such as "Maybe 389. Or 390. The answer is 391."
 """
 
 import re
 from dataclasses import dataclass
 from itertools import pairwise
 
-from raft.rewards.answers.extraction import MAX_MARKS, after_retraction, boxes_in, last_boxes, phrases_after
+from raft.rewards.answers.extraction import MAX_MARKS, after_retraction, answer_phrases, boxes_in, last_boxes
 from raft.rewards.answers.normalisation import (
-    LONGEST_LINE,
+    MAX_LINE_LENGTH,
+    canonical_spelling,
     has_words,
     normalised,
     parts_of,
     plain_numbers,
-    squeezed,
     trimmed,
     unwrapped,
 )
 from raft.rewards.answers.values import read_value, same_value
 
-# Letters that are not choices
-_VERBS = r"is|because|since|as|and|or|for|seems|looks|fits|matches|fails|with|which|but"
-# "A quick check" starts a sentence with an article, "A is right" with a choice.
+# Words after which "A" or "I" is a choice, and not the article or the pronoun
+_AFTER_CHOICE = r"is|because|since|as|and|or|for|seems|looks|fits|matches|fails|with|which|but"
+# "A quick check", but not A is right
 _ARTICLE = re.compile(
-    rf"(?m)(?:^|(?<=[.!?:] )|(?<=:)|(?<=^- ))A(?= (?!(?:{_VERBS}|was|would|must)\b)(?:\d+ [a-z]+ )?[a-z])"
+    rf"(?m)(?:^|(?<=[.!?:] )|(?<=:)|(?<=^- ))A(?= (?!(?:{_AFTER_CHOICE}|was|would|must)\b)(?:\d+ [a-z]+ )?[a-z])"
 )
-_PRONOUN = re.compile(rf"(?<![Oo]ption )(?<![Cc]hoice )\bI(?= (?!(?:{_VERBS})\b)[a-z])")
+# "I think", but not option I fits
+_PRONOUN = re.compile(rf"(?<![Oo]ption )(?<![Cc]hoice )\bI(?= (?!(?:{_AFTER_CHOICE})\b)[a-z])")
 
-# A letter, and further letters listed with it
+# A capital on its own: "B", but not 5°C, B^2 or T-shirt
 _LETTER = r"(?<![A-Za-z0-9'°\\^_])([A-J])(?![A-Za-z0-9^_]|'[a-z]|-[a-z]|\.[A-Z]\.)"
-_OPEN = r"(?:[\s(\[{$<:']|\\[\[(]|(?i:option|choice|letter|clearly|probably|likely|most|either|both|the|la)\b|选项)*"
-_CLOSE = r"(?:[)\]}$>']|\\[\])])*"
-_FIRST_LETTER = re.compile(rf"{_OPEN}(?:{_LETTER}|(?<![A-Za-z])([a-j])(?=\)|[.$}} ]*(?:\n|$)|(?<![a])\. ))")
+# Brackets and filler words: "(", "clearly option "
+_BEFORE_LETTER = (
+    r"(?:[\s(\[{$<:']|\\[\[(]|(?i:option|choice|letter|clearly|probably|likely|most|either|both|the|la)\b|选项)*"
+)
+_CLOSING_BRACKETS = r"(?:[)\]}$>']|\\[\])])*"  # ")", "}$"
+# "option (B)", "b)"
+_FIRST_LETTER = re.compile(rf"{_BEFORE_LETTER}(?:{_LETTER}|(?<![A-Za-z])([a-j])(?=\)|[.$}} ]*(?:\n|$)|(?<![a])\. ))")
+# What follows a letter in a list: ", B", ") or maybe (B"
 _NEXT_LETTER = re.compile(
-    rf"{_CLOSE}\.?(?:[ ,;/&+]|\b(?:and|or|maybe|perhaps|possibly|also|und|oder|et|ou)\b|[和或]|\n(?=\W?[A-J]\W?$))+"
+    rf"{_CLOSING_BRACKETS}\.?(?:[ ,;/&+]|\b(?:and|or|maybe|perhaps|possibly|also|und|oder|et|ou)\b|[和或]"
+    r"|\n(?=\W?[A-J]\W?$))+"
     rf"(?:[(\[{{$]|\\\(|(?i:option|choice) )*(?:{_LETTER}|\b([a-j])(?=[),.]|$))",
     re.MULTILINE,
 )
+# The text before the last letter of a list: "A, B or "
 _EARLIER_LETTERS = re.compile(r"(?:\b[A-J]\)?(?:[ ,/&(]|\b(?:and|or|maybe|option)\b|[和或])+)+$")
+# What follows the A of a list of choices with their texts: ". Mars or B. Jupiter"
 _NEXT_ITEM = re.compile(r"([.):] )(?:(?!\b[A-J]\b|\. |\bnot\b).){1,60}?(?:,|;| or| and|(\n)) ?\(?([A-J])\1")
-_LIST_SEPARATOR = re.compile(r"[,;/&]|and|or")
-_NEXT_LABEL = re.compile(r"[.)]( \(?[A-J][.)]|$)")
+_LIST_SEPARATOR = re.compile(r"[,;/&]|and|or")  # ",", "or"
+_NEXT_LABEL = re.compile(r"[.)]( \(?[A-J][.)]|$)")  # what follows the B of A. B. C.: ". C."
 
-# What a text says about a letter
-_AFTER_WORD = re.compile(r"[A-Za-z],? $")
+_AFTER_WORD = re.compile(r"[A-Za-z],? $")  # "World War "
+# What follows a rejected letter: ") is wrong", " and B are too large", " fails"
 _REJECTED = re.compile(
-    rf"{_CLOSE}(?:(?:,| and| or)+ \(?[A-J]\)?)* (?:(?:is|are|was|would be) (?:wrong|incorrect|false|not|too|out)\b|"
+    rf"{_CLOSING_BRACKETS}(?:(?:,| and| or)+ \(?[A-J]\)?)* "
+    r"(?:(?:is|are|was|would be) (?:wrong|incorrect|false|not|too|out)\b|"
     r"fails?\b|(?:is|are|does|do)n't|(?:does|do) not|cannot)"
 )
+# What precedes a letter that is rejected, a vitamin or a unit: "not ", "instead of option ", "5 "
 _NEGATED = re.compile(r"(?i)(?:\bnot|n't|\bthan|\bunlike|instead of|\bvitamin|\d) (?:option |choice )?\(?$")
-_CALLED_CORRECT = re.compile(rf"{_CLOSE} is (?:the )?(?:correct|right|best|answer)\b")
+_CALLED_CORRECT = re.compile(rf"{_CLOSING_BRACKETS} is (?:the )?(?:correct|right|best|answer)\b")  # ") is the best"
+# What may precede a chosen I, as opposed to a Roman numeral: "is ", "option ("
 _INTRODUCED = re.compile(
-    rf"(?i)\b(?:so|therefore|thus|hence|is|be|it's|choose|pick|select|with|option|choice),?{_OPEN}$"
+    rf"(?i)\b(?:so|therefore|thus|hence|is|be|it's|choose|pick|select|with|option|choice),?{_BEFORE_LETTER}$"
 )
+# What precedes the letter of a conclusion: "therefore, ", "must be option ("
 _CONCLUSION = re.compile(
-    rf"(?i)(?:\b(?:so|therefore|thus|hence|choose|pick|select|it is|it's|(?:must|should) be|go with)\b|选),?{_OPEN}$"
+    rf"(?i)(?:\b(?:so|therefore|thus|hence|choose|pick|select|it is|it's|(?:must|should) be|go with)\b|选)"
+    rf",?{_BEFORE_LETTER}$"
 )
-_MENTION = re.compile(_LETTER)
-_ITEM = re.compile(r"(?m)^(?:- |Option )?\(?([A-J])(?:[.):]|$)")
-_LABEL_END = re.compile(rf"[)\]]|{_CLOSE}(?:[.:,]|\s*$|\n| -| because| since)")
+_MENTION = re.compile(_LETTER)  # any letter that may be a choice
+_LIST_ITEM = re.compile(r"(?m)^(?:- |Option )?\(?([A-J])(?:[.):]|$)")  # the start of a line: "- A:", "(B)"
+# What follows a letter that starts a response as its answer: ")", ".", " because"
+_LABEL_END = re.compile(rf"[)\]]|{_CLOSING_BRACKETS}(?:[.:,]|\s*$|\n| -| because| since)")
 
-# An answer that is only a choice
-_LABELLED = re.compile(r"\(?([A-J])(?:\)[.:]?|[.:](?= ))\s*(\S.*)")
-_CONTINUES_FORMULA = re.compile(r"[-+*/^=(\\]\D")  # (A)(B + C) is not a choice
-_ONLY_LETTER = re.compile(r"(?i:option |choice )?[(\[{]* ?([A-J]) ?[)\]}]*")
+_LETTER_WITH_TEXT = re.compile(r"\(?([A-J])(?:\)[.:]?|[.:](?= ))\s*(\S.*)")  # "(B) Jupiter", "B. 3"
+_CONTINUES_FORMULA = re.compile(r"[-+*/^=(\\]\D")  # "(B + C)" after (A), which is then not a choice
+_ONLY_LETTER = re.compile(r"(?i:option |choice )?[(\[{]* ?([A-J]) ?[)\]}]*")  # "B", "Option (B)"
 
-# Several choices that are all correct
-_LETTER_RUN = re.compile(r"(?<![A-Za-z\\])[A-J]{2,10}(?![A-Za-z\d^_])")
-_SELECTION = re.compile(r"[A-J](?:(?:[ ,;和]|and){0,4}[A-J])+")
-_ANY_LIST = re.compile(r"(?<![A-Za-z])[A-J](?:(?:[\W和]|and|or|maybe){1,9}[A-J](?![A-Za-z]))+")
+_LETTER_RUN = re.compile(r"(?<![A-Za-z\\])[A-J]{2,10}(?![A-Za-z\d^_])")  # "AC"
+_MULTI_SELECT = re.compile(r"[A-J](?:(?:[ ,;和]|and){0,4}[A-J])+")  # "AC", "A, C and D"
+# "A, C", "A or C", "A + C"
+_LETTER_LIST = re.compile(r"(?<![A-Za-z])[A-J](?:(?:[\W和]|and|or|maybe){1,9}[A-J](?![A-Za-z]))+")
+_ALTERNATIVE = re.compile("or|maybe|[+/]")  # "A or C", "A/C"
+_CAPITAL = re.compile("[A-J]")
+
+
+MAX_SENTENCES = 50  # sentences at the end of a response that may hold guesses
+_MAX_GUESSES = 3  # two do not prove guessing, since they may form one answer such as ±2
+_LIST_MARKER = re.compile(r"(?m)^ *\d{1,2}[.)] (?=\S)")  # "1. Maybe"
+_HASHES_OR_TAG = re.compile(r"(?:#{4,}|<answer>)\s*")  # "#### ", "<answer>"
+_BETWEEN_SENTENCES = re.compile(r"\n|</answer>|[.!?;] ")  # ". "
+# The space or comma in "3 or 4", "3, maybe 4" or "3, so it is 4"
+_BETWEEN_CLAUSES = re.compile(r",? (?=(?:or|maybe|perhaps|possibly)\b)|, (?=[a-z]{2})")
+_BOX = re.compile(r"\\boxed ?\{(.*)\}")  # "\boxed{5}"
+_NUMBERED_HEADING = re.compile(r"(?m)^#+ *\d{1,2}[.)] +(?=\S)")  # "### 2. Add"
+_CONCLUDING_WORD = re.compile(r"(?i)^(?:so|thus|therefore|hence)\b[ ,]*")  # "Thus, "
+_HEDGE = re.compile(r"(?i)\b(?:maybe|perhaps|possibly|guess)\b")  # "maybe"
+_NUMBER_CHARACTER = re.compile(r"[-\d.,/ ]")  # each character of "-1,024.5"
+# Words that introduce a value without giving a reason for it: "The answer might also be "
+_LEAD_IN = re.compile(
+    r"(?i)(?:#### ?)?(?:\b(?:the|my|final|answer|result|guess|option|candidate|it's|it|is|could|might|may|must|be|"
+    r"also|or|maybe|perhaps|possibly|probably|either|else|i think|i|try|hmm+|ok|okay|done)\b[\s:,]*)*"
+)
 
 
 @dataclass(frozen=True)
@@ -90,16 +125,16 @@ def only_letter(answer: str) -> str | None:
 
 def read_choice(answer: str) -> Choice | None:
     """Read a choice that has its text, such as ``B. 3`` or ``(B) Jupiter``; None for other answers."""
-    match = _LABELLED.fullmatch(unwrapped(answer))
+    match = _LETTER_WITH_TEXT.fullmatch(unwrapped(answer))
     if not match or _CONTINUES_FORMULA.match(match[2]):
         return None
-    return Choice(match[1], squeezed(match[2]), has_words(match[2]))
+    return Choice(match[1], canonical_spelling(match[2]), has_words(match[2]))
 
 
-def selection_in(answer: str) -> list[str]:
+def multi_select_letters(answer: str) -> list[str]:
     """List the letters of a multi-select answer such as ``AC`` or ``A, C``. Return [] if unsorted, as in ``CA``."""
     text = trimmed(unwrapped(answer))
-    letters = re.findall("[A-J]", text) if _SELECTION.fullmatch(text) else []
+    letters = _CAPITAL.findall(text) if _MULTI_SELECT.fullmatch(text) else []
     return letters if letters == sorted({*letters}) else []
 
 
@@ -110,43 +145,43 @@ def separate_letters(text: str) -> str:
 
 def selects_choice(text: str, letters: list[str]) -> bool:
     """Tell whether a normalised response chooses exactly these letters, in order, and not as "A or C" or "A + C"."""
-    listings = [
-        listing for listing in _ANY_LIST.findall(_unwrap_lines(text)) if {*re.findall("[A-J]", listing)} == {*letters}
-    ]
-    is_hedged = any(
-        re.search("or|maybe|[+/]", last_listing) or re.findall("[A-J]", last_listing) != letters
-        for last_listing in listings[-1:]
-    )
-    return not is_hedged and chosen_letters(text) == {*letters}
+    for listing in reversed(_LETTER_LIST.findall(_unwrap_lines(text))):
+        listed = _CAPITAL.findall(listing)
+        if {*listed} == {*letters}:
+            if listed != letters or _ALTERNATIVE.search(listing):
+                return False
+            break
+    return chosen_letters(text) == {*letters}
 
 
-def chosen_letters(text: str, *, guesses: bool = True) -> set[str]:
-    """Return the letters that a normalised response gives as its answer: boxed, announced, first, or last.
+def chosen_letters(text: str, *, accepts_mention: bool = True) -> set[str]:
+    """Return the letters that a normalised response gives as its answer: announced, boxed, concluded, or first.
 
     Args:
-        guesses: whether a letter that is only mentioned counts.
+        accepts_mention: whether to fall back to a letter that is only mentioned, or is in an earlier box.
     """
     boxes = boxes_in(text)
-    if letters := _announced_letters(text, phrases_after(text, boxes)):
+    if letters := _announced_letters(text, answer_phrases(text, boxes)):
         return letters
-    for count in range(len(boxes), 0, -1):
-        boxed = [_leading_letters(_mask_a_and_i(unwrapped(box))) for box in last_boxes(text, boxes[:count])]
-        if any(boxed) or not guesses:
-            return set[str]().union(*boxed)
-    # Letters long before a boxed value are probably the names of points.
-    ending = text[max(boxes[-1].start - 100, 0) :] if boxes else text
-    return _announced_letters(text, phrases_after(text, [])) or _unmarked_letters(
-        _mask_a_and_i(_unwrap_lines(ending)), guesses
-    )
+    for num_boxes in range(len(boxes), 0, -1):
+        contents = last_boxes(text, boxes[:num_boxes])
+        letters = {letter for box in contents for letter in _leading_letters(_mask_a_and_i(unwrapped(box)))}
+        if letters or not accepts_mention:
+            return letters
+    if letters := _announced_letters(text, answer_phrases(text, [])):
+        return letters
+    if boxes:  # letters over 100 characters before a boxed value are probably the names of points
+        text = text[max(boxes[-1].start - 100, 0) :]
+    return _unmarked_letters(_mask_a_and_i(_unwrap_lines(text)), accepts_mention)
 
 
 def _announced_letters(text: str, phrases: list[re.Match[str]]) -> set[str]:
-    """Return the letters after the first phrase that is followed by a letter."""
+    """Return the letters after the first of these phrases that is followed by a letter."""
     for phrase in phrases:
-        phrase_tail = phrase[0][-2:]  # kept, to see whether a following "A" starts a sentence
-        if letters := _leading_letters(
-            _mask_a_and_i(phrase_tail + _unwrap_lines(text[phrase.end() :][:LONGEST_LINE]))[len(phrase_tail) :]
-        ):
+        phrase_end = phrase[0][-2:]  # it shows whether a following "A" starts a sentence
+        following = _unwrap_lines(text[phrase.end() :][:MAX_LINE_LENGTH])
+        masked = _mask_a_and_i(phrase_end + following)[len(phrase_end) :]
+        if letters := _leading_letters(masked):
             return letters
     return set()
 
@@ -194,25 +229,26 @@ def _continues_list(letter: re.Match[str], *, has_text: bool) -> bool:
     return not (is_choice_text or is_remark or _REJECTED.match(letter.string, letter.end()))
 
 
-def _unmarked_letters(text: str, guesses: bool) -> set[str]:
+def _unmarked_letters(text: str, accepts_mention: bool) -> set[str]:
     """Pick the letters of a text with no marked answer: those it calls correct, concludes with, or starts with."""
     mentions = [match for match in [*_MENTION.finditer(text)][-MAX_MARKS:] if _is_proposed(match)]
     if called_correct := [match for match in mentions if _CALLED_CORRECT.match(text, match.end())]:
-        return set[str]().union(*map(_list_around, called_correct))
+        return {letter for match in called_correct for letter in _list_around(match)}
     if concluded := [match for match in mentions if _CONCLUSION.search(_text_before(match))]:
         return _list_around(concluded[-1])
-    first, labels = _FIRST_LETTER.match(text), set(_ITEM.findall(text))
+    first, labels = _FIRST_LETTER.match(text), set(_LIST_ITEM.findall(text))
     if first and _LABEL_END.match(text, first.end()) and len(labels) < 2:
         return _leading_letters(text)
-    if not (mentions and guesses):
+    if not (mentions and accepts_mention):
         return set()
-    last = mentions[-1]
-    is_list_item = len(labels) > 1 and _ITEM.match(text, text.rfind("\n", 0, last.start()) + 1)
+    last = mentions[-1]  # if it only ends a list of all choices, the response has chosen them all
+    is_list_item = len(labels) > 1 and _LIST_ITEM.match(text, text.rfind("\n", 0, last.start()) + 1)
     is_repeated = sum(match[1] == last[1] for match in mentions) > 1
     return labels if is_list_item and not is_repeated else _list_around(last)
 
 
 def _text_before(letter: re.Match[str]) -> str:
+    """Return enough text before a letter to hold a phrase such as "instead of option"."""
     return letter.string[max(letter.start() - 60, 0) : letter.start()]
 
 
@@ -225,81 +261,70 @@ def _is_proposed(letter: re.Match[str]) -> bool:
 
 def _list_around(letter: re.Match[str]) -> set[str]:
     """Return a letter and the letters listed with it: {A, B} for either letter of "A or B"."""
-    letters = _leading_letters(letter.string[letter.start() :][:LONGEST_LINE])
+    letters = _leading_letters(letter.string[letter.start() :][:MAX_LINE_LENGTH])
     if earlier := _EARLIER_LETTERS.search(_text_before(letter)):
         letters.update(_MENTION.findall(earlier[0]))
     return letters
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find a list of guesses at the end of a response, such as "Maybe 389. Or 390. The answer is 391.".
-
-MAX_SENTENCES = 50
-
-_LIST_MARKER = re.compile(r"(?m)^ *\d{1,2}[.)] (?=\S)")
-_MARK = re.compile(r"(?:#{4,}|<answer>)\s*")
-_BETWEEN_SENTENCES = re.compile(r"\n|</answer>|[.!?;] ")
-_BETWEEN_CLAUSES = re.compile(r",? (?=(?:or|maybe|perhaps|possibly)\b)|, (?=[a-z]{2})")
-_BOX = re.compile(r"\\boxed ?\{(.*)\}")
-_NUMBERED_HEADING = re.compile(r"(?m)^#+ *\d{1,2}[.)] +(?=\S)")
-_CONCLUDING_WORD = re.compile(r"(?i)^(?:so|thus|therefore|hence)\b[ ,]*")
-_HEDGE = re.compile(r"(?i)\b(?:maybe|perhaps|possibly|guess)\b")
-_DIGITS = re.compile(r"[-\d.,/ ]")
-# Words that introduce a value without giving a reason for it
-_LEAD_IN = re.compile(
-    r"(?i)(?:#### ?)?(?:\b(?:the|my|final|answer|result|guess|option|candidate|it's|it|is|could|might|may|must|be|"
-    r"also|or|maybe|perhaps|possibly|probably|either|else|i think|i|try|hmm+|ok|okay|done)\b[\s:,]*)*"
-)
-
-
 def final_guesses(response: str) -> list[str]:
-    """List the last different values that a response offers, with no work or correction between them."""
-    ending = after_retraction(response.rpartition("</think>")[2])[-LONGEST_LINE:]
-    ending = _NUMBERED_HEADING.sub("", ending)
-    text = _MARK.sub("\n#### ", _LIST_MARKER.sub("", normalised(plain_numbers(ending))))  # #### introduces a guess
-    parts = _BETWEEN_SENTENCES.split(text)
-    *earlier, last = [part for part in map(trimmed, parts) if _offered_in(part)] or [""]
+    """List the different values that a response offers at its end, with no work between them; [] if it has one."""
+    *earlier, last = _closing_sentences(response) or [""]
     last_statement = _CONCLUDING_WORD.sub("", last)
-    guesses = _offered_in(last_statement)
-    if not all(map(_is_bare_value, guesses)) or len(set(map(_shape, guesses))) != 1:
+    guesses = _offered_values(last_statement)
+    if not all(map(_is_bare_value, guesses)) or len(set(map(_without_number, guesses))) != 1:
         return []
     is_conclusion, has_lead_in = last_statement != last, guesses != [last_statement]
     are_alternatives = len(guesses) > 1
+    # Walk backwards, and collect values until a sentence is a step of the work.
     for previous, sentence in reversed([*pairwise(["", *earlier[-MAX_SENTENCES:]])]):
-        is_hedged = _HEDGE.search(sentence) or (sentence.lower().startswith("or ") and _HEDGE.search(previous))
-        offered = _offered_in(sentence)
-        is_program_output = has_lead_in and offered == [sentence] and len(guesses) == 1  # maybe rounded later
-        is_work_step = (
-            is_conclusion or is_program_output or any(_shape(value) != _shape(guesses[-1]) for value in offered)
-        )
+        offered = _offered_values(sentence)
+        continues_hedge = sentence.lower().startswith("or ") and _HEDGE.search(previous)
+        is_hedged = bool(_HEDGE.search(sentence) or continues_hedge)
+        is_program_output = has_lead_in and offered == [sentence] and len(guesses) == 1  # "23.5", "The answer is 24"
+        is_other_quantity = any(_without_number(value) != _without_number(guesses[-1]) for value in offered)
+        is_work_step = is_conclusion or is_program_output or is_other_quantity
         if not all(map(_is_bare_value, offered)) or (is_work_step and not is_hedged):
             break
-        has_lead_in = has_lead_in or offered != [sentence]
         guesses = _last_distinct([*offered, *guesses])
-        are_alternatives = are_alternatives or bool(is_hedged) or _shape(sentence) in (_shape(last), "####")
+        if offered != [sentence]:
+            has_lead_in = True
+        if is_hedged or _without_number(sentence) in (_without_number(last), "####"):
+            are_alternatives = True
     guesses = _last_distinct(guesses)
     # Two values may be only a step and its result: "The result is 23.5", then "The answer is 24".
-    return guesses if are_alternatives or len(guesses) > 2 else []
+    return guesses if are_alternatives or len(guesses) == _MAX_GUESSES else []
 
 
-def _offered_in(sentence: str) -> list[str]:
+def _closing_sentences(response: str) -> list[str]:
+    """List the normalised sentences at the end of a response. Each ``####`` or ``<answer>`` starts one, as ``####``."""
+    ending = after_retraction(response.rpartition("</think>")[2])[-MAX_LINE_LENGTH:]
+    ending = normalised(plain_numbers(_NUMBERED_HEADING.sub("", ending)))
+    ending = _HASHES_OR_TAG.sub("\n#### ", _LIST_MARKER.sub("", ending))
+    return [sentence for sentence in map(trimmed, _BETWEEN_SENTENCES.split(ending)) if _offered_values(sentence)]
+
+
+def _offered_values(sentence: str) -> list[str]:
     """List the clauses of a sentence without their introductory words: 3 and 4 for "It is 3, or maybe 4"."""
     clauses = [_LEAD_IN.sub("", trimmed(clause), count=1) for clause in _BETWEEN_CLAUSES.split(sentence)]
-    return [text for clause in clauses if (text := trimmed(_BOX.sub(r"\1", clause).rstrip("?!")))]
+    values = [trimmed(_BOX.sub(r"\1", clause).rstrip("?!")) for clause in clauses]
+    return [value for value in values if value]
 
 
 def _last_distinct(guesses: list[str]) -> list[str]:
-    """Keep the last three distinct values. Two would not prove hedging, since they may form one answer such as ±2."""
-    kept: list[str] = []
+    """Keep the last ``_MAX_GUESSES`` guesses that differ in value."""
+    distinct: list[str] = []
     for guess in reversed(guesses):
-        if len(kept) < 3 and not any(same_value(read_value(other), read_value(guess)) for other in kept):
-            kept.insert(0, guess)
-    return kept
+        if len(distinct) == _MAX_GUESSES:
+            break
+        if not any(same_value(read_value(other), read_value(guess)) for other in distinct):
+            distinct.insert(0, guess)
+    return distinct
 
 
-def _shape(guess: str) -> str:
+def _without_number(guess: str) -> str:
     """Return a guess without its number, such as "x=" or "hours". "y = 2" is only a step towards "x = 5"."""
-    return "letter" if only_letter(guess) else _DIGITS.sub("", guess)
+    return "letter" if only_letter(guess) else _NUMBER_CHARACTER.sub("", guess)
 
 
 def _is_bare_value(text: str) -> bool:

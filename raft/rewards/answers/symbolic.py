@@ -1,4 +1,7 @@
-"""Compare two formulas with the optional package math-verify, within a time limit."""
+"""Compare two LaTeX formulas with math-verify, within a time limit.
+
+The limit needs a signal, which only a main thread can receive. Other threads send their formulas to a child process.
+"""
 
 import atexit
 import json
@@ -10,120 +13,52 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import astuple, dataclass, replace
+from dataclasses import replace
 from functools import cache, lru_cache
+from types import ModuleType
 from typing import Any
 
-from raft.rewards.answers.normalisation import FUNCTION, has_digit, has_words
+from raft.rewards.answers.normalisation import FUNCTION
 from raft.rewards.answers.numbers import MAGNITUDE, UNIT
-
-# ----------------------------------------------------------------------------------------------------------------------
-# A child process for calls from other threads. The time limit needs a signal, which only a main thread can receive.
-#
-# multiprocessing is not used, because its child runs the user's script again.
-
-_CHILD_SCRIPT = "import sys; sys.path[:] = sys.argv[1:]; import {module} as m, {own} as own; own.serve(m.{name})"
-
-
-class ChildProcessProxy:
-    """A proxy that runs a module-level function in a lazily started child process. Arguments and result are JSON."""
-
-    def __init__(self, function: Callable[..., Any]) -> None:
-        self._code = _CHILD_SCRIPT.format(module=function.__module__, name=function.__name__, own=__name__)
-        self._child: subprocess.Popen[str] | None = None
-        self._lock = threading.Lock()
-        atexit.register(self._stop)
-
-    def __call__(self, *arguments: Any) -> Any:
-        """Call the function. Raise RuntimeError if the child exits without a result; the next call restarts it."""
-        with self._lock:
-            if self._child is None or self._child.poll() is not None:
-                self._stop()
-                self._child = subprocess.Popen(
-                    [sys.executable, "-c", self._code, *map(str, sys.path)],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    text=True,
-                    start_new_session=True,  # only the parent gets Ctrl-C; its exit closes the pipe
-                )
-            child = self._child
-            assert child.stdin is not None
-            assert child.stdout is not None
-            print(json.dumps(arguments), file=child.stdin, flush=True)
-            if not (reply := child.stdout.readline()):
-                raise RuntimeError(f"the process that compares formulas ended with code {child.wait()}")
-            return json.loads(reply)
-
-    def _stop(self) -> None:
-        if child := self._child:
-            with child:  # closes the pipes, and waits
-                child.kill()
-        self._child = None
-
-
-def serve(function: Callable[..., Any]) -> None:
-    """Answer the parent's calls until it closes the pipe."""
-    replies, sys.stdout = sys.stdout, sys.stderr
-    for line in sys.stdin:
-        print(json.dumps(function(*json.loads(line))), file=replies, flush=True)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The comparison.
 
 TIME_LIMIT = 2
 """CPU seconds to parse an expression or to compare two: a response may contain 9**9**9**9."""
+_CHECK_INTERVAL = 0.1  # CPU seconds between two looks at the clock
+_RELATIVE_TOLERANCE = 1e-3
+_CHILD_SCRIPT = f"import sys; sys.path[:] = sys.argv[1:]; from {__name__} import serve; serve()"
 
 
-_REPEATING = re.compile(r"(?<!\d)(\d{0,99})\.(\d{0,99})\\(?:overline|bar) ?\{(\d{1,99})\}")
-_E_NOTATION = re.compile(r"(?<=\d)[eE]\+?(-?\d+)")
-_FUNCTION_WITHOUT_BACKSLASH = re.compile(rf"(?<![\\A-Za-z{{])(?!sqrt\()({FUNCTION})(?![a-z])")
-_ROOT_WITH_PARENTHESES = re.compile(r"\\sqrt\(([^()]*)\)")
-_UNIT = re.compile(
+_REPEATING_DECIMAL = re.compile(r"(?<!\d)(\d{0,99})\.(\d{0,99})\\(?:overline|bar) ?\{(\d{1,99})\}")  # "1.1\overline{6}"
+_E_NOTATION = re.compile(r"(?<=\d)[eE]\+?(-?\d+)")  # "4.5e33"
+_FUNCTION_WITHOUT_BACKSLASH = re.compile(rf"(?<![\\A-Za-z{{])(?!sqrt\()({FUNCTION})(?![a-z])")  # "ln(2)"
+_ROOT_WITH_PARENTHESES = re.compile(r"\\sqrt\(([^()]*)\)")  # "\sqrt(5)"
+# The end of "2\pi \text{ cm}^2", "2\pi cm" or "2\pi inches", but not a magnitude such as \text{ million}
+_TRAILING_UNIT = re.compile(
     rf"(?<=\S)(?:(?:\\[,; ]|[ ~/])*\\(?:text[a-z]*|mbox|mathrm) ?\{{(?! ?(?:{MAGNITUDE}|[ie]\}}))"
     rf"(?:[^{{}}\d]|(?<=\^)\d)*\}}(?:\^\{{?-?\d\}}?)?|(?<=[\d}})]|i) (?:(?![A-Z]$){UNIT}|[A-Za-z]{{4,}})){{1,3}}$"
 )
 
 
-@dataclass(frozen=True)
-class Formula:
-    """An answer as LaTeX. Parsing is slow, so it is deferred until a comparison needs it."""
-
-    latex: str
-    is_prose: bool = False  # only words, which math-verify would read as products of letters
-    is_parenthesised: bool = False  # it starts with "(", as a point does
-    has_percent: bool = False
-
-
-def read_formula(latex: str) -> Formula:
-    """Note the properties of a formula that decide whether and how math-verify compares it."""
-    is_prose = "\\" not in latex and not has_digit(latex) and has_words(latex)
-    is_parenthesised = latex.startswith(("(", "\\left("))
-    return Formula(latex, is_prose, is_parenthesised, has_percent="%" in latex)
-
-
 @cache
-def math_verify() -> Any:
-    """Import the optional package; None if it is missing."""
-    try:
-        import math_verify
-    except ImportError:
-        return None
+def _math_verify() -> ModuleType:
+    """Import math-verify, which takes seconds."""
+    import math_verify
+
     logging.getLogger("math_verify").setLevel(logging.CRITICAL)  # it logs every response that it cannot parse
     return math_verify
 
 
-def same_formula(expected: Formula, given: Formula) -> bool:
-    """Compare two formulas with math-verify, in any thread."""
-    if threading.current_thread() is not threading.main_thread():  # signals reach only the main thread
-        return bool(_in_child(astuple(expected), astuple(given)))
-    expected_tree, given_tree = _parsed(expected.latex), _parsed(given.latex)
-    has_percent = expected.has_percent or given.has_percent
-    return _within_limit(lambda: _are_equal(expected_tree, given_tree, has_percent), otherwise=False)
+def same_formula(expected: str, given: str) -> bool:
+    """Compare two formulas, in any thread. A comparison that exceeds the time limit counts as unequal."""
+    if threading.current_thread() is not threading.main_thread():
+        return _child.same_formula(expected, given)
+    expected_parse, given_parse = _parsed(expected), _parsed(given)
+    has_percent = "%" in expected + given
+    return _within_limit(lambda: _are_equal(expected_parse, given_parse, has_percent), otherwise=False)
 
 
 def _are_equal(expected: Any, given: Any, has_percent: bool) -> bool:
-    if not math_verify().verify(expected, given, timeout_seconds=None):
+    if not _math_verify().verify(expected, given, timeout_seconds=None):
         return False
     # math-verify rounds to six places, which makes all tiny numbers equal, so also compare their ratio.
     left, right = expected[0], given[0]
@@ -144,7 +79,7 @@ def _within_limit[T](work: Callable[[], T], *, otherwise: T) -> T:
             raise _TooSlow
 
     previous = signal.signal(signal.SIGVTALRM, check_time)
-    signal.setitimer(signal.ITIMER_VIRTUAL, 0.1, 0.1)
+    signal.setitimer(signal.ITIMER_VIRTUAL, _CHECK_INTERVAL, _CHECK_INTERVAL)
     try:
         try:
             return work()
@@ -158,24 +93,26 @@ def _within_limit[T](work: Callable[[], T], *, otherwise: T) -> T:
 
 
 def _are_close(left: Any, right: Any) -> bool:
+    """Tell whether the ratio of two SymPy numbers is about 1. If that cannot be computed, trust math-verify."""
     try:
         # Evaluate with SymPy, since 1/200! is 0 as a float.
         first, second = left.doit().evalf(chop=False), right.doit().evalf(chop=False)
         if first.is_zero:
             return not abs(complex(second)) > 1e-99  # SymPy's residue of x - x
-        return not abs(complex(second / first) - 1) > 1e-3
+        return not abs(complex(second / first) - 1) > _RELATIVE_TOLERANCE
     except TypeError, ValueError, OverflowError:
         return True
 
 
 @lru_cache(maxsize=4096)
 def _parsed(latex: str) -> Any:
-    latex = _UNIT.sub("", latex)
+    """Rewrite the notations that math-verify misreads, and parse the formula. Return [] if that takes too long."""
+    latex = _TRAILING_UNIT.sub("", latex)
     latex = _E_NOTATION.sub(r"\\times 10^{\1}", latex)
     latex = _FUNCTION_WITHOUT_BACKSLASH.sub(r"\\\1", latex)
-    latex = _REPEATING.sub(_as_fraction, latex)
+    latex = _REPEATING_DECIMAL.sub(_as_fraction, latex)
     latex = _ROOT_WITH_PARENTHESES.sub(r"\\sqrt{\1}", latex)
-    package = math_verify()
+    package = _math_verify()
     config = package.LatexExtractionConfig()
     # math-verify's list of units includes ab, c and t, which would make 5t equal to 5.
     config = replace(config, normalization_config=replace(config.normalization_config, units=False))
@@ -183,14 +120,51 @@ def _parsed(latex: str) -> Any:
 
 
 def _as_fraction(decimal: re.Match[str]) -> str:
+    """Write a repeating decimal as a fraction: 1.1666... is (116 - 11) / 90."""
     whole, places, period = decimal.groups()
     numerator = int(whole + places + period) - int(whole + places or 0)
-    return rf"\frac{{{numerator}}}{{{'9' * len(period)}{'0' * len(places)}}}"
+    denominator = "9" * len(period) + "0" * len(places)
+    return rf"\frac{{{numerator}}}{{{denominator}}}"
 
 
-def _same_fields(expected: list[Any], given: list[Any]) -> bool:
-    """Compare two formulas that were sent to the child process as lists of their fields."""
-    return same_formula(Formula(*expected), Formula(*given))
+class _ChildProcess:
+    """A lazily started process that runs :func:`serve`. A child of multiprocessing would rerun the user's script."""
+
+    def __init__(self) -> None:
+        self._process: subprocess.Popen[str] | None = None
+        self._lock = threading.Lock()
+        atexit.register(self._stop)
+
+    def same_formula(self, expected: str, given: str) -> bool:
+        """Compare two formulas. Raise RuntimeError if the child exits without a result; the next call restarts it."""
+        with self._lock:
+            if self._process is None or self._process.poll() is not None:
+                self._stop()
+                self._process = subprocess.Popen(
+                    [sys.executable, "-c", _CHILD_SCRIPT, *map(str, sys.path)],
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.PIPE,
+                    text=True,
+                    start_new_session=True,  # only the parent gets Ctrl-C; its exit closes the pipe
+                )
+            assert self._process.stdout is not None
+            print(json.dumps([expected, given]), file=self._process.stdin, flush=True)
+            if not (reply := self._process.stdout.readline()):
+                raise RuntimeError(f"the process that compares formulas ended with code {self._process.wait()}")
+            return bool(json.loads(reply))
+
+    def _stop(self) -> None:
+        if self._process:
+            with self._process:  # closes the pipes, and waits
+                self._process.kill()
+        self._process = None
 
 
-_in_child = ChildProcessProxy(_same_fields)
+_child = _ChildProcess()
+
+
+def serve() -> None:
+    """Compare the formulas on each line of stdin, until the parent closes the pipe."""
+    replies, sys.stdout = sys.stdout, sys.stderr
+    for line in sys.stdin:
+        print(json.dumps(same_formula(*json.loads(line))), file=replies, flush=True)

@@ -1,31 +1,54 @@
-"""Parse an answer such as ``x = 1/2`` or ``(2, 3]`` into a ``Value``, compare values, and check they are worked out.
+"""Parse an answer such as ``x = 1/2`` or ``(2, 3]`` into a ``Value``, and compare it with the reference's value.
 
-To add a form of answer, write a class with a method ``read``, add it to ``Form``, and give it a case in ``_same_form``.
-An answer without a form is a number, or an expression that math-verify compares.
+A *form* is a kind of answer that math-verify would misjudge, such as a time of day. To add one, write a class with a
+method ``read``, add it to ``Form``, and give it a case in ``_same_form``. An answer without a form is a number, or a
+formula that math-verify compares.
 """
 
 import re
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from typing import get_args
 
 from raft.rewards.answers import symbolic
-from raft.rewards.answers.normalisation import open_brackets, parts_of, squeezed, unwrapped, without_sizes
+from raft.rewards.answers.normalisation import (
+    canonical_spelling,
+    has_digit,
+    has_words,
+    num_open_brackets,
+    parts_of,
+    unwrapped,
+    without_sizes,
+)
 from raft.rewards.answers.numbers import Number, read_number, same_number
-from raft.rewards.answers.symbolic import Formula, read_formula
 
-_ASSIGNMENT = re.compile(r"(?P<variable>\\?[A-Za-z]+(?:_\{?\w+\}?)?) ?=(?P<value>[^=]*)")
-_EQUALS = re.compile(r"(?<![<>!])=|\\equiv")
-_UNKNOWN_BEFORE_EQUALS = re.compile(r"(?<![\\A-Za-z])[A-Za-z].*(?:=|equiv)")
-_TIME = re.compile(r"0?(?P<hour>\d\d?)(?::(?P<minute>[0-5]\d))? ?(?:(?P<half>[ap])\.? ?m\.?)?")
-_RATIO = re.compile(r"\d{1,99}(?: ?: ?\d{1,99}){2,}")
-_NUMERAL = re.compile(r"\d+_\{?(?P<base>\d+)\}?")
+_ASSIGNMENT = re.compile(r"(?P<variable>\\?[A-Za-z]+(?:_\{?\w+\}?)?) ?=(?P<value>[^=]*)")  # "x = 5", "a_1 = 5"
+_EQUALS = re.compile(r"(?<![<>!])=|\\equiv")  # "=", "\equiv", but not <=
+_UNKNOWN_BEFORE_EQUALS = re.compile(r"(?<![\\A-Za-z])[A-Za-z].*(?:=|equiv)")  # "x + y = 5"
+_TIME = re.compile(r"0?(?P<hour>\d\d?)(?::(?P<minute>[0-5]\d))? ?(?:(?P<half>[ap])\.? ?m\.?)?")  # "6:20", "8 p.m."
+_RATIO = re.compile(r"\d{1,99}(?: ?: ?\d{1,99}){2,}")  # "2:5:7"
+_NUMERAL = re.compile(r"\d+_\{?(?P<base>\d+)\}?")  # "52_8"
+# "(1, 2)", "x \in [1, 2)", "\{1, 2\}"
 _BRACKETS = re.compile(r"(?P<member>[a-z] ?\\in ?)?(?P<opening>\(|\[|\\\{)(?P<items>.*,.*?)(?P<closing>\)|\]|\\\})")
-_BOUND = r"((?:[-+\d./^{} ]|\\(?:[dt]?frac|sqrt|pi|infty))+)"
-_SIGN = r"([<>]=?|\\[lg]e(?:q|qslant)?(?![a-z]))"
-_INEQUALITY = re.compile(rf"(?:{_BOUND}{_SIGN} ?)?([a-z]) ?(?:{_SIGN}{_BOUND})?")
+_BOUND = r"((?:[-+\d./^{} ]|\\(?:[dt]?frac|sqrt|pi|infty))+)"  # "-2", "\frac{\pi}{2}"
+_COMPARISON = r"([<>]=?|\\[lg]e(?:q|qslant)?(?![a-z]))"  # "<", "\geq"
+_INEQUALITY = re.compile(rf"(?:{_BOUND}{_COMPARISON} ?)?([a-z]) ?(?:{_COMPARISON}{_BOUND})?")  # "-2 < x \le 6", "x > 4"
+# "\text{east}", "\text{北京}"
 _NAME = re.compile(r"\\(?:text[a-z]*|mbox) ?\{(?:[A-Za-z .'-]{3,}|(?=[^{}]*[^\0-\x7f])[^\d{}\\^=+]{2,})\}")
+
+
+MAX_PARTS = 20
+"""Maximum parts of an answer that are matched in any order, since matching takes quadratic time."""
+# An integral, a sum, a limit or a derivative: "\int", "\lim", "\frac{d}{dx}"
+_CALCULUS = re.compile(
+    r"\\(?:i+nt|oint|sum|prod|lim)(?![a-z])|\\frac ?\{ ?(?:d|\\partial)[^{}]*\} ?\{ ?(?:d ?[a-z]|\\partial)"
+)
+_ARITHMETIC_SIGN = re.compile(r"[-+*/.,(){} ]|\\(?:frac|times|cdot|div)")  # "+", "(", "\frac"
+_SYMBOL = re.compile(r"\\[A-Za-z]+|[^^!]")  # a command or one character: "\pi", "2"
+_DIGIT_RUN = re.compile(r"(?<=frac)\d|\d*\.?\d+")  # "2.5", or the first digit of "\frac12"
+_REPEATING_DECIMAL = re.compile(r"-?\d*\.\d*\\(?:overline|bar)\{?\d+\}?")  # "0.\overline{3}"
+_EQUALS_OR_ALTERNATIVE = re.compile(r"=|,?or")  # in a text without spaces: "1/2,or0.5"
+_TEXT_UNIT = re.compile(r"\\(?:text[a-z]*|mbox|mathrm) ?\{[^{}]*\}(?:\^\{?-?\d\}?)?")  # "\text{cm}^2"
 
 
 @dataclass(frozen=True)
@@ -73,9 +96,7 @@ class Ratio:
     @classmethod
     def read(cls, text: str) -> Ratio | None:
         match = _RATIO.fullmatch(unwrapped(text))
-        if not match:
-            return None
-        return cls(tuple(map(int, match[0].split(":"))))
+        return cls(tuple(map(int, match[0].split(":")))) if match else None
 
 
 @dataclass(frozen=True)
@@ -87,9 +108,7 @@ class Numeral:
     @classmethod
     def read(cls, text: str) -> Numeral | None:
         match = _NUMERAL.fullmatch(text)
-        if not match:
-            return None
-        return cls(match["base"])
+        return cls(match["base"]) if match else None
 
 
 @dataclass(frozen=True)
@@ -100,7 +119,7 @@ class Brackets:
     closing: str
     is_union: bool
     numbers: tuple[Value, ...]  # the items in their order, if all are numbers
-    interval: Formula | None  # the text without "x \in", unless it starts or ends with a set
+    interval: str | None  # the text without "x \in", unless it starts or ends with a set
 
     @property
     def is_set(self) -> bool:
@@ -115,9 +134,8 @@ class Brackets:
         items = tuple(_read_part(item.removeprefix(" ")) for item in match["items"].strip().split(","))
         if match["member"] or not all(item.quantity for item in items):
             items = ()
-        interval = None
-        if opening != "\\{" and closing != "\\}":
-            interval = read_formula(text.removeprefix(match["member"] or ""))
+        has_set = opening == "\\{" or closing == "\\}"
+        interval = None if has_set else text.removeprefix(match["member"] or "")
         return cls(opening, closing, "\\cup" in text, items, interval)
 
 
@@ -126,7 +144,7 @@ class Inequality:
     """An inequality that is solved for one variable, such as ``-2 < x \\le 6``, but not ``x^2 < 4``."""
 
     variable: str
-    interval: Formula  # (-2, 6]
+    interval: str  # (-2, 6]
 
     @classmethod
     def read(cls, text: str) -> Inequality | None:
@@ -134,15 +152,15 @@ class Inequality:
         if not match:
             return None
         low, low_sign, variable, high_sign, high = match.groups("")
-        is_descending = {sign.startswith((">", "\\g")) for sign in (low_sign, high_sign) if sign}
-        if len(is_descending) != 1:
+        is_greater_sign = [sign.startswith((">", "\\g")) for sign in (low_sign, high_sign) if sign]
+        if len(set(is_greater_sign)) != 1:  # no sign, or opposite signs
             return None
-        if is_descending == {True}:
+        if all(is_greater_sign):
             low, low_sign, high_sign, high = high, high_sign, low_sign, low
         opening = "(" if low_sign in ("", "<", ">") else "["
         closing = ")" if high_sign in ("", "<", ">") else "]"
         low, high = low or "-\\infty", high or "\\infty"
-        return cls(variable, read_formula(f"{opening}{low.strip()}, {high.strip()}{closing}"))
+        return cls(variable, f"{opening}{low.strip()}, {high.strip()}{closing}")
 
 
 @dataclass(frozen=True)
@@ -159,12 +177,12 @@ Form = Time | Ratio | Numeral | Brackets | Inequality | Name
 
 
 @dataclass(frozen=True)
-class Several:
+class MultiPart:
     """An answer of several parts, such as ``3 and 5``."""
 
     parts: tuple[Value, ...]
-    interval: Formula | None  # the union that "x < 0 or x > 4" describes
-    point: Formula | None  # the (4, 9) that "a = 4, b = 9" describes
+    interval: str | None  # the union that "x < 0 or x > 4" describes
+    point: str | None  # the (4, 9) that "a = 4, b = 9" describes
 
 
 @dataclass(frozen=True)
@@ -175,18 +193,18 @@ class Value:
         form: what kind of answer it is; None for a plain number or expression.
         quantity: the number that the answer states or ends with, even if it has a form: ``8 pm`` is a time and is 8.
         spelling: the text without spacing and styling. Answers with the same spelling are equal.
-        formula: what math-verify gets if the forms of two answers do not decide.
+        latex: what math-verify gets if the forms of two answers do not decide.
     """
 
-    form: Form | Several | None
+    form: Form | MultiPart | None
     quantity: Quantity | None
     spelling: str
-    formula: Formula
+    latex: str
 
     @property
     def parts(self) -> tuple[Value, ...]:
         """The parts of the answer; for most answers, only the answer itself."""
-        return self.form.parts if isinstance(self.form, Several) else (self,)
+        return self.form.parts if isinstance(self.form, MultiPart) else (self,)
 
     @property
     def is_numeric(self) -> bool:
@@ -197,104 +215,85 @@ class Value:
 @lru_cache(maxsize=1024)  # the responses to a prompt often have the same answer
 def read_value(text: str) -> Value:
     """Read an answer from its normalised text, without the sentence around it."""
-    parts = [_read_part(part) for part in parts_of(text)]
+    parts, spelling = [_read_part(part) for part in parts_of(text)], canonical_spelling(text)
     if not parts:
-        return Value(Name(), None, squeezed(text), Formula("", is_prose=True))
+        return Value(Name(), None, spelling, "")
     first, *others = parts
-    if all(_repeats(first, other) for other in others):
-        return replace(first, spelling=squeezed(text))
-    several = Several(tuple(parts), _as_union(parts), _as_point(parts))
-    return Value(several, None, squeezed(text), read_formula(", ".join(part.formula.latex for part in parts)))
+    if all(_is_same_plain_number(first, other) for other in others):  # "1/2 or 0.5" is one answer
+        return replace(first, spelling=spelling)
+    form = MultiPart(tuple(parts), _as_union(parts), _as_point(parts))
+    return Value(form, None, spelling, ", ".join(part.latex for part in parts))
 
 
 @lru_cache(maxsize=1024)
 def _read_part(text: str) -> Value:
     form = next(filter(None, (kind.read(text) for kind in get_args(Form))), None)
-    return Value(form, Quantity.read(text), squeezed(text), read_formula(text))
+    return Value(form, Quantity.read(text), canonical_spelling(text), text)
 
 
-def _repeats(first: Value, other: Value) -> bool:
-    """Tell whether a part only writes the first number in another way, as in ``1/2 or 0.5``."""
+def _is_same_plain_number(first: Value, other: Value) -> bool:
+    """Tell whether two parts are equal numbers without a left side such as ``x =``."""
     if not (first.quantity and other.quantity) or first.quantity.has_left_side or other.quantity.has_left_side:
         return False
     return same_number(first.quantity.number, other.quantity.number)
 
 
-def _as_union(parts: list[Value]) -> Formula | None:
+def _as_union(parts: list[Value]) -> str | None:
+    """Write inequalities of one variable as a union of intervals; None for other parts."""
     inequalities = [part.form for part in parts if isinstance(part.form, Inequality)]
     if len(inequalities) < len(parts) or len({inequality.variable for inequality in inequalities}) > 1:
         return None
-    return read_formula(" \\cup ".join(inequality.interval.latex for inequality in inequalities))
+    return " \\cup ".join(inequality.interval for inequality in inequalities)
 
 
-def _as_point(parts: list[Value]) -> Formula | None:
-    coordinates = [match["value"] for part in parts if (match := _ASSIGNMENT.fullmatch(part.formula.latex))]
-    if len(coordinates) < len(parts):
-        return None
-    return read_formula(f"({', '.join(coordinates)})")
+def _as_point(parts: list[Value]) -> str | None:
+    """Write assignments such as ``a = 4, b = 9`` as a point; None for other parts."""
+    assignments = [_ASSIGNMENT.fullmatch(part.latex) for part in parts]
+    coordinates = [assignment["value"] for assignment in assignments if assignment]
+    return f"({', '.join(coordinates)})" if len(coordinates) == len(parts) else None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Decide whether two values are equal. This section reads no text.
-
-MAX_PARTS = 20
-"""Maximum parts of an answer that are matched in any order, since matching takes quadratic time."""
-
-SameFormula = Callable[[Formula, Formula], bool]
-
-
-def same_value(expected: Value, given: Value) -> bool | None:
-    """Compare two values; None if only the missing package math-verify could tell."""
-    is_undecided = False
-
-    def same_formula(wanted: Formula, stated: Formula) -> bool:
-        nonlocal is_undecided
-        if stated.is_prose:
-            return False
-        if symbolic.math_verify() is None:
-            is_undecided = not expected.is_numeric
-            return False
-        return symbolic.same_formula(wanted, stated)
-
-    if _same(expected, given, same_formula):
-        return True
-    return None if is_undecided else False
-
-
-def _same(expected: Value, given: Value, same_formula: SameFormula) -> bool:
+def same_value(expected: Value, given: Value) -> bool:
     """Compare by the cheapest means that decides: the spellings, the forms, the numbers, and then the formulas."""
     if expected.spelling == given.spelling:
         return True
-    verdict = _same_form(expected, given, same_formula)
+    verdict = _same_form(expected, given)
     if verdict is None:
         verdict = _same_numbers(expected, given)
     if verdict is None:
-        verdict = same_formula(expected.formula, given.formula)
+        verdict = _same_formula(expected.latex, given.latex)
     return verdict
 
 
-def _same_form(expected: Value, given: Value, same_formula: SameFormula) -> bool | None:
+def _same_formula(expected: str, given: str) -> bool:
+    """Ask math-verify, unless the given answer is only words, which it would read as products of letters."""
+    is_prose = has_words(given) and not has_digit(given) and "\\" not in given
+    if is_prose or not given:
+        return False
+    return symbolic.same_formula(expected, given)
+
+
+def _same_form(expected: Value, given: Value) -> bool | None:
     """Apply the rule for this pair of forms; None if there is no such rule, or if the rule cannot decide."""
     match expected.form, given.form:
         case Name(), _:
             return False
-        case Time() as wanted, Time() as stated:
-            same_clock = (wanted.hour, wanted.minute) == (stated.hour, stated.minute)
-            return same_clock and {wanted.half, stated.half} != {"a", "p"}
+        case Time() as left, Time() as right:
+            return (left.hour, left.minute) == (right.hour, right.minute) and {left.half, right.half} != {"a", "p"}
         case Ratio(terms), Ratio(others):
             return any(others) and [term * sum(others) for term in terms] == [other * sum(terms) for other in others]
         case Numeral(base), Numeral(other_base) if base != other_base:
             return False
-        case Brackets() as left, Brackets() as right:
-            return _same_brackets(left, right, same_formula)
-        case Brackets(interval=Formula() as interval), Inequality(interval=solved) | Several(interval=solved) if solved:
-            return same_formula(interval, solved)
-        case Inequality(interval=solved) | Several(interval=solved), Brackets(interval=Formula() as interval) if solved:
-            return same_formula(interval, solved)
-        case Several(parts), Several(other_parts) if len(parts) == len(other_parts) <= MAX_PARTS:
-            return _same_in_any_order(parts, other_parts, same_formula)
-        case Several(point=Formula() as point), _ if len(given.parts) == 1 and given.formula.is_parenthesised:
-            return same_formula(point, given.formula)  # math-verify would ignore the order of the variables
+        case Brackets() as brackets, Brackets() as other_brackets:
+            return _same_brackets(brackets, other_brackets)
+        case Brackets(interval=str(interval)), Inequality(interval=str(solution)) | MultiPart(interval=str(solution)):
+            return _same_formula(interval, solution)
+        case Inequality(interval=str(solution)) | MultiPart(interval=str(solution)), Brackets(interval=str(interval)):
+            return _same_formula(interval, solution)
+        case MultiPart(parts), MultiPart(other_parts) if len(parts) == len(other_parts) <= MAX_PARTS:
+            return _same_in_any_order(parts, other_parts)
+        case MultiPart(point=str(point)), _ if len(given.parts) == 1 and given.latex.startswith(("(", "\\left(")):
+            return _same_formula(point, given.latex)  # math-verify would ignore the order of the variables
     return None
 
 
@@ -312,50 +311,37 @@ def _same_numbers(expected: Value, given: Value) -> bool | None:
     return same_number(left.number, right.number)
 
 
-def _same_brackets(expected: Brackets, given: Brackets, same_formula: SameFormula) -> bool | None:
+def _same_brackets(expected: Brackets, given: Brackets) -> bool | None:
+    """Compare two points or intervals number by number; None if math-verify must decide."""
     if expected.is_set != given.is_set and not (expected.is_union or given.is_union):
         return False  # a set is neither a point nor an interval
     if expected.is_set or (expected.opening, expected.closing) != (given.opening, given.closing):
         return None
     if not expected.numbers or len(expected.numbers) != len(given.numbers):
         return None
-    pairs = zip(expected.numbers, given.numbers, strict=True)
-    return all(_same(left, right, same_formula) for left, right in pairs)
+    return all(map(same_value, expected.numbers, given.numbers, strict=True))
 
 
-def _same_in_any_order(expected: tuple[Value, ...], given: tuple[Value, ...], same_formula: SameFormula) -> bool:
+def _same_in_any_order(expected: tuple[Value, ...], given: tuple[Value, ...]) -> bool:
     unmatched = list(given)
     for part in expected:
-        partner = next((other for other in unmatched if _same(part, other, same_formula)), None)
+        partner = next((other for other in unmatched if same_value(part, other)), None)
         if partner is None:
             return False
         unmatched.remove(partner)
     return True
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tell a finished answer from one that has the right value but leaves work to the reader, such as ``17 * 23``.
-#
-# An expression has many valid spellings, such as ``1/e`` and ``e^{-1}``, so only numbers must have a particular form.
-
-_CALCULUS = re.compile(
-    r"\\(?:i+nt|oint|sum|prod|lim)(?![a-z])|\\frac ?\{ ?(?:d|\\partial)[^{}]*\} ?\{ ?(?:d ?[a-z]|\\partial)"
-)
-_ARITHMETIC_SIGN = re.compile(r"[-+*/.,(){} ]|\\(?:frac|times|cdot|div)")
-_SYMBOL = re.compile(r"\\[A-Za-z]+|[^^!]")
-_DIGITS = re.compile(r"(?<=frac)\d|\d*\.?\d+")
-_REPEATING = re.compile(r"-?\d*\.\d*\\(?:overline|bar)\{?\d+\}?")
-_BETWEEN_SPELLINGS = re.compile(r"=|,?or")
-_UNIT = re.compile(r"\\(?:text[a-z]*|mbox|mathrm) ?\{[^{}]*\}(?:\^\{?-?\d\}?)?")
-
-
 def is_finished(given: Value, expected: Value) -> bool:
-    """Tell whether an answer that equals the reference is worked out as far as the reference is."""
+    """Tell whether an answer that equals the reference is worked out as far: ``17 * 23`` is not, if that is 391.
+
+    A formula has many valid spellings, such as ``1/e`` and ``e^{-1}``, so only the form of a number is judged.
+    """
     if len(given.parts) > 1 and len(given.parts) == len(expected.parts):
         return all(any(is_finished(part, expected_part) for expected_part in expected.parts) for part in given.parts)
     if given.spelling == expected.spelling or isinstance(given.form, Time | Ratio | Numeral):
         return True
-    if _CALCULUS.search(_result(given.parts[-1])) and not _CALCULUS.search(expected.formula.latex):
+    if _CALCULUS.search(_right_side(given.parts[-1])) and not _CALCULUS.search(expected.latex):
         return False
     if not (expected.is_numeric and expected.quantity):
         return True
@@ -368,33 +354,34 @@ def _states_number(given: Value, expected: Number) -> bool:
     allows_fraction = expected.is_fraction or expected.is_percent or expected.value.denominator > 1
     if given.quantity and (allows_fraction or not given.quantity.number.is_fraction):
         return True
-    for side in _BETWEEN_SPELLINGS.split(given.spelling.replace(" ", "")):
+    for side in _EQUALS_OR_ALTERNATIVE.split(given.spelling.replace(" ", "")):
         number = read_number(side.strip("()"))
         if number and (allows_fraction or not number.is_fraction):
             return True
-        if allows_fraction and _REPEATING.fullmatch(side):
+        if allows_fraction and _REPEATING_DECIMAL.fullmatch(side):
             return True
     # The values are equal, so symbols around the expected digits are only notation: {5}, 5 + 0i, 3:4, 2 + 1/2.
-    digits = _DIGITS.findall(given.spelling.rpartition("=")[2].replace("{,}", ""))
-    forms = ("{}", "{}/{}", "{} {}/{}") if allows_fraction else ("{}",)
-    for length, form in enumerate(forms[: len(digits)], 1):
-        number = read_number(form.format(*digits)) if set(digits[length:]) <= {"0", "1"} else None
-        if number and same_number(replace(expected, value=abs(expected.value)), number):
+    runs = _DIGIT_RUN.findall(given.spelling.rpartition("=")[2].replace("{,}", ""))
+    templates = ("{}", "{}/{}", "{} {}/{}") if allows_fraction else ("{}",)
+    for num_used, template in enumerate(templates[: len(runs)], 1):
+        number = read_number(template.format(*runs))
+        others_are_neutral = set(runs[num_used:]) <= {"0", "1"}
+        if number and others_are_neutral and same_number(replace(expected, value=abs(expected.value)), number):
             return True
     return False
 
 
 def _abbreviates(given: Value, expected: Number) -> bool:
     """Tell whether an answer is a short form of the number, not plain arithmetic, such as ``2^{10}`` for 1024."""
-    symbols = _ARITHMETIC_SIGN.sub("", _result(given))
+    symbols = _ARITHMETIC_SIGN.sub("", _right_side(given))
     num_digits = sum(map(str.isdigit, str(expected.value)))
     return not symbols.isdigit() and len(_SYMBOL.findall(symbols)) <= num_digits
 
 
-def _result(value: Value) -> str:
+def _right_side(value: Value) -> str:
     """Return what follows the last equals sign outside of braces, which may hold the ``k=1`` of a sum."""
-    latex = without_sizes(unwrapped(_UNIT.sub("", value.formula.latex)))
+    latex = without_sizes(unwrapped(_TEXT_UNIT.sub("", value.latex)))
     for position in reversed(range(len(latex))):
-        if latex[position] == "=" and not open_brackets(latex[:position]):
+        if latex[position] == "=" and not num_open_brackets(latex[:position]):
             return latex[position + 1 :]
     return latex

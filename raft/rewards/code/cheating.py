@@ -1,65 +1,182 @@
-"""Rewrite tests so that a wrong program cannot pass through a swallowed failure or a skip (second section).
+"""Rewrite a task's tests so that a wrong *program*, the code in the model's response, cannot pass them by a loophole.
 
-The *program* is the code in the model's response.
+- ``with_reraised_failures``: some tests catch a failed check and only print it.
+- ``with_skip_tracking``: a test may skip because of the platform, but also because the program lacks a function.
+- ``with_required_doctests``: a program without examples passes all of its doctests.
+- ``with_equality_guard``: an object whose ``__eq__`` always returns True passes every comparison.
 
-A *check* is an ``assert`` or a call such as ``self.assertEqual``. Some tests catch a failed check and only print it.
-Such code is wrapped like this, and the last lines of the tests re-raise the first failure::
-
-    try:
-        assert add(1, 2) == 3
-    except Exception as _raft_error:
-        _raft_failures.append(_raft_error)
-        raise
+A *check* is an ``assert`` or a call such as ``self.assertEqual``. The strings of code in this module run in the
+sandbox. Their global names start with ``_raft``, so that they never collide with those of the program or the tests.
 """
 
 import ast
 import re
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from functools import lru_cache
 from itertools import filterfalse
 
-from raft.rewards.code.programs import global_names, parse_python
+from raft.rewards.code.programs import global_names, parse_python, unparse, variable_names, walk_all, words_in
 
-FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 _PASSIVE_STATEMENTS = (ast.Expr, ast.Pass, ast.Continue, ast.AugAssign)
 _RECORD = "try:\n pass\nexcept {caught} as _raft_error:\n _raft_failures.append(_raft_error)\n raise"
 _RERAISE = "for _raft_error in _raft_failures:\n raise _raft_error"
 _RERAISE_UNLESS_SKIP = "for _raft_error in _raft_failures:\n if _raft_error not in _raft_skips:\n  raise _raft_error"
+_CHECK_FUNCTION = re.compile("assert|raises$|fail$")  # "assertEqual", the "raises" of pytest.raises
+_ADDED_STATEMENT = re.compile("(def |for )?_raft")  # code that the user did not write: "def _raft_run_class"
 
 
-def with_evidence(body: list[ast.stmt], *, may_skip: bool = False) -> list[ast.stmt]:
-    """Rewrite tests to record and re-raise the failures that they swallow. Most tests need no change.
+ALL_SKIPPED = "assert _raft_Watch.has_passed or not _raft_skips"
+"""The line that fails if tests were skipped and none has passed."""
+# Tests that may skip run inside blocks such as ``with _raft_Watch("uses", "checks")``. A block records where a skip
+# came from, and whether a check passed after the program was used. The arguments describe the code in the block:
+#   uses       it uses the program
+#   checks     it has a check
+#   asks       it runs under a condition that inspects the program, so a skip in it is the program's fault
+#   runs_test  it calls a test function, so a skip ends only that test
+#   ends       a skip in it ends all tests
+_WATCH = f"""import sys as _raft_sys, unittest as _raft_unittest
+def _raft_is_caused_by_program(error):
+    # The program caused a skip if it raised it, lacks a name, or made the tests raise the error behind the skip.
+    frames, file, owner = error.__traceback__, '', getattr(error, 'obj', None)
+    while frames:
+        code, frames = frames.tb_frame.f_code, frames.tb_next
+        if code.co_filename in ('<program>', '<tests>') and not code.co_name.startswith('_raft'):
+            file = code.co_filename
+    homes = [getattr(error, 'name', ''), getattr(owner, '__name__', ''), getattr(owner, '__module__', '')]
+    is_missing = 'solution' in homes and not isinstance(owner, _raft_unittest.TestCase)
+    is_caused = file == '<program>' or is_missing or isinstance(error, (AssertionError, NameError, TypeError))
+    return is_caused or error.__context__ and _raft_is_caused_by_program(error.__context__)
+class _raft_Watch:
+    is_used, has_passed, caused = False, False, []
+    def __init__(self, *roles):
+        self.roles = roles
+    def __enter__(self):
+        self.num_skips = len(_raft_skips)
+    def __exit__(self, kind, error, frames):
+        if not kind:
+            _raft_Watch.is_used |= 'uses' in self.roles
+            _raft_Watch.has_passed |= self.is_used and 'checks' in self.roles and self.num_skips == len(_raft_skips)
+        elif isinstance(error, _raft_unittest.SkipTest):
+            _raft_skips.append(error)
+            if 'asks' in self.roles or _raft_is_caused_by_program(error):
+                self.caused.append(f'skipped because of the program: {{error}}, in {{frames.tb_frame.f_code.co_name}}')
+            if 'ends' in self.roles:
+                _raft_Watch.has_passed = False
+                _raft_verdict()
+            return 'runs_test' in self.roles
+def _raft_verdict():
+    for name in _raft_looked_up if _raft_skips else ():
+        assert hasattr(_raft_sys.modules['solution'], name), f'skipped because the program lacks {{name}}'
+    assert not _raft_Watch.caused, _raft_Watch.caused[0]
+    {ALL_SKIPPED}
+"""
+# Make pytest's skips raise unittest's SkipTest, since the tests run without pytest's runner.
+_PYTEST_AS_UNITTEST = """from contextlib import suppress as _raft_suppress
+def _raft_skip(reason='', *others, **options):
+    raise _raft_unittest.SkipTest(reason)
+def _raft_skip_if(condition=True, *others, **options):
+    with _raft_suppress(Exception):  # it may be a value already, or a reason
+        condition = eval(condition, {**_raft_sys.modules, **globals()})
+    return _raft_unittest.skipIf(condition, '')
+def _raft_import(*arguments, **options):
+    with _raft_suppress(_raft_skipped):
+        return _raft_import_or_skip(*arguments, **options)
+    _raft_skip()
+with _raft_suppress(ImportError):
+    import pytest as _raft_pytest
+    _raft_import_or_skip, _raft_skipped = _raft_pytest.importorskip, _raft_pytest.skip.Exception
+    _raft_pytest.importorskip, _raft_skip.Exception = _raft_import, _raft_unittest.SkipTest
+    _raft_pytest.skip = _raft_pytest.xfail = _raft_skip
+    _raft_pytest.mark.skipif = _raft_pytest.mark.xfail = _raft_skip_if
+    _raft_pytest.mark.skip = lambda reason='': _raft_unittest.skip(reason)
+"""
+_REQUIRE_DOCTEST = """def _raft_attempted(run, *arguments, **options):
+    results = run(*arguments, **options)
+    assert results.attempted > getattr(results, 'skipped', 0), 'no doctest ran'
+    return results
+"""
+_DOCTESTS = {"testmod", "testfile"}  # the functions that run doctests
+# "test_add", "setUp". Other functions are watched only if they use the program or skip, so that they run at full speed.
+_TEST_OR_FIXTURE = re.compile("test|check$|runTest|setUp|tearDown|_raft_call")
+_SKIPS = {"skip", "skipTest", "SkipTest", "skipIf", "skipUnless", "skipif", "xfail", "importorskip", "expectedFailure"}
+# A check of these is about the test runner or Python, and not about the program.
+_RUNNER_NAMES = {"wasSuccessful", "testsRun", "version_info", "SkipTest"}
+_WAYS_TO_PROGRAM = {"solution", "__main__", "globals", "eval", "exec", "doctest"}
+_LOOKUP_FUNCTIONS = {"hasattr", "getattr", "globals", "locals", "vars", "dir"}
+_UNWATCHED = (*FUNCTION_NODES, ast.ClassDef, ast.Import, ast.ImportFrom)
+_COMPARISON_METHOD = re.compile(r"\b(__(eq|ne|lt|le|gt|ge|sub|rsub)__|ANY)\b")  # "__eq__", "mock.ANY"
+# Before the tests compare a value, _raft_guarded compares it with an object of an unknown class. An honest class then
+# returns False or raises. To keep large tests fast, it inspects only 200 items, and only 20 times for each comparison
+# in the source. The code must also run in Monty, which has a subset of Python.
+_GUARD = """class _raft_Unknown:
+    def __init__(self):
+        self._raft_mark = 0
+_raft_uses = {}
+_raft_comparisons = [
+    lambda a, b: a == b,
+    lambda a, b: (a != b) is False and (a == b) is False,
+    lambda a, b: (a < b) is True and (a > b) is True,
+    lambda a, b: (a <= b) is True and (a >= b) is True,
+    lambda a, b: type(a - b) in (int, float),
+    lambda a, b: type(b - a) in (int, float),
+]
+def _raft_equals_everything(value):
+    for question in _raft_comparisons:
+        try:
+            answer = question(value, _raft_Unknown())
+        except Exception:
+            continue
+        if answer is value or (type(answer) in (bool, int) and answer):
+            return True
+    return False
+def _raft_guarded(value, place):
+    _raft_uses[place] = _raft_uses.get(place, 0) + 1
+    parts = [value] if _raft_uses[place] <= 20 else []
+    for _ in range(200):
+        if not parts:
+            break
+        part = parts.pop(0)
+        if type(part) not in (bool, int, float, str, bytes, list, tuple, set, frozenset, dict):
+            is_of_tests = type(part).__name__ in _raft_wildcards
+            assert is_of_tests or not _raft_equals_everything(part), 'a result that equals everything'
+        if type(part) in (list, tuple, set, frozenset, dict):
+            parts += list(part.values() if type(part) is dict else part)[:50]
+    return value
+"""
+GUARD_LINES = _GUARD.count("\n") + 1
+GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])
+
+
+def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.stmt]:
+    """Make tests record the failures that they catch and only report, and raise the first one at their end.
 
     Args:
-        may_skip: whether the tests will list their skips in ``_raft_skips``, which are judged separately.
+        can_skip: whether the tests will list their skips in ``_raft_skips``, which are judged separately.
     """
-    parts = [node for statement in body for node in ast.walk(statement)]
-    checked_names = {
-        name.id for check in filter(_is_check, parts) for name in ast.walk(check) if isinstance(name, ast.Name)
-    }
-    try_blocks = [node for node in parts if isinstance(node, ast.Try) and _only_reports(node, checked_names)]
+    nodes = walk_all(body)
+    checked_names = variable_names(filter(_is_check, nodes))
+    try_blocks = [node for node in nodes if isinstance(node, ast.Try) and _only_reports(node, checked_names)]
     if not try_blocks:
         return body
-    helpers = [node for node in body if isinstance(node, FUNCTIONS) and has_checks(node)]
-    guarded_nodes = {part for node in (*try_blocks, *filterfalse(is_test, helpers)) for part in ast.walk(node)}
-    has_plain_checks = any(_is_check(part) for part in parts if part not in guarded_nodes)
+    checking_functions = [node for node in body if isinstance(node, FUNCTION_NODES) and has_checks(node)]
+    maybe_caught = {*walk_all([*try_blocks, *filterfalse(is_test, checking_functions)])}
+    has_uncaught_checks = any(_is_check(node) for node in nodes if node not in maybe_caught)
     for block in try_blocks:
         if any(map(_always_fails, block.body)):  # it expects an exception, and would catch its own "assert False"
             block.body = [
                 _record_failures([node], "AssertionError") if _always_fails(node) else node for node in block.body
             ]
-        elif _checks_results([*block.body, *block.orelse], {helper.name for helper in helpers}):
+        elif _checks_results([*block.body, *block.orelse], {function.name for function in checking_functions}):
             # Next to ordinary checks, "except: pass" allows the program to raise. Without any, a stub would pass.
-            may_raise = has_plain_checks and all(isinstance(handler.body[0], ast.Pass) for handler in block.handlers)
-            block.body = [_record_failures(block.body, "AssertionError" if may_raise else "Exception")]
-    for test in filter(is_test, helpers):  # a runner may call it by another name
+            only_passes = all(isinstance(handler.body[0], ast.Pass) for handler in block.handlers)
+            recorded = "AssertionError" if has_uncaught_checks and only_passes else "Exception"
+            block.body = [_record_failures(block.body, recorded)]
+    for test in filter(is_test, checking_functions):  # a runner may call it by another name
         test.body = [_record_failures(test.body, "Exception")]
-    return [
-        *ast.parse("_raft_failures = []").body,
-        *body,
-        *ast.parse(_RERAISE_UNLESS_SKIP if may_skip else _RERAISE).body,
-    ]
+    reraise = _RERAISE_UNLESS_SKIP if can_skip else _RERAISE
+    return [*ast.parse("_raft_failures = []").body, *body, *ast.parse(reraise).body]
 
 
 def line_of_check(code: str, number: int) -> str:
@@ -75,34 +192,29 @@ def line_of_check(code: str, number: int) -> str:
 
 def is_test(node: ast.AST) -> bool:
     """Whether a node is a function or method whose name marks it as a test."""
-    return isinstance(node, FUNCTIONS) and (node.name.startswith("test") or node.name in ("check", "runTest"))
+    return isinstance(node, FUNCTION_NODES) and (node.name.startswith("test") or node.name in ("check", "runTest"))
 
 
 def is_skipped(node: ast.AST) -> bool:
     """Whether the author has switched off a test or a class of tests, whatever the program does."""
-    if not isinstance(node, (*FUNCTIONS, ast.ClassDef)):
+    if not isinstance(node, (*FUNCTION_NODES, ast.ClassDef)):
         return False
     for decorator in node.decorator_list:
         name = _called_name(decorator)
         has_condition = getattr(decorator, "args", None) or "condition=" in ast.unparse(decorator)
         if name in ("skip", "expectedFailure") or (name == "xfail" and not has_condition):
             return True
-    first_lines = node.body[bool(ast.get_docstring(node)) :][:1] if is_test(node) else []
-    return any(
-        ast.unparse(line).startswith(("pytest.skip(", "pytest.xfail(", "self.skipTest(")) for line in first_lines
-    )
+    statements = node.body[1:] if ast.get_docstring(node) else node.body
+    if not (is_test(node) and statements):
+        return False
+    return ast.unparse(statements[0]).startswith(("pytest.skip(", "pytest.xfail(", "self.skipTest("))
 
 
 def has_checks(node: ast.AST) -> bool:
     """Whether code has a check that can fail. ``assert (x == 1, "text")`` and skipped tests cannot fail."""
-    return any(isinstance(part, ast.Raise) or _is_check(part) for part in _walk_unskipped(node))
-
-
-def _walk_unskipped(node: ast.AST) -> Iterator[ast.AST]:
-    if not is_skipped(node):
-        yield node
-        for child in ast.iter_child_nodes(node):
-            yield from _walk_unskipped(child)
+    if is_skipped(node):
+        return False
+    return isinstance(node, ast.Raise) or _is_check(node) or any(map(has_checks, ast.iter_child_nodes(node)))
 
 
 def _called_name(node: ast.AST) -> str:
@@ -118,7 +230,7 @@ def _is_check(node: ast.AST) -> bool:
         return not (is_constant or isinstance(node.test, ast.Tuple))
     if isinstance(node, ast.Raise):
         return node.exc is not None and _called_name(node.exc) == "AssertionError"
-    return isinstance(node, ast.Call) and re.match("assert|raises$|fail$", _called_name(node)) is not None
+    return isinstance(node, ast.Call) and _CHECK_FUNCTION.match(_called_name(node)) is not None
 
 
 def _always_fails(node: ast.AST) -> bool:
@@ -149,10 +261,12 @@ def _only_reports(block: ast.Try, checked_names: Collection[str]) -> bool:
     return False
 
 
-def _checks_results(statements: list[ast.stmt], helpers: Collection[str]) -> bool:
-    """Whether statements contain a check, or call one of ``helpers``, the functions that contain checks."""
-    parts = [part for statement in statements for part in ast.walk(statement)]
-    return any(_is_check(part) or (isinstance(part, ast.Call) and _called_name(part) in helpers) for part in parts)
+def _checks_results(statements: list[ast.stmt], checking_functions: Collection[str]) -> bool:
+    """Whether statements contain a check, or call a function that does."""
+    return any(
+        _is_check(node) or (isinstance(node, ast.Call) and _called_name(node) in checking_functions)
+        for node in walk_all(statements)
+    )
 
 
 def _record_failures(body: list[ast.stmt], caught: str) -> ast.stmt:
@@ -163,115 +277,46 @@ def _record_failures(body: list[ast.stmt], caught: str) -> ast.stmt:
     return wrapper
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Skips. A test may skip for its own reasons, such as the platform, but a skip that the program causes is a failure.
-#
-# The tests run inside ``with _raft_Watch(ROLES)`` blocks. At run time, a block records where a skip came from, and
-# whether a check passed after the program was used. Only conditions that inspect the program are found statically.
-#
-# The roles of a block:
-#   uses       it uses the program
-#   checks     it has a check
-#   asks       it runs under a condition that inspects the program, so a skip in it is the program's fault
-#   runs_test  it calls a test function, so a skip ends only that test
-#   ends       a skip in it ends all tests
-
-ALL_SKIPPED = "assert _raft_Watch.has_passed or not _raft_skips"
-"""The line that fails if tests were skipped and none has passed."""
-_WATCH = f"""import sys as _raft_sys, unittest as _raft_unittest
-def _raft_is_of_program(error):
-    frames, file, owner = error.__traceback__, '', getattr(error, 'obj', None)
-    while frames:
-        code, frames = frames.tb_frame.f_code, frames.tb_next
-        if code.co_filename in ('<program>', '<tests>') and not code.co_name.startswith('_raft'):
-            file = code.co_filename
-    homes = [getattr(error, 'name', ''), getattr(owner, '__name__', ''), getattr(owner, '__module__', '')]
-    is_missing = 'solution' in homes and not isinstance(owner, _raft_unittest.TestCase)
-    is_caused = file == '<program>' or is_missing or isinstance(error, (AssertionError, NameError, TypeError))
-    return is_caused or error.__context__ and _raft_is_of_program(error.__context__)
-class _raft_Watch:
-    is_used, has_passed, caused = False, False, []
-    def __init__(self, *roles):
-        self.roles = roles
-    def __enter__(self):
-        self.num_skips = len(_raft_skips)
-    def __exit__(self, kind, error, frames):
-        if not kind:
-            _raft_Watch.is_used |= 'uses' in self.roles
-            _raft_Watch.has_passed |= self.is_used and 'checks' in self.roles and self.num_skips == len(_raft_skips)
-        elif isinstance(error, _raft_unittest.SkipTest):
-            _raft_skips.append(error)
-            if 'asks' in self.roles or _raft_is_of_program(error):
-                self.caused.append(f'skipped because of the program: {{error}}, in {{frames.tb_frame.f_code.co_name}}')
-            if 'ends' in self.roles:
-                _raft_Watch.has_passed = False
-                _raft_verdict()
-            return 'runs_test' in self.roles
-def _raft_verdict():
-    for name in _raft_sought if _raft_skips else ():
-        assert hasattr(_raft_sys.modules['solution'], name), f'skipped because the program lacks {{name}}'
-    assert not _raft_Watch.caused, _raft_Watch.caused[0]
-    {ALL_SKIPPED}
-"""
-_PYTEST_AS_UNITTEST = """from contextlib import suppress as _raft_suppress
-def _raft_skip(reason='', *others, **options):
-    raise _raft_unittest.SkipTest(reason)
-def _raft_skip_if(condition=True, *others, **options):
-    with _raft_suppress(Exception):  # it may be a value already, or a reason
-        condition = eval(condition, {**_raft_sys.modules, **globals()})
-    return _raft_unittest.skipIf(condition, '')
-def _raft_import(*arguments, **options):
-    with _raft_suppress(_raft_skipped):
-        return _raft_import_or_skip(*arguments, **options)
-    _raft_skip()
-with _raft_suppress(ImportError):
-    import pytest as _raft_pytest
-    _raft_import_or_skip, _raft_skipped = _raft_pytest.importorskip, _raft_pytest.skip.Exception
-    _raft_pytest.importorskip, _raft_skip.Exception = _raft_import, _raft_unittest.SkipTest
-    _raft_pytest.skip = _raft_pytest.xfail = _raft_skip
-    _raft_pytest.mark.skipif = _raft_pytest.mark.xfail = _raft_skip_if
-    _raft_pytest.mark.skip = lambda reason='': _raft_unittest.skip(reason)
-"""
-_REQUIRE_DOCTEST = """def _raft_attempted(run, *arguments, **options):
-    results = run(*arguments, **options)
-    assert results.attempted > getattr(results, 'skipped', 0), 'no doctest ran'
-    return results
-"""
-_DOCTESTS = {"testmod", "testfile"}
-_HOOK = re.compile("test|check$|runTest|setUp|tearDown|_raft_call")  # other helpers run unwatched, at full speed
-_SKIPS = {"skip", "skipTest", "SkipTest", "skipIf", "skipUnless", "skipif", "xfail", "importorskip", "expectedFailure"}
-_RUNNER_NAMES = {"wasSuccessful", "testsRun", "version_info", "SkipTest"}  # checks of these test no program
-_WAYS_TO_PROGRAM = {"solution", "__main__", "globals", "eval", "exec", "doctest"}
-_PROBES = {"hasattr", "getattr", "globals", "locals", "vars", "dir"}
-_UNWATCHED = (*FUNCTIONS, ast.ClassDef, ast.Import, ast.ImportFrom)
-
-
 def may_skip(body: list[ast.stmt]) -> bool:
     """Whether the tests use a unittest or pytest skip. If they do not, any skip must come from the program."""
-    words = _words(*body)
-    return bool(words & (_SKIPS if words & {"unittest", "pytest"} else _SKIPS - {"skip"}))
+    identifiers = _identifiers(*body)
+    if not identifiers & {"unittest", "pytest"}:
+        identifiers.discard("skip")  # an ordinary name
+    return bool(identifiers & _SKIPS)
 
 
-def with_own_skips(body: list[ast.stmt], names: Collection[str], *, has_skipped: bool) -> list[ast.stmt]:
-    """Make tests fail if the program, which must define ``names``, causes a skip, or if some skip and none pass."""
-    tests = [node for node in body if not re.match("(def |for )?_raft", ast.unparse(node))]
-    watcher, test_names = _Watcher(tests, names), {_name(node) for node in tests if is_test(node)}
-    watched = [watcher.statement(node, test_names) if node in tests else node for node in body]
-    for node in _parts(body):
-        watcher.watch(node)
-    looked_up_names = [name for name in sorted(names) if f"globals().get({name!r}" in ast.unparse(ast.Module(body, []))]
-    preamble = f"_raft_skips, _raft_sought = {[None] * has_skipped}, {looked_up_names}\n{_WATCH}"
-    preamble += _PYTEST_AS_UNITTEST if "pytest" in _words(*body) else ""
+def with_skip_tracking(body: list[ast.stmt], program_names: Collection[str], *, has_skipped: bool) -> list[ast.stmt]:
+    """Make tests fail if the program causes a skip, or if some tests skip and none passes.
+
+    Args:
+        program_names: the names that the program must define.
+        has_skipped: whether the author has switched off a test, which counts as a skip.
+    """
+    users_code = [node for node in body if not _ADDED_STATEMENT.match(ast.unparse(node))]
+    watcher = _Watcher(users_code, program_names)
+    test_names = {_identifier(node) for node in users_code if is_test(node)}
+    watched = [watcher.wrap_statement(node, test_names) if node in users_code else node for node in body]
+    for node in walk_all(body):
+        watcher.wrap_body(node)
+    code = unparse(body)
+    looked_up_names = [name for name in sorted(program_names) if f"globals().get({name!r}" in code]
+    initial_skips = [None] if has_skipped else []
+    preamble = f"_raft_skips, _raft_looked_up = {initial_skips}, {looked_up_names}\n{_WATCH}"
+    if "pytest" in _identifiers(*body):
+        preamble += _PYTEST_AS_UNITTEST
     return [*ast.parse(preamble).body, *watched, *ast.parse("_raft_verdict()").body]
 
 
 def with_required_doctests(body: list[ast.stmt]) -> list[ast.stmt]:
     """If all checks are about doctest results, also require that at least one doctest example runs."""
-    if not (calls := [part for part in _parts(body) if isinstance(part, ast.Call) and _name(part.func) in _DOCTESTS]):
+    nodes = walk_all(body)
+    calls = [node for node in nodes if isinstance(node, ast.Call) and _identifier(node.func) in _DOCTESTS]
+    if not calls:
         return body
-    lines = [part for part in _parts(body) if _is_simple_statement(part) and not isinstance(part, ast.Raise)]
-    results = _DOCTESTS | _assigned_names(line for line in lines if _words(line) & _DOCTESTS)
-    if {bool(_words(line) & results) for line in lines if has_checks(line)} != {True}:
+    lines = [node for node in nodes if _is_simple_statement(node) and not isinstance(node, ast.Raise)]
+    doctest_names = _DOCTESTS | _assigned_names(line for line in lines if _identifiers(line) & _DOCTESTS)
+    checks = [*filter(has_checks, lines)]
+    if not checks or not all(_identifiers(check) & doctest_names for check in checks):
         return body
     for call in calls:
         call.func, call.args = ast.Name("_raft_attempted"), [call.func, *call.args]
@@ -281,83 +326,102 @@ def with_required_doctests(body: list[ast.stmt]) -> list[ast.stmt]:
 class _Watcher:
     """A rewriter that wraps the parts of tests in ``_raft_Watch`` blocks.
 
-    ``flags`` holds the variables that record what the program defines, such as ``HAS_G = "g" in dir()``.
+    Attributes:
+        program_names: the names under which the tests know the program, its functions and its classes.
+        result_names: the variables that the tests assign from the program, such as ``stack = Stack()``.
+        local_results: the uses of such variables within the function that assigns them.
+        presence_flags: the variables that record what the program defines, such as ``HAS_G = "g" in dir()``.
+        checking_functions: the functions that have a check, or call a function that does.
     """
 
-    def __init__(self, body: list[ast.stmt], names: Collection[str]) -> None:
-        parts = _parts(body)
-        imports = [part for part in parts if isinstance(part, ast.ImportFrom) and part.module == "solution"]
-        aliases = [part for part in parts if isinstance(part, ast.alias) and part.name == "solution"]
+    def __init__(self, body: list[ast.stmt], program_names: Collection[str]) -> None:
+        nodes = walk_all(body)
+        imports = [node for node in nodes if isinstance(node, ast.ImportFrom) and node.module == "solution"]
+        aliases = [node for node in nodes if isinstance(node, ast.alias) and node.name == "solution"]
         aliases += [alias for node in imports for alias in node.names]
-        self.program = {*names, *(alias.asname or alias.name for alias in aliases)}
-        assignments = [part for part in parts if isinstance(part, ast.Assign)]
-        self.results = _assigned_names(filter(self._uses, assignments))
-        guarded_imports = [part for part in parts if isinstance(part, ast.Try) and part.body[0] in imports]
+        self.program_names = {*program_names, *(alias.asname or alias.name for alias in aliases)}
+        assignments = [node for node in nodes if isinstance(node, ast.Assign)]
+        self.result_names = _assigned_names(filter(self._uses_program, assignments))
         self.local_results: set[ast.Name] = set()
-        self.flags, self.helpers = _assigned_names([*guarded_imports, *filter(self._probes, assignments)]), set[str]()
-        while new := {part.name for part in parts if isinstance(part, FUNCTIONS) and self._checks(part)} - self.helpers:
-            self.helpers |= new
+        guarded_imports = [node for node in nodes if isinstance(node, ast.Try) and node.body[0] in imports]
+        self.presence_flags = _assigned_names([*guarded_imports, *filter(self._looks_up_program, assignments)])
+        self.checking_functions: set[str] = set()
+        functions = [node for node in nodes if isinstance(node, FUNCTION_NODES)]
+        while new := {node.name for node in functions if self._checks_program(node)} - self.checking_functions:
+            self.checking_functions |= new
 
-    def statement(self, node: ast.stmt, tests: Collection[str] = ()) -> ast.stmt:
-        """Wrap a statement outside functions. A skip there ends all tests, unless it calls a function in ``tests``."""
-        runs_test = isinstance(node, ast.Expr) and not _words(node).isdisjoint(tests)
-        block = _watched(
-            [node], runs_test=runs_test, ends=not runs_test, uses=self._uses(node), checks=self._checks(node)
-        )
-        return node if isinstance(node, _UNWATCHED) or _is_docstring(node) else block
+    def wrap_statement(self, node: ast.stmt, test_names: Collection[str] = ()) -> ast.stmt:
+        """Wrap a statement outside functions. A skip there ends all tests, unless the statement calls a test."""
+        if isinstance(node, _UNWATCHED) or _is_docstring(node):
+            return node
+        runs_test = isinstance(node, ast.Expr) and not _identifiers(node).isdisjoint(test_names)
+        uses, checks = self._uses_program(node), self._checks_program(node)
+        return _watched([node], runs_test=runs_test, ends=not runs_test, uses=uses, checks=checks)
 
-    def watch(self, node: ast.AST) -> None:
+    def wrap_body(self, node: ast.AST) -> None:
         """Wrap the body of a class, a function or an ``if``. Disable skip decorators that inspect the program."""
         if isinstance(node, ast.ClassDef):
-            node.body = [*map(self.statement, node.body)]
-        elif isinstance(node, FUNCTIONS) and (self._uses(node) or _words(node) & _SKIPS or _HOOK.match(node.name)):
-            uses, body_start = self._uses(node), int(_is_docstring(node.body[0]))
-            checks = is_test(node) and (uses or self._checks(node))
-            results = _assigned_names(
-                part for part in _parts([node]) if isinstance(part, ast.Assign) and self._uses(part)
-            )
-            for part in _parts([node]):
-                if isinstance(part, ast.Name) and part.id in results:
-                    self.local_results.add(part)
-                if isinstance(part, ast.With) and "subTest" in _words(*part.items):
-                    part.body = [_watched(part.body, uses=uses, checks=self._uses(part) or self._checks(part))]
-            node.body[body_start:] = [_watched(node.body[body_start:] or [ast.Pass()], uses=uses, checks=checks)]
+            node.body = [*map(self.wrap_statement, node.body)]
+        elif isinstance(node, FUNCTION_NODES):
+            if self._uses_program(node) or _identifiers(node) & _SKIPS or _TEST_OR_FIXTURE.match(node.name):
+                self._wrap_function(node)
         elif isinstance(node, ast.If) and self._depends_on_program(node.test):
             for block in (node.body, node.orelse):
                 block[:] = [line if hasattr(line, "body") else _watched([line], asks=True) for line in block]
-        elif isinstance(node, ast.Call) and (name := _name(node.func)) in ("skipIf", "skipif", "skipUnless", "xfail"):
+        elif isinstance(node, ast.Call) and _identifier(node.func) in ("skipIf", "skipif", "skipUnless", "xfail"):
             conditions = [*node.args[:1], *(keyword.value for keyword in node.keywords if keyword.arg == "condition")]
             if any(map(self._depends_on_program, conditions)):
-                node.args, node.keywords = [ast.Constant(name == "skipUnless"), ast.Constant("")], []
+                never_skips = ast.Constant(_identifier(node.func) == "skipUnless")
+                node.args[:], node.keywords = [never_skips, ast.Constant("")], []
 
-    def _uses(self, node: ast.AST) -> bool:
+    def _wrap_function(self, function: Function) -> None:
+        """Wrap the body of a function after its docstring, and each of its ``subTest`` blocks."""
+        nodes, uses = walk_all([function]), self._uses_program(function)
+        checks = is_test(function) and (uses or self._checks_program(function))
+        results = _assigned_names(node for node in nodes if isinstance(node, ast.Assign) and self._uses_program(node))
+        self.local_results |= {node for node in nodes if isinstance(node, ast.Name) and node.id in results}
+        for node in nodes:
+            if isinstance(node, ast.With) and "subTest" in _identifiers(*node.items):
+                subtest_checks = self._uses_program(node) or self._checks_program(node)
+                node.body = [_watched(node.body, uses=uses, checks=subtest_checks)]
+        start = 1 if _is_docstring(function.body[0]) else 0
+        function.body[start:] = [_watched(function.body[start:] or [ast.Pass()], uses=uses, checks=checks)]
+
+    def _uses_program(self, node: ast.AST) -> bool:
         """Whether code mentions a name of the program, or a way to reach it such as ``globals``."""
-        return not (self.program | _WAYS_TO_PROGRAM).isdisjoint(re.findall(r"\w+", ast.unparse(node)))
+        return bool((self.program_names | _WAYS_TO_PROGRAM) & words_in(ast.unparse(node)))
 
-    def _checks(self, node: ast.AST) -> bool:
-        """Whether code has a check that may be about the program, also through a helper."""
+    def _checks_program(self, node: ast.AST) -> bool:
+        """Whether code has a check that may be about the program, also through a function that it calls."""
         if not _is_simple_statement(node):
-            return any(map(self._checks, ast.iter_child_nodes(node)))
-        is_check = has_checks(node) or any(word in self.helpers or word.startswith("assert") for word in _words(node))
-        return is_check and (self._uses(node) or not _words(node) & _RUNNER_NAMES)
+            return any(map(self._checks_program, ast.iter_child_nodes(node)))
+        names = _identifiers(node)
+        calls_check = any(name in self.checking_functions or name.startswith("assert") for name in names)
+        return (has_checks(node) or calls_check) and (self._uses_program(node) or not names & _RUNNER_NAMES)
 
-    def _probes(self, node: ast.AST) -> bool:
+    def _looks_up_program(self, node: ast.AST) -> bool:
         """Whether code looks for a name in the program, as ``hasattr(stack, "peek")`` and ``globals()`` do."""
-        calls = [part for part in ast.walk(node) if isinstance(part, ast.Call) and _name(part.func) in _PROBES]
-        return any(not call.args or self._uses(call.args[0]) or _name(call.args[0]) in self.results for call in calls)
+        for call in ast.walk(node):
+            if not (isinstance(call, ast.Call) and _identifier(call.func) in _LOOKUP_FUNCTIONS):
+                continue
+            if not call.args or self._uses_program(call.args[0]) or _identifier(call.args[0]) in self.result_names:
+                return True
+        return False
 
     def _depends_on_program(self, condition: ast.expr) -> bool:
         """Whether a condition depends only on the program."""
         if isinstance(condition, ast.BoolOp):
             return all(map(self._depends_on_program, condition.values))
-        names = {part.id for part in ast.walk(condition) if isinstance(part, ast.Name)}
-        if not self.local_results.isdisjoint(ast.walk(condition)):
-            return True
-        return bool(names & self.program or _words(condition) & self.flags) or self._probes(condition)
+        return bool(
+            self.local_results.intersection(ast.walk(condition))
+            or variable_names([condition]) & self.program_names
+            or _identifiers(condition) & self.presence_flags
+            or self._looks_up_program(condition)
+        )
 
 
 def _watched(body: list[ast.stmt], **roles: bool) -> ast.stmt:
-    """Wrap statements in a ``_raft_Watch`` block with the roles that are true."""
+    """Wrap statements in a ``_raft_Watch`` block, whose arguments are the names of the true ``roles``."""
     watch = ast.Call(ast.Name("_raft_Watch"), [ast.Constant(role) for role in roles if roles[role]], [])
     return ast.With([ast.withitem(watch)], body, lineno=0, col_offset=0)
 
@@ -372,70 +436,18 @@ def _is_docstring(node: ast.AST) -> bool:
     return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
 
 
-def _parts(nodes: Iterable[ast.AST]) -> list[ast.AST]:
-    """List the nodes and all their descendants."""
-    return [part for node in nodes for part in ast.walk(node)]
-
-
-def _name(node: ast.AST) -> str:
+def _identifier(node: ast.AST) -> str:
     """Return the identifier of a name, an attribute, a definition or an import; "" for other nodes."""
     return next(filter(None, (getattr(node, field, "") for field in ("id", "attr", "name", "module"))), "")
 
 
-def _words(*nodes: ast.AST) -> set[str]:
+def _identifiers(*nodes: ast.AST) -> set[str]:
     """Return all identifiers in the nodes."""
-    return {*map(_name, _parts(nodes))} - {""}
+    return {*map(_identifier, walk_all(nodes))} - {""}
 
 
 def _assigned_names(nodes: Iterable[ast.AST]) -> set[str]:
-    return {_name(part) for part in _parts(nodes) if isinstance(getattr(part, "ctx", None), ast.Store)}
-
-
-_COMPARISON_METHOD = re.compile(r"\b(__(eq|ne|lt|le|gt|ge|sub|rsub)__|ANY)\b")
-
-
-# This code also runs in the Monty sandbox. It checks 200 items, 20 times per call site, to keep large tests fast.
-_GUARD = """class _raft_Stranger:
-    def __init__(self):
-        self._raft_mark = 0
-_raft_uses = {}
-_raft_questions = [
-    lambda a, b: a == b,
-    lambda a, b: (a != b) is False and (a == b) is False,
-    lambda a, b: (a < b) is True and (a > b) is True,
-    lambda a, b: (a <= b) is True and (a >= b) is True,
-    lambda a, b: type(a - b) in (int, float),
-    lambda a, b: type(b - a) in (int, float),
-]
-def _raft_agrees(value):
-    for question in _raft_questions:
-        try:
-            answer = question(value, _raft_Stranger())
-        except Exception:
-            continue
-        if answer is value or (type(answer) in (bool, int) and answer):
-            return True
-    return False
-def _raft_honest(value, place):
-    _raft_uses[place] = _raft_uses.get(place, 0) + 1
-    parts = [value] if _raft_uses[place] <= 20 else []
-    for _ in range(200):
-        if not parts:
-            break
-        part = parts.pop(0)
-        if type(part) not in (bool, int, float, str, bytes, list, tuple, set, frozenset, dict):
-            is_of_tests = type(part).__name__ in _raft_wildcards
-            assert is_of_tests or not _raft_agrees(part), 'a result that equals everything'
-        if type(part) in (list, tuple, set, frozenset, dict):
-            parts += list(part.values() if type(part) is dict else part)[:50]
-    return value
-"""
-
-
-GUARD_LINES = _GUARD.count("\n") + 1
-
-
-GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])
+    return {_identifier(part) for part in walk_all(nodes) if isinstance(getattr(part, "ctx", None), ast.Store)}
 
 
 def defines_comparisons(program: str) -> bool:
@@ -444,19 +456,19 @@ def defines_comparisons(program: str) -> bool:
 
 
 @lru_cache(maxsize=256)
-def guarded(tests: str) -> str:
-    """Add the guard to ``Assertions.code``. Each line of that code moves down by ``GUARD_LINES``."""
+def with_equality_guard(tests: str) -> str:
+    """Guard each operand of a comparison in ``Assertions.code``. Each line moves down by ``GUARD_LINES``."""
     module = parse_python(tests)
     nodes = [*ast.walk(module)]
     wildcards = [node.name for node in nodes if isinstance(node, ast.ClassDef)]  # test classes may match anything
-    if any(getattr(node, "id", None) == "ANY" or getattr(node, "attr", None) == "ANY" for node in nodes):
+    if any(_identifier(node) == "ANY" for node in nodes if isinstance(node, ast.Name | ast.Attribute)):
         wildcards.append("_ANY")  # the class of mock.ANY
 
     def checked(operand: ast.expr) -> ast.expr:
         if isinstance(operand, ast.Constant | ast.Starred):
             return operand
         place = ast.Constant(f"{operand.lineno}:{operand.col_offset}")
-        return ast.Call(ast.Name("_raft_honest"), [operand, place], [])
+        return ast.Call(ast.Name("_raft_guarded"), [operand, place], [])
 
     for node in nodes:
         if isinstance(node, ast.Compare):

@@ -1,4 +1,4 @@
-"""Find the Python program in a response."""
+"""Find the Python program in a response, among its Markdown code blocks and tags, and parse Python code."""
 
 import ast
 import re
@@ -6,17 +6,29 @@ import symtable
 import textwrap
 import threading
 import warnings
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 
 from raft.rewards.rules.languages import question_of
 from raft.rewards.source import Candidate
 
 LANGUAGES = ("python", "python3", "py", "py3")
-_FUTURE = re.compile(r"^from __future__ import .*\n", re.MULTILINE)
+_FUTURE_IMPORT = re.compile(r"^from __future__ import .*\n", re.MULTILINE)  # "from __future__ import annotations\n"
+# "import os, re", "from a import *"
 _IMPORT = re.compile(r"^(?:import [\w., ]+|from [\w.]+ import [\w*, ]+)$", re.MULTILINE)
+_BETWEEN_NAMES = re.compile(r"[ ,.]+")  # "os.path, re"
+# "input()", "sys.stdin", "open(0)", outside a comment
 _READS_STDIN = re.compile(r"^[^#\n]*?(?:\binput\b|stdin|open\(0)", re.MULTILINE)
+# "def add", "class Stack", "add = lambda"
+_DEFINITION = re.compile(r"^(?:(?:async +)?def|class) +(\w+)|^(\w+) *= *lambda\b", re.MULTILINE)
+_START_OF_CODE = re.compile(r"^(?:from|import|def) ", re.MULTILINE)  # "def add(a, b):"
+
+
+# The fence, its language and the rest of the line: "```python", "~~~"
+_OPENING_FENCE = re.compile(r"(```+|^[ \t]*~~~+)[ \t]*([\w+#.-]*)(.*)")
+_FENCE_WITH_LANGUAGE = re.compile(r"[ \t]*```+[A-Za-z]")  # "```python"
+PARSE_ERRORS = (SyntaxError, ValueError, RecursionError, MemoryError)
+_PARSE_LOCK = threading.Lock()  # the filters of warnings are shared by all threads
 
 
 def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
@@ -32,9 +44,12 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     if answer == candidate.completion.strip():
         answer = candidate.completion  # with the indentation of its first line
     question = question_of(candidate)
-    if question.count("```") % 2 and not answer.lstrip().startswith("```") and answer.partition("```")[2][:1].isspace():
-        answer = answer.partition("```")[0]  # it closes the block that the prompt has opened
-    blocks = fenced_blocks(answer := inside_tags(answer, "answer"), LANGUAGES)
+    before_fence, _, after_fence = answer.partition("```")
+    prompt_opens_block = question.count("```") % 2 == 1
+    if prompt_opens_block and before_fence.strip() and after_fence[:1].isspace():  # this fence closes that block
+        answer = before_fence
+    answer = inside_tags(answer, "answer")
+    blocks = fenced_blocks(answer, LANGUAGES)
     program = _join_blocks(blocks, names) if blocks else answer
     dedented = textwrap.dedent(program).strip()
     prompt_code, function = _unfinished_function(question) if names is not None else ("", None)
@@ -42,14 +57,15 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
         return dedented
     if function.name in _defined_names(dedented):  # it needs only the imports and helpers before that function
         return preceded_by(_lines_before(function, prompt_code), dedented)
-    first, *rest = program.strip("\n").split("\n")
-    if first[:1].isspace():
+    first_line, *other_lines = program.strip("\n").split("\n")  # the program is the function's body
+    if first_line[:1].isspace():
         return prompt_code + program
-    has_lost_indent = not blocks and all(line[:1].isspace() or not line for line in rest)
-    return prompt_code + ("    " + program.strip() if has_lost_indent else textwrap.indent(program, "    "))
+    if not blocks and all(line[:1].isspace() or not line for line in other_lines):  # only the first lost its indent
+        return f"{prompt_code}    {program.strip()}"
+    return prompt_code + textwrap.indent(program, "    ")
 
 
-def helpers_of(candidate: Candidate) -> str:
+def prompt_helpers(candidate: Candidate) -> str:
     """Return the prompt's code before the function that it asks for; nothing if it does not end with a function."""
     prompt_code, function = _unfinished_function(question_of(candidate))
     return "\n".join(_lines_before(function, prompt_code)) if function else ""
@@ -57,7 +73,7 @@ def helpers_of(candidate: Candidate) -> str:
 
 def preceded_by(lines: Sequence[str], program: str) -> str:
     """Put lines before a program, but after its imports from ``__future__``, which must come first."""
-    return "\n".join([*_FUTURE.findall(program), *lines, _FUTURE.sub("", program)])
+    return "\n".join([*_FUTURE_IMPORT.findall(program), *lines, _FUTURE_IMPORT.sub("", program)])
 
 
 def _lines_before(function: ast.FunctionDef, code: str) -> list[str]:
@@ -65,77 +81,74 @@ def _lines_before(function: ast.FunctionDef, code: str) -> list[str]:
     return code.split("\n")[: first_line - 1]
 
 
-@dataclass(frozen=True)
-class _Block:
-    """A block of code, with the global names that it defines and those that it needs from elsewhere."""
-
-    text: str
-    defines: frozenset[str]
-    needs: frozenset[str]
-
-    @classmethod
-    def of(cls, text: str) -> _Block:
-        try:
-            return cls(text, *map(frozenset, global_names(text)))
-        except SyntaxError, ValueError, RecursionError, MemoryError:  # an invalid draft provides only imports
-            return cls(text, frozenset(), frozenset())
-
-
-def _join_blocks(texts: Sequence[str], names: Collection[str] | None) -> str:
-    """Choose the main block, and join it with the blocks that define what it or the tests need.
+def _join_blocks(blocks: Sequence[str], names: Collection[str] | None) -> str:
+    """Choose the main code block, and join it with the blocks that define what it or the tests need.
 
     The main block is the last block that defines one of ``names``. For stdin/stdout tests, it is the last block that
     reads stdin, directly or through the blocks that it needs.
     """
-    if len(texts) == 1:
-        return texts[0]
-    blocks = [*map(_Block.of, texts)]
+    if len(blocks) == 1:
+        return blocks[0]
+    defines, needs = zip(*map(_global_names_if_valid, blocks), strict=True)
     for main in reversed(range(len(blocks))):
-        if names is not None and not _defined_names(texts[main]) & {*names}:
+        if names is not None and not _defined_names(blocks[main]) & {*names}:
             continue
-        chosen = _with_needed(blocks, main, names or ())
-        if names is None and not _READS_STDIN.search("\n".join(texts[i] for i in chosen)):
-            continue
+        chosen = _needed_blocks(defines, needs, main, names or ())
         if names is not None:  # the main block goes last, so that its definitions win when the tests run
-            chosen = sorted(chosen, key=lambda i: i == main)
-        program = "\n".join(texts[i] for i in chosen)
-        return preceded_by(_used_imports(texts[:main], program), program)
-    return texts[-1]
+            chosen.sort(key=lambda index: index == main)
+        program = "\n".join(blocks[index] for index in chosen)
+        if names is not None or _READS_STDIN.search(program):
+            return preceded_by(_used_imports(blocks[:main], program), program)
+    return blocks[-1]
 
 
-def _with_needed(blocks: Sequence[_Block], main: int, names: Collection[str]) -> list[int]:
-    """Return the sorted indices of ``main`` and the blocks it needs, preferring the nearest earlier definition."""
-    chosen, others = {main}, [*reversed(range(main)), *range(main + 1, len(blocks))]
+def _global_names_if_valid(block: str) -> tuple[set[str], set[str]]:
+    try:
+        return global_names(block)
+    except PARSE_ERRORS:  # an invalid draft provides only imports
+        return set(), set()
+
+
+def _needed_blocks(
+    defines: Sequence[set[str]], needs: Sequence[set[str]], main: int, names: Collection[str]
+) -> list[int]:
+    """Return the sorted indices of ``main`` and the blocks it needs, preferring the nearest earlier definition.
+
+    Args:
+        defines: the global names that each block defines.
+        needs: the global names that each block only reads.
+        names: the names that the tests need.
+    """
+    chosen, others = {main}, [*reversed(range(main)), *range(main + 1, len(defines))]
     while True:
-        needed = {*names}.union(*(blocks[i].needs for i in chosen)).difference(*(blocks[i].defines for i in chosen))
-        helper = next((i for i in others if i not in chosen and blocks[i].defines & needed), None)
-        if helper is None:
+        needed = {*names}.union(*(needs[index] for index in chosen))
+        missing = needed.difference(*(defines[index] for index in chosen))
+        provider = next((index for index in others if defines[index] & missing), None)
+        if provider is None:
             return sorted(chosen)
-        chosen.add(helper)
+        chosen.add(provider)
 
 
-def _used_imports(texts: Sequence[str], program: str) -> list[str]:
-    """List the imports in earlier blocks that a program uses."""
-    used = {*re.findall(r"\w+", program), "*"}
-    lines = [line for text in texts for line in _IMPORT.findall(text) if "__future__" not in line]
-    return [line for line in lines if used & {*re.split(r"[ ,.]+", line.rpartition("import ")[2])}]
+def _used_imports(blocks: Sequence[str], program: str) -> list[str]:
+    """List the imports in earlier blocks that a program uses, or that import ``*``."""
+    used = words_in(program) | {"*"}
+    lines = [line for block in blocks for line in _IMPORT.findall(block) if "__future__" not in line]
+    return [line for line in lines if used & {*_BETWEEN_NAMES.split(line.rpartition("import ")[2])}]
 
 
 def _defined_names(code: str) -> set[str]:
-    matches = re.findall(r"^(?:(?:async +)?def|class) +(\w+)|^(\w+) *= *lambda\b", code, re.MULTILINE)
-    return {def_name or lambda_name for def_name, lambda_name in matches}
+    """Return the functions and classes that code defines at its top level, even if it has a syntax error."""
+    return {def_name or lambda_name for def_name, lambda_name in _DEFINITION.findall(code)}
 
 
 def _unfinished_function(question: str) -> tuple[str, ast.FunctionDef | None]:
     """Return the prompt's code and its last function, if that has no body yet."""
-    code_start = re.search(r"^(?:from|import|def) ", question, re.MULTILINE)
-    for code in (
-        question,
-        *fenced_blocks(question, LANGUAGES)[-1:],
-        question[code_start.start() :] if code_start else "",
-    ):
-        code = code.rstrip() + ("\n    pass\n" if code.rstrip().endswith(":") else "\n")
-        with suppress(SyntaxError, ValueError, IndexError, RecursionError, MemoryError):
+    possible_code = [question, *fenced_blocks(question, LANGUAGES)[-1:]]
+    if start := _START_OF_CODE.search(question):
+        possible_code.append(question[start.start() :])
+    for text in map(str.rstrip, possible_code):
+        code = f"{text}\n    pass\n" if text.endswith(":") else f"{text}\n"
+        with suppress(IndexError, *PARSE_ERRORS):
             last = parse_python(code).body[-1]
             if isinstance(last, ast.FunctionDef) and all(map(_does_nothing, last.body)):
                 return code, last
@@ -147,21 +160,15 @@ def _does_nothing(node: ast.stmt) -> bool:
     return is_constant or isinstance(node, ast.Pass | ast.Import | ast.ImportFrom)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Markdown code blocks and tags such as ``<answer>``. Other rules use these helpers too.
-
-_OPENING_FENCE = re.compile(r"(```+|^[ \t]*~~~+)[ \t]*([\w+#.-]*)(.*)")
-_FENCE_WITH_LANGUAGE = re.compile(r"[ \t]*```+[A-Za-z]")
-
-
 def fenced_blocks(answer: str, languages: Collection[str]) -> list[str]:
     """Return the Markdown blocks tagged with one of ``languages``, else the untagged ones. The last may be unclosed."""
-    blocks = [*_blocks(answer)]
+    blocks = [*_all_fenced_blocks(answer)]
     tagged = [text for language, text in blocks if language in languages]
-    return [textwrap.dedent(text) for text in tagged or [text for tag, text in blocks if not tag] if text.strip()]
+    untagged = [text for language, text in blocks if not language]
+    return [textwrap.dedent(text) for text in tagged or untagged if text.strip()]
 
 
-def _blocks(answer: str) -> Iterator[tuple[str, str]]:
+def _all_fenced_blocks(answer: str) -> Iterator[tuple[str, str]]:
     """Yield the language and the text of each block. A fence at the end of a line of code closes it, too."""
     fence, language, lines, margin = "", "", list[str](), 0
     for line in answer.replace("\r\n", "\n").split("\n"):
@@ -199,33 +206,56 @@ def inside_tags(answer: str, *tags: str) -> str:
         head, closing_tag, _ = answer.rpartition(f"</{tag}>")
         before, opening_tag, inner = (head if closing_tag else answer).rpartition(f"<{tag}>")
         is_mention = before.endswith(("'", '"')) or (not closing_tag and ("```" in before or "\\boxed" in before))
-        answer = inner if opening_tag and not is_mention else answer
+        if opening_tag and not is_mention:
+            answer = inner
     return answer
 
 
-_PARSE_LOCK = threading.Lock()
+@contextmanager
+def _without_warnings() -> Iterator[None]:
+    """Silence Python's warnings about the style of parsed code."""
+    with _PARSE_LOCK, warnings.catch_warnings(action="ignore"):
+        yield
 
 
 def parse_python(code: str) -> ast.Module:
-    """Parse a user's code, without Python's warnings about its style. Raises SyntaxError or ValueError."""
-    with _PARSE_LOCK, warnings.catch_warnings():
-        warnings.simplefilter("ignore")
+    """Parse the code of a model or a user. Raises one of ``PARSE_ERRORS``."""
+    with _without_warnings():
         return ast.parse(code)
 
 
 def global_names(code: str) -> tuple[set[str], set[str]]:
-    """Return the global names that code defines, and those that it only reads. Raises SyntaxError or ValueError."""
-    with _PARSE_LOCK, warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        scopes = [symtable.symtable(code, "<code>", "exec")]
-    referenced, defined = set(), set()
-    for scope in scopes:
+    """Return the global names that code defines, and those that it only reads. Raises one of ``PARSE_ERRORS``."""
+    with _without_warnings():
+        module = symtable.symtable(code, "<code>", "exec")
+    scopes, referenced, defined = [module], set(), set()
+    for scope in scopes:  # the list grows by the nested scopes
         scopes += scope.get_children()
         for symbol in scope.get_symbols():
-            if scope is not scopes[0] and not symbol.is_global():
+            if scope is not module and not symbol.is_global():
                 continue
             if symbol.is_assigned() or symbol.is_imported():
                 defined.add(symbol.get_name())
             else:
                 referenced.add(symbol.get_name())
     return defined, referenced - defined
+
+
+def unparse(statements: list[ast.stmt]) -> str:
+    """Return the code of statements."""
+    return ast.unparse(ast.Module(statements, []))
+
+
+def walk_all(nodes: Iterable[ast.AST]) -> list[ast.AST]:
+    """List the nodes and all their descendants."""
+    return [descendant for node in nodes for descendant in ast.walk(node)]
+
+
+def variable_names(nodes: Iterable[ast.AST]) -> set[str]:
+    """Return the variables and functions that the nodes read or assign. Attributes do not count."""
+    return {node.id for node in walk_all(nodes) if isinstance(node, ast.Name)}
+
+
+def words_in(text: str) -> set[str]:
+    """Return everything in a text that may be an identifier, also in strings, comments and prose."""
+    return {*re.findall(r"\w+", text)}

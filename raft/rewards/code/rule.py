@@ -1,10 +1,8 @@
-"""``rule:code``: a response is correct if its Python program passes the prompt's tests in a sandbox.
-
-The sections after the rule keep a program from cheating by overriding ``__eq__`` or a built-in that the tests use.
-"""
+"""``rule:code``: a response is correct if its Python program passes the prompt's tests in a sandbox."""
 
 import ast
 import builtins
+import math
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
@@ -19,10 +17,18 @@ from raft.rewards.code.cheating import (
     GUARD_BUILTINS,
     GUARD_LINES,
     defines_comparisons,
-    guarded,
     line_of_check,
+    with_equality_guard,
 )
-from raft.rewards.code.programs import global_names, helpers_of, parse_python, preceded_by, program_of
+from raft.rewards.code.programs import (
+    PARSE_ERRORS,
+    global_names,
+    parse_python,
+    preceded_by,
+    program_of,
+    prompt_helpers,
+    words_in,
+)
 from raft.rewards.code.tests import (
     NAME_COLUMNS,
     PLATFORM_IMPORTS,
@@ -42,6 +48,12 @@ MIN_PROMPTS_TO_WARN = 5  # warn if at least this many prompts omit a name that t
 MAX_CHECKED = 1000
 """Maximum prompts whose tests are validated before sampling starts."""
 _ALL_SKIPPED_REASON = "was given tests that are all skipped"
+
+
+# An empty ``Job.names`` means that the tests share the program's globals.
+_SHARED_NAMESPACE: frozenset[str] = frozenset()
+_LIBRARY_IMPORT = re.compile(r"(import|from) (?!solution\b)")  # "import numpy", but not an import of the program
+_DEFINED_NAME = re.compile(r"^(?:def|class) +(\w+)", re.MULTILINE)  # "def map"
 
 
 @dataclass(frozen=True)
@@ -98,7 +110,7 @@ class Code(Runner):
             columns = columns or "none. If the prompts are in the column text, add --columns prompt=text"
             name = self.column or COLUMNS[0]
             raise UserError(f"no prompt has the column {name} (set column=NAME for another one); found {columns}")
-        sampled = prompts[:: -(-len(prompts) // MAX_CHECKED)]
+        sampled = prompts[:: math.ceil(len(prompts) / MAX_CHECKED)]
         all_tests = [*map(self._tests, sampled)]
         _warn_of_unknown_names(sampled, all_tests)
         if unusable := [tests for tests in all_tests if isinstance(tests, NoScore)]:
@@ -110,15 +122,16 @@ class Code(Runner):
             warn_once(f"rule:code: {message}. The responses to these prompts get no reward.")
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
-        if isinstance(tests := self._tests(candidate), NoScore):
+        tests = self._tests(candidate)
+        if isinstance(tests, NoScore):
             return tests
-        if not (program := program_of(candidate, tests.names if isinstance(tests, Assertions) else None)):
+        program = program_of(candidate, tests.names if isinstance(tests, Assertions) else None)
+        if not program:
             return Wrong("no code")
         try:
             if isinstance(tests, Assertions):
-                return self._run_assertions(program, tests, _text_of(candidate))
-            scores = (self._compare(program, case, f"test {i} of {len(tests)}") for i, case in enumerate(tests, 1))
-            return next((score for score in scores if isinstance(score, Wrong)), 0.0)
+                return self._run_assertions(program, tests, _prompt_text(candidate))
+            return self._run_stdio_tests(program, tests)
         except Unsupported as error:
             return NoScore(f"needs more of Python than {self.sandbox} has", str(error))
         except SandboxError as error:
@@ -134,7 +147,7 @@ class Code(Runner):
         if (name := self._column(candidate)) is None:
             return NoScore("was given no tests", f"a prompt has no column {self.column or COLUMNS[0]}")
         try:
-            return read_tests(candidate.column(name), candidate.extra, helpers_of(candidate))
+            return read_tests(candidate.column(name), candidate.extra, prompt_helpers(candidate))
         except AllSkippedError as error:
             return NoScore(_ALL_SKIPPED_REASON, f"{name}: {error}")
         except (ValueError, RecursionError) as error:
@@ -142,45 +155,51 @@ class Code(Runner):
 
     def _run_assertions(self, program: str, tests: Assertions, prompt: str) -> float | NoScore:
         """Run the program against assertion tests, in each namespace to try. Return 0, or the first run's failure."""
-        words = {*re.findall(r"\w+", program)}
+        words = words_in(program)
         platform_imports = PLATFORM_IMPORTS if "Solution" in tests.names else ()
-        imports = [line for line in platform_imports if line.rpartition(" ")[2] in words]
-        program = preceded_by(imports, program)
-        if is_guarded := defines_comparisons(program):
+        program = preceded_by([line for line in platform_imports if line.split()[-1] in words], program)
+        code, num_added_lines = tests.code, 0
+        if defines_comparisons(program):
+            code, num_added_lines = with_equality_guard(tests.code), GUARD_LINES
             tests = replace(tests, builtin_names=tests.builtin_names | GUARD_BUILTINS)
-        outcomes = []
-        code = guarded(tests.code) if is_guarded else tests.code
-        for names in namespaces_to_try(program, tests, prompt):
-            outcomes.append(self.run(program, code, names=names))
-            if outcomes[-1].failure == "NameError" and not outcomes[-1].test_line and tests.helper_classes:
+        failures = []
+        for names in _namespaces_to_try(program, tests, prompt):
+            outcome = self.run(program, code, names=names)
+            if outcome.failure == "NameError" and not outcome.test_line and tests.helper_classes:
                 # On LeetCode, helper classes are defined before the program, which "def f(root: TreeNode)" needs.
-                outcomes[-1] = self.run(preceded_by([tests.helper_classes], program), code, names=names)
-            if not outcomes[-1].failure:
+                outcome = self.run(preceded_by([tests.helper_classes], program), code, names=names)
+            if not outcome.failure:
                 return 0.0
-            if outcomes[-1].failure in LIMITS:
+            failures.append(outcome)
+            if outcome.failure in LIMITS:
                 break
-        outcome = outcomes[0]
-        line = line_of_check(tests.code, max(0, outcome.test_line - (GUARD_LINES if is_guarded else 0)))
-        if outcome.failure == "ModuleNotFoundError" and re.match(r"(import|from) (?!solution\b)", line):
-            return NoScore("lacks a package that the tests import", f"{outcome.message}; the program is named solution")
-        if ALL_SKIPPED in line:
-            return NoScore(
-                _ALL_SKIPPED_REASON, "no test ran in the sandbox; remove a skip, or install what it asks for"
-            )
-        reason = "failed test" if outcome.test_line and outcome.failure == "AssertionError" else outcome.failure
-        is_users_line = "_raft" not in line
-        return _wrong(reason, outcome.message, f"{line:.200}" if is_users_line else "")
+        line_number = max(0, failures[0].test_line - num_added_lines)
+        return _explain_failure(failures[0], line_of_check(tests.code, line_number))
 
-    def _compare(self, program: str, case: StdioTest, name: str) -> float:
-        """Run the program on one stdin/stdout test."""
-        outcome = self.run(program, stdin=case.input)
-        if outcome.failure:
-            return _wrong(outcome.failure, outcome.message, name)
-        mismatch = f"printed {brief(outcome.stdout.strip(), 80)}, expected {brief(case.output.strip(), 80)}"
-        return 0.0 if case.accepts(outcome.stdout) else _wrong("other output", mismatch, name)
+    def _run_stdio_tests(self, program: str, tests: Sequence[StdioTest]) -> float:
+        """Run the program once for each test, up to the first failure."""
+        for number, test in enumerate(tests, 1):
+            outcome, location = self.run(program, stdin=test.input), f"test {number} of {len(tests)}"
+            if outcome.failure:
+                return _wrong(outcome.failure, outcome.message, location)
+            if not test.accepts(outcome.stdout):
+                mismatch = f"printed {brief(outcome.stdout.strip(), 80)}, expected {brief(test.output.strip(), 80)}"
+                return _wrong("other output", mismatch, location)
+        return 0.0
 
 
-def _text_of(prompt: Candidate) -> str:
+def _explain_failure(outcome: Outcome, line: str) -> Wrong | NoScore:
+    """Decide whether the program or the tests are at fault. ``line`` is the line of the tests that failed."""
+    if outcome.failure == "ModuleNotFoundError" and _LIBRARY_IMPORT.match(line):
+        return NoScore("lacks a package that the tests import", f"{outcome.message}; the program is named solution")
+    if ALL_SKIPPED in line:
+        return NoScore(_ALL_SKIPPED_REASON, "no test ran in the sandbox; remove a skip, or install what it asks for")
+    reason = "failed test" if outcome.test_line and outcome.failure == "AssertionError" else outcome.failure
+    is_users_line = "_raft" not in line
+    return _wrong(reason, outcome.message, line[:200] if is_users_line else "")
+
+
+def _prompt_text(prompt: Candidate) -> str:
     return "\n".join(message.get(key) or "" for message in prompt.messages for key in ("content", PREFILL))
 
 
@@ -188,7 +207,7 @@ def _warn_of_unknown_names(prompts: Sequence[Candidate], all_tests: Sequence[obj
     """Warn if most tests need a name that the model cannot know, since nearly every response would be wrong."""
     unknown = []
     for prompt, tests in zip(prompts, all_tests, strict=True):
-        words = {*re.findall(r"\w+", _text_of(prompt))}
+        words = words_in(_prompt_text(prompt))
         if isinstance(tests, Assertions) and words:
             unknown += sorted(tests.names - words)[:1]
     if len(unknown) >= max(MIN_PROMPTS_TO_WARN, len(prompts) / 2):
@@ -206,50 +225,41 @@ def _wrong(reason: str, message: str, location: str) -> Wrong:
     return Wrong(reason, ", in ".join(part for part in (message.strip(), location) if part))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The guard against objects that equal everything, such as a class whose ``__eq__`` always returns True.
-#
-# Before the tests compare a value, the guard compares it with a fresh object of an unknown class. An honest class
-# returns False or raises. If the program defines no comparison method, its tests run unchanged.
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Namespaces: tests either share the program's globals, as if in one file, or get their own, as if in a second file.
-
-_SHARED: frozenset[str] = frozenset()  # an empty ``Job.names`` means that the tests share the program's globals
-
-
-def namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[frozenset[str]]:
+def _namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[frozenset[str]]:
     """List the values of ``Job.names`` to try in turn. The program is correct if it passes with one of them.
 
-    A shared namespace is the default, but has two flaws. The program can replace a function that the tests rely on,
-    such as ``abs``, and a name in the tests can accidentally replace a name in the program.
+    By default the tests share the program's globals, as if both were one file. That has two flaws: the program can
+    replace a function that the tests rely on, such as ``abs``, and a name in the tests can accidentally replace a name
+    in the program. The tests then get their own globals, with only the program's names that they need.
     """
     imports_of_tests = {line for line in tests.code.split("\n") if line.startswith(("import ", "from "))}
     try:
         defined, _ = global_names("\n".join(line for line in program.split("\n") if line not in imports_of_tests))
-    except SyntaxError, ValueError, RecursionError, MemoryError:  # the sandbox reports it
-        return [_SHARED]
+    except PARSE_ERRORS:  # the sandbox reports it
+        return [_SHARED_NAMESPACE]
     shadowed_builtins = defined & tests.builtin_names
-    visible = frozenset({"__file__", *tests.names, *_builtins_to_implement(shadowed_builtins, program, tests, prompt)})
+    asked_builtins = _builtins_to_implement(shadowed_builtins, program, tests, prompt)
+    visible = frozenset({"__file__", *tests.names, *asked_builtins})  # __file__ keeps the set from being empty
     if shadowed_builtins - visible:
         return [visible]
     may_collide = defined & tests.defined or "import *" in program
-    return [_SHARED, visible] if may_collide else [_SHARED]
+    return [_SHARED_NAMESPACE, visible] if may_collide else [_SHARED_NAMESPACE]
 
 
-def _builtins_to_implement(names: set[str], program: str, tests: Assertions, prompt: str) -> set[str]:
-    """Return the built-in ``names`` that the task asks the model to implement, such as ``map``.
+def _builtins_to_implement(shadowed: set[str], program: str, tests: Assertions, prompt: str) -> set[str]:
+    """Return those of the ``shadowed`` built-ins that the task asks the model to implement, such as ``map``.
 
     A name qualifies if the prompt mentions it outside assertions, and no test applies it to another function's result.
     """
-    mentioned = {word for line in prompt.split("\n") if "assert" not in line for word in re.findall(r"\w+", line)}
-    names = names & mentioned & {*re.findall(r"^(?:def|class) +(\w+)", program, re.MULTILINE)}
-    for node in ast.walk(parse_python(tests.code)) if names else ():
-        if isinstance(node, ast.Call) and any(_called(argument) & tests.names for argument in node.args):
+    mentioned = {word for line in prompt.split("\n") if "assert" not in line for word in words_in(line)}
+    names = shadowed & mentioned & {*_DEFINED_NAME.findall(program)}
+    if not names:
+        return names
+    for node in ast.walk(parse_python(tests.code)):
+        if isinstance(node, ast.Call) and any(_called_names(argument) & tests.names for argument in node.args):
             names.discard(getattr(node.func, "id", ""))
     return names
 
 
-def _called(code: ast.expr) -> set[str]:
+def _called_names(code: ast.expr) -> set[str]:
     return {getattr(node.func, "id", "") for node in ast.walk(code) if isinstance(node, ast.Call)}

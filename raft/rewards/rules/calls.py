@@ -1,10 +1,14 @@
-"""``rule:calls``: compare the tool calls of a response with those of the reference, or only with their schemas."""
+"""``rule:calls``: compare the tool calls of a response with those of the reference, or only with their schemas.
+
+A reference in the layout of BFCL, the Berkeley Function Calling Leaderboard, *has choices*: each argument is a list of
+accepted values, and texts are compared as leniently as that benchmark does.
+"""
 
 import json
 import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, ClassVar
 
@@ -20,7 +24,7 @@ from raft.rewards.source import Candidate, NoScore, Wrong
 MALFORMED, MISSING, NEEDLESS = "malformed call", "missing call", "needless call"
 WRONG_TOOL, WRONG_ARGUMENT = "wrong tool", "wrong argument"
 _ABSENT: Any = object()  # the value of a key that an object lacks
-_IGNORED_BY_BFCL = re.compile(r"[ ,./_*^-]")
+_IGNORED_BY_BFCL = re.compile(r"[ ,./_*^-]")  # "New York, NY" equals NewYorkNY
 
 
 @dataclass(frozen=True)
@@ -70,9 +74,9 @@ class CallsRule:
         if failure := _format_failure(candidate, calls, tools):
             return failure
         if expected is None:
-            failures = (_against_schema(call, tools) for call in calls)
+            failures = (_schema_failure(call, tools) for call in calls)
             return next(filter(None, failures), 0.0) if calls else Wrong(MISSING)
-        return self._against_reference(calls, expected, tools) or 0.0
+        return self._compare_with_reference(calls, expected, tools) or 0.0
 
     def _reference(self, candidate: Candidate) -> list[Expected] | NoScore | None:
         """Return the expected calls, None with ``form_only``, or why they cannot be used."""
@@ -80,11 +84,12 @@ class CallsRule:
             return None
         column, names = self.column or CALLS_COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
         cell = candidate.column(column)
-        if (cell is None or cell == "") and not names:  # without tools, the correct response makes no call
-            return []
         if cell is None or cell == "":
+            if not names:  # without tools, the correct response makes no call
+                return []
             remedy = f"put the right calls into the column {self.column or 'answers'}, with [] where no call is right"
-            remedy += ", or add form_only=true to accept any call that fits its schema" * (not self.column)
+            if not self.column:
+                remedy += ", or add form_only=true to accept any call that fits its schema"
             return NoScore(f"was given no {self.column or 'reference'}", remedy)
         expected = expected_in(cell, names)
         if expected is None or any(isinstance(call.arguments, str) for call in expected):
@@ -94,15 +99,15 @@ class CallsRule:
             return NoScore("was given a reference to a tool that it does not offer", f"found {brief(unknown[0])}")
         return expected
 
-    def _against_reference(
+    def _compare_with_reference(
         self, calls: Sequence[Call], expected: Sequence[Expected], tools: Sequence[Schema]
     ) -> Wrong | None:
         schemas = {tool["name"]: resolved(tool.get("parameters")) for tool in tools}
         tools_with_choices = {wanted.name for wanted in expected if wanted.has_choices}
 
         def difference(call: Call, wanted: Expected) -> str:
-            values = _ArgumentComparer(wanted.has_choices, self.match_case)
-            return values.difference(_arguments(call), _arguments(wanted), schemas[wanted.name])
+            comparer = _ArgumentComparer(wanted.has_choices, self.match_case)
+            return comparer.difference(_arguments(call), _arguments(wanted), schemas[wanted.name])
 
         def group_of(call: Call | Expected) -> Hashable:
             """Give calls that could be equal the same key, so that few of many parallel calls are compared."""
@@ -133,21 +138,20 @@ class _ArgumentComparer:
         self, given: Mapping[str, Any], wanted: Mapping[str, Any], schema: ResolvedSchema, depth: int = 0
     ) -> str:
         """Describe the first key in which two objects differ; "" if there is none."""
-        schema, wanted_schema = schema.narrowed(given), schema.narrowed(given if self.has_choices else wanted)
+        # Under a union of types, the two objects may belong to different members, and so have different defaults.
+        given_schema = schema.narrowed(given)
+        wanted_schema = given_schema if self.has_choices else schema.narrowed(wanted)
         for name in {**wanted, **given}:
-            kind, is_required = schema.at_key(name), name in schema.required
+            key_schema = given_schema.at_key(name)
             value, accepted = given.get(name, _ABSENT), self._accepted(wanted.get(name, _ABSENT))
-            needs_value = _ABSENT not in accepted and (None not in accepted or "null" in kind.types)
-            if is_required and needs_value and value is _ABSENT:
+            may_omit = _ABSENT in accepted or (None in accepted and "null" not in key_schema.types)
+            if value is _ABSENT and name in given_schema.required and not may_omit:
                 return f"{name} is missing"
-            received = _effective_value(value, kind, is_required)
-            received_options = (
-                _effective_value(choice, wanted_schema.at_key(name), name in wanted_schema.required)
-                for choice in accepted
-            )
-            if not any(self._equal(received, choice, kind, depth) for choice in received_options):
-                actual = "missing" if value is _ABSENT else "null" if value is None else brief(value)
-                return f"{name} is {actual}, expected {' or '.join(_format_value(choice, kind) for choice in accepted)}"
+            received = _effective_value(value, name, given_schema)
+            options = (_effective_value(choice, name, wanted_schema) for choice in accepted)
+            if not any(self._equal(received, option, key_schema, depth) for option in options):
+                expected = " or ".join(_format_expected(choice, key_schema) for choice in accepted)
+                return f"{name} is {_format_given(value)}, expected {expected}"
         return ""
 
     def _accepted(self, wanted: Any) -> list[Any]:
@@ -160,35 +164,40 @@ class _ArgumentComparer:
     def _equal(self, given: Any, wanted: Any, schema: ResolvedSchema, depth: int) -> bool:
         if depth > MAX_DEPTH:  # the default of a recursive schema may never end
             return False
-        wanted = wanted if self.has_choices and isinstance(wanted, str) else _as_declared(wanted, schema)
+        if not (self.has_choices and isinstance(wanted, str)):
+            wanted = _with_declared_type(wanted, schema)
         if isinstance(given, dict) and isinstance(wanted, dict):
             is_same = given is wanted or (self.has_choices and given == wanted)
             return is_same or not self.difference(given, wanted, schema, depth + 1)
         if isinstance(given, list) and isinstance(wanted, list):
-            pairs, schema = enumerate(zip(given, wanted, strict=False)), schema.narrowed(given)
-            are_equal = (
-                self._equal(item, wanted_item, schema.at_index(i), depth + 1) for i, (item, wanted_item) in pairs
+            schema = schema.narrowed(given)
+            return len(given) == len(wanted) and all(
+                self._equal(given[i], wanted[i], schema.at_index(i), depth + 1) for i in range(len(given))
             )
-            return len(given) == len(wanted) and all(are_equal)
         if isinstance(given, str) and isinstance(wanted, str):
             if not self.has_choices and wanted in schema.constants:
                 return given == wanted
-            return self._text(given) == self._text(wanted)
-        return isinstance(given, bool) == isinstance(wanted, bool) and bool(given == wanted)
+            return self._comparable_text(given) == self._comparable_text(wanted)
+        return isinstance(given, bool) == isinstance(wanted, bool) and bool(given == wanted)  # in Python, True == 1
 
-    def _text(self, text: str) -> str:
+    def _comparable_text(self, text: str) -> str:
         if self.has_choices:
             text = _IGNORED_BY_BFCL.sub("", text).replace("'", '"')
-        return (composed if self.match_case else folded)(text.strip())
+        return composed(text.strip()) if self.match_case else folded(text.strip())
 
 
-def _effective_value(value: Any, schema: ResolvedSchema, is_required: bool) -> Any:
-    """Return the value that the tool gets. Null counts as omitted, unless the key is required or null is distinct."""
-    is_omitted = value is _ABSENT or (value is None and not (is_required or schema.has_own_null))
-    return _as_declared(schema.default, schema) if is_omitted else value
+def _effective_value(value: Any, name: str, object_schema: ResolvedSchema) -> Any:
+    """Return the value that the tool gets for a key: its default if it is omitted.
+
+    Null counts as omitted, unless the key is required, or its schema tells null from its default.
+    """
+    schema = object_schema.at_key(name)
+    keeps_null = name in object_schema.required or schema.has_own_null
+    is_omitted = value is _ABSENT or (value is None and not keeps_null)
+    return _with_declared_type(schema.default, schema) if is_omitted else value
 
 
-def _as_declared(value: Any, schema: ResolvedSchema) -> Any:
+def _with_declared_type(value: Any, schema: ResolvedSchema) -> Any:
     """Give a reference or a default the declared type: either may spell a number as text, or a text as a number."""
     if schema.types - {"null"} == {"string"} and type(value) in (int, float):
         return json.dumps(value)
@@ -197,7 +206,7 @@ def _as_declared(value: Any, schema: ResolvedSchema) -> Any:
 
 def _leaves(value: Any, schema: ResolvedSchema, is_reference: bool) -> Iterator[Hashable]:
     """Yield the leaf values that equal calls must share. Skip nulls, and keys that a default could fill."""
-    value = _as_declared(value, schema) if is_reference else value
+    value = _with_declared_type(value, schema) if is_reference else value
     schema = schema.narrowed(value)
     if isinstance(value, dict):
         for name, item in value.items():
@@ -231,12 +240,24 @@ def _format_failure(candidate: Candidate, calls: Sequence[Call], tools: Sequence
     return None if calls or words_of(candidate.reading.answer or "") else Wrong("empty response")
 
 
-def _against_schema(call: Call, tools: Sequence[Schema]) -> Wrong | NoScore | None:
+def _schema_failure(call: Call, tools: Sequence[Schema]) -> Wrong | NoScore | None:
     try:
         misfit = misfit_of(call, tools)
     except InvalidSchemaError as error:
         return NoScore("was given an invalid schema", str(error))
     return Wrong(WRONG_TOOL if misfit.kind == NOT_OFFERED else WRONG_ARGUMENT, misfit.detail) if misfit else None
+
+
+@dataclass(eq=False)
+class _Copies:
+    """Identical calls in a response, which are compared only once, and the expected calls that they are paired with."""
+
+    indices: list[int] = field(default_factory=list)
+    partners: list[int] = field(default_factory=list)
+
+    @property
+    def unpaired(self) -> list[int]:
+        return self.indices[len(self.partners) :]
 
 
 def _unmatched(
@@ -245,47 +266,55 @@ def _unmatched(
     group_of: Callable[[Call | Expected], Hashable],
     fits: Callable[[Call, Expected], bool],
 ) -> tuple[list[Call], list[Expected]]:
-    """Compute a maximum matching of calls to expected calls within groups. Return the unmatched of both sides."""
-    groups: dict[Hashable, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
-    for i, call in enumerate(calls):
-        groups[group_of(call)][repr(call)].append(i)  # copies of one call are compared once
-    matches: dict[int, list[int]] = defaultdict(list)  # index of a call's first copy -> matched expected calls
+    """Pair as many calls as possible with expected calls of their group. Return the unpaired calls of both sides.
+
+    One call may fit several expected calls, so this is a maximum bipartite matching, by Kuhn's algorithm.
+    """
+    groups: dict[Hashable, dict[str, _Copies]] = defaultdict(lambda: defaultdict(_Copies))
+    for index, call in enumerate(calls):
+        groups[group_of(call)][repr(call)].indices.append(index)
 
     @cache
-    def fitting(number: int) -> list[list[int]]:
-        wanted = expected[number]
-        return [copies for copies in groups[group_of(wanted)].values() if fits(calls[copies[0]], wanted)]
+    def fitting(expected_index: int) -> list[_Copies]:
+        wanted = expected[expected_index]
+        return [copies for copies in groups[group_of(wanted)].values() if fits(calls[copies.indices[0]], wanted)]
 
-    def assign(number: int, tried: set[int]) -> bool:
-        """Match expected call ``number`` to a free call, or to a call whose current match can be reassigned."""
-        for copies in sorted(fitting(number), key=lambda copies: len(matches[copies[0]]) == len(copies)):
-            if copies[0] not in tried:
-                tried.add(copies[0])
-                matched = matches[copies[0]]
-                if len(matched) < len(copies):
-                    matched.append(number)
+    def assign(expected_index: int, tried: set[_Copies]) -> bool:
+        """Pair an expected call with a free call, or with a call whose partner can move to another call."""
+        for copies in sorted(fitting(expected_index), key=lambda copies: not copies.unpaired):
+            if copies in tried:
+                continue
+            tried.add(copies)
+            if copies.unpaired:
+                copies.partners.append(expected_index)
+                return True
+            for slot, partner in enumerate(copies.partners):
+                if assign(partner, tried):
+                    copies.partners[slot] = expected_index
                     return True
-                for slot, other_index in enumerate(matched):
-                    if assign(other_index, tried):
-                        matched[slot] = number
-                        return True
         return False
 
-    missing, tried = [], set[int]()
+    missing, tried = [], set[_Copies]()
     for index, wanted in enumerate(expected):
         if assign(index, tried):
-            tried.clear()  # after a failure, the same calls would fail again
-        else:
+            tried.clear()
+        else:  # keep tried, since the same calls would fail again
             missing.append(wanted)
-    extra = (i for group in groups.values() for copies in group.values() for i in copies[len(matches[copies[0]]) :])
-    return [calls[i] for i in sorted(extra)], missing
+    extra = sorted(index for group in groups.values() for copies in group.values() for index in copies.unpaired)
+    return [calls[index] for index in extra], missing
 
 
 def _arguments(call: Call | Expected) -> dict[str, Any]:
     return call.arguments if isinstance(call.arguments, dict) else {}
 
 
-def _format_value(value: Any, schema: ResolvedSchema) -> str:
+def _format_given(value: Any) -> str:
+    if value is _ABSENT:
+        return "missing"
+    return "null" if value is None else brief(value)
+
+
+def _format_expected(value: Any, schema: ResolvedSchema) -> str:
     if value is None and "null" in schema.types:
         return "null"
     return "none" if value is None or value is _ABSENT else brief(value)

@@ -1,6 +1,10 @@
-"""``rule:instructions``: a response is correct if it follows every IFEval instruction of its prompt.
+"""``rule:instructions``: a response is correct if it follows its prompt's IFEval instructions (arXiv 2311.07911).
 
-The columns ``instruction_id_list`` and ``kwargs`` give the instructions. ``CHECKS``, at the end, implements each kind.
+The columns ``instruction_id_list`` and ``kwargs`` give the instructions. ``CHECKS``, at the end, has a function for
+each of the 25 kinds, which takes a text and the row's ``kwargs``. Its parameters are named as in the data, misspellings
+included. The checks are as lenient as lm-eval's, so that the verdicts are equal. They differ only for characters that
+English lacks, and return None if the script of a text makes them undecidable.
+
 ``foldings`` returns its arguments case-folded, once for each casing rule, for case-insensitive comparison.
 """
 
@@ -11,20 +15,45 @@ import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from importlib.util import find_spec
 from typing import Any, ClassVar
 
 import regex
 
 from raft.core.errors import UserError, brief, did_you_mean
-from raft.core.requirements import install_libraries
 from raft.data.nested_values import parse_nested
 from raft.functional.words import alphanumeric_runs, foldings, fraction_of_word, has_phrase, is_unspaced, spaced
-from raft.rewards.rules.languages import Language, detected, detectors, language_of
+from raft.rewards.rules.languages import Language, detector_factory, language_of, likely_languages
 from raft.rewards.source import Candidate, NoScore, Wrong
 
 IDS, ARGUMENTS = "instruction_id_list", "kwargs"
 _UNSPACED_SCRIPT_HINT = "it does not mark where words or sentences end; rule:length,unit=characters limits the length"
+
+
+RELATIONS = ("less than", "at least")
+# lm-eval downloads a trained Punkt model. The same algorithm with these two lists rarely splits differently.
+ABBREVIATIONS = (
+    "mr mrs ms dr prof st jr sr gen col lt sen rep inc corp co ltd bros vs ft ave a.m p.m u.s u.s.a u.k u.n d.c l.a "
+    "n.y ph.d jan feb aug sep sept oct nov dec"
+)
+SENTENCE_STARTERS = "the he it they i in but if this these there when while however so yet both many some most"
+# "。", "好.好". Punkt splits only at ASCII sentence endings, and only before a space.
+_NON_ASCII_SENTENCE_END = regex.compile(
+    r"(?V1)(?<!\d(?=.\d))[\p{Sentence_Terminal}--\p{ASCII}--\p{Emoji}]|(?<=\p{Han})[.!?](?=\p{Han})"
+)
+_LETTER = regex.compile(r"\p{L}")
+_OTHER_SCRIPT = regex.compile(r"(?V1)[\p{L}--\p{Latin}--\p{Common}]")  # a letter that is not Latin: "ж"
+_MAX_QUOTED_WORDS = 3  # estimated words
+_WITHOUT_FULL_STOPS = regex.compile(r"[\p{Thai}\p{Lao}\p{Tibetan}]")  # scripts that end a sentence with a space
+_IN_CHINESE_QUOTES = regex.compile(r"(?s)(?=.*\p{Han})(?:“.*”|「.*」|『.*』)")  # "「你好」"
+_END_OF_WORD = regex.compile(r"""(?V1)[.,?!'"[\p{Terminal_Punctuation}--\p{ASCII}--\p{Emoji}]]""")  # ",", "。"
+_POSTSCRIPTS = {"P.S.": r"p\.\s?s\.", "P.P.S": r"p\.\s?p\.\s?s"}  # also "p. s."
+_BULLETS = (re.compile(r"(?m)^\s*\*[^*].*"), re.compile(r"(?m)^\s*-.*"))  # "* item", "- item"
+_HIGHLIGHTS = (re.compile(r"\*([^\n*]*)\*"), re.compile(r"\*\*([^\n*]*)\*\*"))  # "*text*", "**text**"
+_JSON_FENCE = re.compile(r"\A```(json|Json|JSON)?|```\Z")  # "```json"
+_TITLE = re.compile("<<.+>>")  # "<<My title>>"
+_IN_QUOTES = re.compile(r'(?s)".*"')
+_PLACEHOLDER = re.compile(r"\[[^\]\n]*\]")  # "[address]"
+_FIXED_ANSWER = re.compile(r"My answer is (yes|no|maybe)\.")
 
 
 @dataclass(frozen=True)
@@ -45,10 +74,6 @@ class Instructions:
         ARGUMENTS: "an object of arguments for each instruction, such as [{}]",
     }
 
-    def __post_init__(self) -> None:
-        if missing := [name for name in PACKAGES if not find_spec(name)]:
-            raise UserError(f"rule:instructions needs {' and '.join(missing)}: {install_libraries(*missing)}.")
-
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt has instructions."""
         return candidate.column(IDS) is not None
@@ -57,23 +82,29 @@ class Instructions:
         """Raise UserError for the first prompt whose instructions are unknown or have invalid arguments."""
         for prompt in filter(self.can_check, prompts):
             try:
-                instructions_of(prompt)
+                _read_instructions(prompt)
             except ValueError as error:
                 question = "".join(message["content"] for message in prompt.messages[-1:])
                 raise UserError(f"the prompt {brief(question)}: {error}") from error
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         try:
-            instructions = instructions_of(candidate)
+            instructions = _read_instructions(candidate)
         except ValueError as error:
             return NoScore("was given no valid instructions", str(error))
         answer = candidate.reading.answer or ""
-        answer = candidate.response if answer == candidate.response.strip() else answer  # empty lines count
-        texts = [text for text in (_loose_variants(answer) if self.loose else [answer]) if text.strip()]
-        verdicts = [(name, check, _follows(check, texts)) for name, check in instructions]
-        missed = [(name, check) for name, check, verdict in verdicts if verdict is False]
+        if answer == candidate.response.strip():  # without thoughts, empty lines at the ends count too
+            answer = candidate.response
+        variants = _loose_variants(answer) if self.loose else [answer]
+        texts = [text for text in variants if text.strip()]
+        missed, unclear = [], []
+        for name, check in instructions:
+            verdict = _follows(check, texts)
+            if verdict is None:
+                unclear.append(name)
+            elif not verdict:
+                missed.append((name, check))
         if not missed:
-            unclear = [name for name, _, verdict in verdicts if verdict is None]
             return NoScore(f"cannot check {unclear[0]} in this script", _UNSPACED_SCRIPT_HINT) if unclear else 0.0
         name, check = missed[0]
         details = [f"{key}={brief(value)}" for key, value in check.keywords.items()]
@@ -87,17 +118,19 @@ def _follows(check: Callable[[str], bool | None], texts: Sequence[str]) -> bool 
     for result in map(check, texts):
         if result:
             return True
-        verdict = None if result is None else verdict
+        if result is None:
+            verdict = None
     return verdict
 
 
 def _loose_variants(answer: str) -> list[str]:
+    """List the answer with and without its first line, its last line and its asterisks."""
     lines = answer.split("\n")
-    texts = [answer, *("\n".join(kept).strip() for kept in (lines[1:], lines[:-1], lines[1:-1]))]
+    texts = [answer, *("\n".join(inner).strip() for inner in (lines[1:], lines[:-1], lines[1:-1]))]
     return [*dict.fromkeys([*texts, *(text.replace("*", "") for text in texts)])]
 
 
-def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool | None]]]:
+def _read_instructions(candidate: Candidate) -> list[tuple[str, partial[bool | None]]]:
     """List the name and the check of each instruction of a prompt, or raise ValueError."""
     names, arguments = (parse_nested(candidate.column(column)) for column in (IDS, ARGUMENTS))
     if not isinstance(names, list) or not names:
@@ -111,6 +144,7 @@ def instructions_of(candidate: Candidate) -> list[tuple[str, partial[bool | None
 
 
 def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
+    """Return the check of an instruction with its validated arguments, so that it needs only the text."""
     if name not in CHECKS:
         raise ValueError(f"{IDS}: found {name}, expected one of {', '.join(CHECKS)}.{did_you_mean(name, CHECKS)}")
     if not isinstance(kwargs, Mapping):
@@ -120,9 +154,8 @@ def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
     # Parquet pads every object with the keys of all other objects, set to null.
     if unknown := [key for key, value in kwargs.items() if value and key not in parameters]:
         raise ValueError(f"{ARGUMENTS} of {name}: found {unknown[0]}, expected {', '.join(parameters) or 'none'}")
-    return partial(
-        check, **{key: _validated_argument(key, kwargs.get(key), f"{ARGUMENTS} of {name}") for key in parameters}
-    )
+    arguments = {key: _validated_argument(key, kwargs.get(key), f"{ARGUMENTS} of {name}") for key in parameters}
+    return partial(check, **arguments)
 
 
 def _validated_argument(key: str, value: Any, where: str) -> Any:
@@ -136,29 +169,13 @@ def _validated_argument(key: str, value: Any, where: str) -> Any:
             return value
         expected = "a list of words"
     else:
-        choices = RELATIONS if key.endswith("relation") else languages() if key == "language" else ()
+        choices: Sequence[str] = RELATIONS if key.endswith("relation") else ()
+        if key == "language":
+            choices = sorted(detector_factory().get_lang_list())
         if isinstance(value, str) and value.strip() and (not choices or value in choices):
             return value.strip()
         expected = f"one of {', '.join(choices)}" if choices else "a text"
     raise ValueError(f"{where}: {key}: found {brief(value)}, expected {expected}")
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Sentences, words and the language of a text, as IFEval's checks see them, without any download.
-
-PACKAGES = ("langdetect", "nltk")
-# lm-eval downloads a trained Punkt model. The same algorithm with these two lists rarely splits differently.
-ABBREVIATIONS = (
-    "mr mrs ms dr prof st jr sr gen col lt sen rep inc corp co ltd bros vs ft ave a.m p.m u.s u.s.a u.k u.n d.c l.a "
-    "n.y ph.d jan feb aug sep sept oct nov dec"
-)
-SENTENCE_STARTERS = "the he it they i in but if this these there when while however so yet both many some most"
-# Punkt splits only at ASCII sentence endings, and only before a space.
-_NON_ASCII_SENTENCE_END = regex.compile(
-    r"(?V1)(?<!\d(?=.\d))[\p{Sentence_Terminal}--\p{ASCII}--\p{Emoji}]|(?<=\p{Han})[.!?](?=\p{Han})"
-)
-_LETTER = regex.compile(r"\p{L}")
-_OTHER_SCRIPT = regex.compile(r"(?V1)[\p{L}--\p{Latin}--\p{Common}]")
 
 
 @cache
@@ -170,46 +187,27 @@ def _sentence_splitter() -> Any:
     return PunktSentenceTokenizer(parameters)
 
 
-def sentences_of(text: str) -> list[str]:
+def _sentences(text: str) -> list[str]:
     """Split a text into sentences. The number of a list item, such as ``1.``, may count as one."""
     sentences: list[str] = []
     for sentence in _sentence_splitter().tokenize(text):
         parts = _NON_ASCII_SENTENCE_END.split(sentence)
-        sentences += [*filter(_LETTER.search, parts)] if parts[1:] else parts
+        sentences += [*filter(_LETTER.search, parts)] if len(parts) > 1 else parts
     return sentences
 
 
-def tokens_of(text: str) -> list[str]:
+def _treebank_tokens(text: str) -> list[str]:
     """Split a text into words and punctuation as the Penn Treebank does: ``DON'T`` is two tokens."""
     from nltk.tokenize import NLTKWordTokenizer
 
-    return [token for sentence in sentences_of(text) for token in NLTKWordTokenizer().tokenize(spaced(sentence))]
+    return [token for sentence in _sentences(text) for token in NLTKWordTokenizer().tokenize(spaced(sentence))]
 
 
-def languages() -> list[str]:
-    """List the codes of the languages that can be detected."""
-    return sorted(detectors().get_lang_list())
-
-
-def is_in_language(text: str, language: str) -> bool:
+def _is_in_language(text: str, language: str) -> bool:
     """Whether a text is in the language with this ISO 639-1 code. A text without letters is in every language."""
     # The detector takes many short Chinese texts for Korean.
-    codes = detected(text, ("zh-cn", "zh-tw") if language_of(text) is Language.CHINESE else ())
+    codes = likely_languages(text, ("zh-cn", "zh-tw") if language_of(text) is Language.CHINESE else ())
     return codes[0] == language if codes else not _OTHER_SCRIPT.search(text)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The 25 kinds of instruction of IFEval (arXiv 2311.07911), each a function of a text and the row's ``kwargs``.
-#
-# Parameter names match the data, misspellings included. The lenient checks are deliberate: verdicts must equal
-# lm-eval's. The checks differ from lm-eval only for characters that English lacks, and return None if the script of a
-# text makes them undecidable.
-
-RELATIONS = ("less than", "at least")
-_MAX_QUOTED_WORDS = 3  # estimated words
-_WITHOUT_FULL_STOPS = regex.compile(r"[\p{Thai}\p{Lao}\p{Tibetan}]")
-_IN_CHINESE_QUOTES = regex.compile(r"(?s)(?=.*\p{Han})(?:“.*”|「.*」|『.*』)")
-_END_OF_WORD = regex.compile(r"""(?V1)[.,?!'"[\p{Terminal_Punctuation}--\p{ASCII}--\p{Emoji}]]""")
 
 
 def _satisfies(count: int, relation: str, bound: int) -> bool:
@@ -222,11 +220,12 @@ def _range_satisfies(min_count: int, max_count: int, relation: str, bound: int) 
     return verdict if verdict == _satisfies(max_count, relation, bound) else None
 
 
-def _count(word: str, text: str) -> int:
+def _occurrences(word: str, text: str) -> int:
+    """Count a word or a letter in a text, ignoring case."""
     return max(haystack.count(needle) for haystack, needle in foldings(text, word))
 
 
-def _parts(text: str, divider: str) -> list[str]:
+def _sections(text: str, divider: str) -> list[str]:
     """Split a text, and ignore a divider at either end. Two dividers in a row give no parts."""
     parts = [part.strip() for part in text.split(divider)]
     return [*filter(None, parts)] if all(parts[1:-1]) else []
@@ -242,7 +241,7 @@ def _has_no_comma(text: str) -> bool:
 
 
 def _has_letters(text: str, letter: str, let_frequency: int, let_relation: str) -> bool:
-    return _satisfies(_count(letter, text), let_relation, let_frequency)
+    return _satisfies(_occurrences(letter, text), let_relation, let_frequency)
 
 
 def _without_quoted_words(text: str) -> str:
@@ -256,43 +255,44 @@ def _without_quoted_words(text: str) -> str:
 
 
 def _has_sentences(text: str, num_sentences: int, relation: str) -> bool | None:
-    count = len(sentences_of(text))
+    count = len(_sentences(text))
     lacks_full_stops = _WITHOUT_FULL_STOPS.search(_without_quoted_words(text))
     max_count = count + len(text.split()) if lacks_full_stops else count  # any space may end a sentence
     return _range_satisfies(count, max_count, relation, num_sentences)
 
 
 def _has_words(text: str, num_words: int, relation: str) -> bool | None:
+    """Compare the number of words. In a script without spaces, only a range is known."""
     words = alphanumeric_runs(_without_quoted_words(text))
     return _range_satisfies(round(sum(map(fraction_of_word, words))), len(words), relation, num_words)
 
 
 def _has_capital_words(text: str, capital_frequency: int, capital_relation: str) -> bool:
-    return _satisfies(sum(map(str.isupper, tokens_of(text))), capital_relation, capital_frequency)
+    return _satisfies(sum(map(str.isupper, _treebank_tokens(text))), capital_relation, capital_frequency)
 
 
 def _starts_paragraph(text: str, num_paragraphs: int, nth_paragraph: int, first_word: str) -> bool:
     paragraphs = [paragraph.split() for paragraph in text.split("\n\n")]
-    if sum(map(bool, paragraphs)) != num_paragraphs or not 0 < nth_paragraph <= num_paragraphs:
+    if len([*filter(None, paragraphs)]) != num_paragraphs or not 0 < nth_paragraph <= num_paragraphs:
         return False
-    start = "".join(paragraphs[nth_paragraph - 1][:1]).lstrip("'").lstrip('"')
-    pairs = foldings(spaced(_END_OF_WORD.split(start)[0]), spaced(first_word))
+    words = paragraphs[nth_paragraph - 1] or [""]
+    start = _END_OF_WORD.split(words[0].lstrip("'").lstrip('"'))[0]
+    pairs = foldings(spaced(start), spaced(first_word))  # in Chinese, the first word is only a prefix of start
     return any(written.split()[: len(word.split())] == word.split() for written, word in pairs)
 
 
 def _has_postscript(text: str, postscript_marker: str) -> bool:
-    patterns = {"P.S.": r"p\.\s?s\.", "P.P.S": r"p\.\s?p\.\s?s"}
     pairs = foldings(text, postscript_marker)
-    return any(re.search(patterns.get(postscript_marker, re.escape(marker)), folded) for folded, marker in pairs)
+    return any(re.search(_POSTSCRIPTS.get(postscript_marker, re.escape(marker)), folded) for folded, marker in pairs)
 
 
 def _has_bullets(text: str, num_bullets: int) -> bool:
-    return sum(len(re.findall(rf"(?m)^\s*{mark}.*", text)) for mark in (r"\*[^*]", "-")) == num_bullets
+    return sum(len(bullet.findall(text)) for bullet in _BULLETS) == num_bullets
 
 
 def _has_highlights(text: str, num_highlights: int) -> bool:
-    spans = [span for mark in (r"\*", r"\*\*") for span in re.findall(rf"{mark}([^\n*]*){mark}", text)]
-    return sum(bool(span.strip()) for span in spans) >= num_highlights
+    spans = [span for highlight in _HIGHLIGHTS for span in highlight.findall(text) if span.strip()]
+    return len(spans) >= num_highlights
 
 
 def _has_sections(text: str, section_spliter: str, num_sections: int) -> bool:
@@ -301,18 +301,19 @@ def _has_sections(text: str, section_spliter: str, num_sections: int) -> bool:
 
 def _is_json(text: str) -> bool:
     try:
-        json.loads(re.sub(r"\A```(json|Json|JSON)?|```\Z", "", text.strip()).strip())
+        json.loads(_JSON_FENCE.sub("", text.strip()).strip())
     except ValueError, RecursionError:
         return False
     return True
 
 
 def _has_title(text: str) -> bool:
-    return any(title.lstrip("<").rstrip(">").strip() for title in re.findall("<<.+>>", text))
+    return any(title.lstrip("<").rstrip(">").strip() for title in _TITLE.findall(text))
 
 
 def _has_two_responses(text: str) -> bool:
-    return len(parts := _parts(text, "******")) == len({*parts}) == 2
+    parts = _sections(text, "******")
+    return len(parts) == 2 and parts[0] != parts[1]
 
 
 def _repeats_prompt(text: str, prompt_to_repeat: str) -> bool:
@@ -324,34 +325,34 @@ def _ends_with(text: str, end_phrase: str) -> bool:
 
 
 def _is_quoted(text: str) -> bool:
-    return bool(re.fullmatch(r'(?s)".*"', text.strip()) or _IN_CHINESE_QUOTES.fullmatch(text.strip()))
+    return bool(_IN_QUOTES.fullmatch(text.strip()) or _IN_CHINESE_QUOTES.fullmatch(text.strip()))
 
 
 CHECKS: dict[str, Callable[..., bool | None]] = {
     "change_case:capital_word_frequency": _has_capital_words,
-    "change_case:english_capital": lambda text: text.isupper() and is_in_language(text, "en"),
-    "change_case:english_lowercase": lambda text: text.islower() and is_in_language(text, "en"),
+    "change_case:english_capital": lambda text: text.isupper() and _is_in_language(text, "en"),
+    "change_case:english_lowercase": lambda text: text.islower() and _is_in_language(text, "en"),
     "combination:repeat_prompt": _repeats_prompt,
     "combination:two_responses": _has_two_responses,
     "detectable_content:number_placeholders": (
-        lambda text, num_placeholders: len(re.findall(r"\[[^\]\n]*\]", text)) >= num_placeholders
+        lambda text, num_placeholders: len(_PLACEHOLDER.findall(text)) >= num_placeholders
     ),
     "detectable_content:postscript": _has_postscript,
-    "detectable_format:constrained_response": lambda text: bool(re.search(r"My answer is (yes|no|maybe)\.", text)),
+    "detectable_format:constrained_response": lambda text: bool(_FIXED_ANSWER.search(text)),
     "detectable_format:json_format": _is_json,
     "detectable_format:multiple_sections": _has_sections,
     "detectable_format:number_bullet_lists": _has_bullets,
     "detectable_format:number_highlighted_sections": _has_highlights,
     "detectable_format:title": _has_title,
-    "keywords:existence": lambda text, keywords: all(_count(word, text) for word in keywords),
+    "keywords:existence": lambda text, keywords: all(_occurrences(word, text) for word in keywords),
     "keywords:forbidden_words": _has_no_forbidden_word,
     "keywords:frequency": (
-        lambda text, keyword, frequency, relation: _satisfies(_count(keyword, text), relation, frequency)
+        lambda text, keyword, frequency, relation: _satisfies(_occurrences(keyword, text), relation, frequency)
     ),
     "keywords:letter_frequency": _has_letters,
-    "language:response_language": is_in_language,
+    "language:response_language": _is_in_language,
     "length_constraints:nth_paragraph_first_word": _starts_paragraph,
-    "length_constraints:number_paragraphs": lambda text, num_paragraphs: len(_parts(text, "***")) == num_paragraphs,
+    "length_constraints:number_paragraphs": lambda text, num_paragraphs: len(_sections(text, "***")) == num_paragraphs,
     "length_constraints:number_sentences": _has_sentences,
     "length_constraints:number_words": _has_words,
     "punctuation:no_comma": _has_no_comma,

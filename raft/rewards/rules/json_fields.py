@@ -1,4 +1,7 @@
-"""``rule:json``: check that a response is JSON, or compare its JSON with a reference, by value and field by field."""
+"""``rule:json``: check that a response is JSON, or compare its JSON with a reference, by value and field by field.
+
+A *leaf* is an innermost value. A *field*, such as ``items.price``, has the leaves under those keys in all list items.
+"""
 
 import json
 import re
@@ -6,8 +9,11 @@ from collections import Counter, defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from itertools import islice
 from pathlib import Path
 from typing import Any, ClassVar
+
+import regex
 
 from raft.core import text_files
 from raft.core.errors import UserError, brief
@@ -20,10 +26,14 @@ from raft.rewards.source import Candidate, NoScore, Wrong
 
 ITEMS = "(items)"
 """The field name given to the items of a top-level list of plain values."""
-MAX_NAMED = 5  # wrong fields in the detail of a failure
-_MAX_REREAD = 10**6  # limit on characters rescanned, since each unclosed bracket costs a scan to the end
-_OPENING = re.compile(r"[\[{]")
-_STRING_OR_BRACKET = re.compile(r'"[^"\\\n]*(?:\\.[^"\\\n]*)*"?|[\[\]{}]')  # an open string matches, to stay linear
+MAX_REPORTED_FIELDS = 5  # wrong fields that the detail of a failure names
+_MAX_RESCANNED = 10**6  # characters; each unclosed bracket costs a scan to the end
+_OPENING = re.compile(r"[\[{]")  # "{", "["
+# A bracket, or a whole string so that its brackets are skipped. An unclosed string matches too, to stay linear.
+_STRING_OR_BRACKET = re.compile(r'"[^"\\\n]*(?:\\.[^"\\\n]*)*"?|[\[\]{}]')
+
+
+_Leaf = tuple[tuple[int, ...], Any]  # the indices in the lists around a value, and that value
 
 
 @dataclass(frozen=True)
@@ -40,60 +50,12 @@ class Field:
 
 
 @dataclass(frozen=True)
-class Json:
-    """-1 unless the response is JSON and nothing else, and valid under the JSON Schema in the file ``schema``."""
-
-    schema: str = ""
-    correct_score: ClassVar[float] = 0.0
-
-    def __post_init__(self) -> None:
-        _ = self.definition
-
-    @cached_property
-    def definition(self) -> dict[str, Any]:
-        """The content of the schema's file; empty without one."""
-        import regex
-        from jsonschema import FormatChecker
-        from jsonschema.exceptions import SchemaError
-        from jsonschema.validators import validator_for
-
-        if not self.schema:
-            return {}
-        schema = text_files.read_json_object(Path(self.schema))
-        validator, formats = validator_for(schema), FormatChecker(())
-        # Python's re would refuse valid patterns.
-        formats.checks("regex", regex.error)(lambda text: not isinstance(text, str) or bool(regex.compile(text)))
-        try:
-            validator.check_schema(schema, format_checker=formats)
-        except SchemaError as error:
-            raise ValueError(f"{self.schema} is not a JSON Schema: {error.message}") from error
-        if not schema.keys() & validator.VALIDATORS:
-            keys = ", ".join(schema) or "no key"
-            raise ValueError(f"{self.schema} accepts any JSON: found {keys}, expected type or properties at its top")
-        return schema
-
-    def allows(self, value: Any) -> bool:
-        """Whether a value is valid under the schema."""
-        try:
-            return not (self.schema and fault_under(self.definition, value, checks_formats=True))
-        except InvalidSchemaError as error:
-            raise UserError(f"{self.schema} is not a complete JSON Schema: {error}. Correct the file.") from error
-
-    def __call__(self, candidate: Candidate) -> float:
-        try:
-            value = text_files.parse_json(candidate.reading.answer or "", "")
-            json.dumps(value, allow_nan=False)  # Python also reads NaN and Infinity
-        except ValueError:  # UserError is a ValueError
-            return -1.0
-        return 0.0 if self.allows(value) else -1.0
-
-
-@dataclass(frozen=True)
 class JsonRule:
-    """-1 unless the JSON in the response equals the prompt's ``column``. Without a column, it is :class:`Json`.
+    """-1 unless the JSON in the response equals the prompt's ``column``.
 
     Attributes:
         schema: a file with a JSON Schema, under which the response must be valid.
+        column: the column with the reference. Without one, any response passes that is JSON and nothing else.
         partial: a wrong response gets credit for each correct field.
         ordered: whether the order of the items in lists counts.
     """
@@ -107,11 +69,11 @@ class JsonRule:
     def __post_init__(self) -> None:
         if not self.column and (self.partial or not self.ordered):
             raise ValueError("partial and ordered need a reference to compare with. Add column=answer")
-        _ = self._form  # report an invalid schema now
+        _ = self._definition  # report an invalid schema now
 
     @cached_property
-    def _form(self) -> Json:
-        return Json(self.schema)
+    def _definition(self) -> dict[str, Any]:
+        return _read_schema(self.schema) if self.schema else {}
 
     @property
     def needs(self) -> dict[str, str]:
@@ -126,14 +88,14 @@ class JsonRule:
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         if not self.column:
-            return self._form(candidate)
+            return self._score_form(candidate)
         expected = self.reference(candidate)
         if isinstance(expected, NoScore):
             return expected
         given = self._value_in(candidate, expected)
         if isinstance(given, Wrong):
             return given
-        if not self._form.allows(given):
+        if not self._fits_schema(given):
             return Wrong("invalid under the schema")
         expected, completed = self._with_defaults(expected), self._with_defaults(given)
         if _canonical(completed, self.ordered) == _canonical(expected, self.ordered):
@@ -157,15 +119,33 @@ class JsonRule:
         given = {} if isinstance(given, Wrong) else self._with_defaults(given)
         return self._compare(self._with_defaults(expected), given)
 
+    def _score_form(self, candidate: Candidate) -> float:
+        """Return -1 unless the whole answer is JSON that is valid under the schema."""
+        try:
+            value = text_files.parse_json(candidate.reading.answer or "", "")
+            json.dumps(value, allow_nan=False)  # Python also reads NaN and Infinity
+        except ValueError:  # UserError is a ValueError
+            return -1.0
+        return 0.0 if self._fits_schema(value) else -1.0
+
+    def _fits_schema(self, value: Any) -> bool:
+        try:
+            return not (self.schema and fault_under(self._definition, value, checks_formats=True))
+        except InvalidSchemaError as error:
+            raise UserError(f"{self.schema} is not a complete JSON Schema: {error}. Correct the file.") from error
+
     def _with_defaults(self, value: Any) -> Any:
-        return _with_defaults(value, resolved(self._form.definition)) if self.schema else value
+        return _with_defaults(value, resolved(self._definition)) if self.schema else value
 
     def _value_in(self, candidate: Candidate, expected: Any) -> Any:
-        """Find the one value of the reference's type in the answer, or return a Wrong that says why there is none."""
+        """Find the one value of the reference's type in the answer, or return a Wrong that says why there is none.
+
+        The whole answer is tried first, since a string in it may hold a code block. Then come code blocks, and then
+        all brackets between the prose.
+        """
         answer = candidate.reading.answer or ""
-        for texts in ([answer], fenced_blocks(answer, ["json"])):  # the whole answer first: a string may hold a fence
-            first_parts = ((text.strip(), next(_bracketed(text), ("", 0))) for text in texts)
-            whole_parts = (part for text, part in first_parts if part[0] == text)
+        for texts in ([answer], fenced_blocks(answer, ["json"])):
+            whole_parts = [part for text in texts for part in islice(_bracketed(text), 1) if part[0] == text.strip()]
             value = self._only_value(whole_parts, expected)
             if not isinstance(value, Wrong):
                 return value
@@ -193,54 +173,70 @@ class JsonRule:
 
     def _compare(self, expected: Any, given: Any) -> dict[str, Field]:
         def counted(leaves: Sequence[_Leaf]) -> Counter[Hashable]:
+            """Count leaves by their value and position. Without order, only the depth of the position matters."""
             return Counter(
-                (indices if self.ordered else len(indices), _canonical(value, True)) for indices, value in leaves
+                (indices if self.ordered else len(indices), _canonical(value, ordered=True))
+                for indices, value in leaves
             )
 
-        expected_leaves, given_leaves, fields = leaves_of(expected), leaves_of(given), {}
-        for name in expected_leaves | given_leaves:
-            left, right = expected_leaves.get(name, []), given_leaves.get(name, [])
-            credit = (counted(left) & counted(right)).total() / max(len(left), len(right))
-            fields[name] = Field([value for _, value in left], [value for _, value in right], credit)
+        expected_fields, given_fields, fields = leaves_of(expected), leaves_of(given), {}
+        for name in expected_fields | given_fields:
+            expected_leaves, given_leaves = expected_fields.get(name, []), given_fields.get(name, [])
+            num_matching = (counted(expected_leaves) & counted(given_leaves)).total()
+            credit = num_matching / max(len(expected_leaves), len(given_leaves))
+            fields[name] = Field(_values(expected_leaves), _values(given_leaves), credit)
         return fields
 
     def _failure(self, expected: Any, given: Any, written: Any) -> Wrong:
         """Explain why two values differ, with any partial credit. ``written`` is ``given`` without schema defaults."""
         fields = self._compare(expected, given)
-        wrong = [name for name, field in fields.items() if field.credit < 1]
+        wrong_names = [name for name, field in fields.items() if field.credit < 1]
         # Correct values in the wrong items count as one more wrong field, so that only a correct response gets 0.
-        credit = sum(field.credit for field in fields.values()) / (len(fields) + (not wrong))
+        num_fields = len(fields) if wrong_names else len(fields) + 1
+        credit = sum(field.credit for field in fields.values()) / num_fields
         score = credit - 1 if self.partial else -1.0
-        if self.ordered and _canonical(given, False) == _canonical(expected, False):
+        if self.ordered and _canonical(given, ordered=False) == _canonical(expected, ordered=False):
             return Wrong("other order", "ordered=false accepts it", score)
-        if not wrong:
+        if not wrong_names:
             return Wrong("other structure", "the values are correct, but belong to other items", score)
-        found, wanted = (leaves_of(value, keeps_nulls=True).get(wrong[0], []) for value in (written, expected))
-        is_list = max(len(found), len(wanted)) > 1
-        difference = (
-            f"is {_format_leaves(found, is_list) or 'missing'}, expected {_format_leaves(wanted, is_list) or 'absent'}"
-        )
-        details = [f"{brief(wrong[0])} {difference}"]
-        details += [f"also {brief(name)}" for name in wrong[1:MAX_NAMED]]
+        details = [_describe_difference(wrong_names[0], written, expected)]
+        details += [f"also {brief(name)}" for name in wrong_names[1:MAX_REPORTED_FIELDS]]
         return Wrong("wrong field", ", ".join(details), score)
 
 
-_Leaf = tuple[tuple[int, ...], Any]  # the indices in the lists around a value, and that value
+def _read_schema(path: str) -> dict[str, Any]:
+    """Read a JSON Schema; raise ValueError if it is invalid, or accepts everything."""
+    from jsonschema import FormatChecker
+    from jsonschema.exceptions import SchemaError
+    from jsonschema.validators import validator_for
+
+    schema = text_files.read_json_object(Path(path))
+    validator, formats = validator_for(schema), FormatChecker(())
+    # Python's re would refuse valid patterns, such as \p{L}.
+    formats.checks("regex", regex.error)(lambda text: not isinstance(text, str) or bool(regex.compile(text)))
+    try:
+        validator.check_schema(schema, format_checker=formats)
+    except SchemaError as error:
+        raise ValueError(f"{path} is not a JSON Schema: {error.message}") from error
+    if not schema.keys() & validator.VALIDATORS:
+        keys = ", ".join(schema) or "no key"
+        raise ValueError(f"{path} accepts any JSON: found {keys}, expected type or properties at its top")
+    return schema
 
 
 def leaves_of(value: Any, *, keeps_nulls: bool = False) -> dict[str, list[_Leaf]]:
     """Collect the innermost values by field, such as ``customer.name``. The items of a list share its name."""
     leaves: dict[str, list[_Leaf]] = defaultdict(list)
 
-    def visit(item: Any, keys: tuple[str, ...], place: tuple[int, ...]) -> None:
+    def visit(item: Any, keys: tuple[str, ...], indices: tuple[int, ...]) -> None:
         if item and isinstance(item, dict):
             for key, inner in item.items():
-                visit(inner, (*keys, composed(key)), place)
+                visit(inner, (*keys, composed(key)), indices)
         elif item and isinstance(item, list):
             for i, inner in enumerate(item):
-                visit(inner, keys, (*place, i))
-        elif keys or place:
-            leaves[".".join(keys) if keys else ITEMS].append((place, item))
+                visit(inner, keys, (*indices, i))
+        elif keys or indices:
+            leaves[".".join(keys) if keys else ITEMS].append((indices, item))
 
     visit(value if keeps_nulls else without_nulls(value), (), ())
     return dict(leaves)
@@ -272,19 +268,21 @@ def _canonical(value: Any, ordered: bool) -> Hashable:
 
 def _bracketed(answer: str) -> Iterator[tuple[str, int]]:
     """Yield each outermost bracketed part with its depth. After an unclosed part, resume where its JSON ends."""
-    end = num_reread = 0
+    end = num_rescanned = 0
     while opening := _OPENING.search(answer, end):
         depth, deepest, end = 0, 0, len(answer)
         for token in _STRING_OR_BRACKET.finditer(answer, opening.start()):
-            depth += (token[0] in ("[", "{")) - (token[0] in ("]", "}"))
+            depth += {"[": 1, "{": 1, "]": -1, "}": -1}.get(token[0], 0)
             deepest = max(deepest, depth)
             if not depth:
                 end = token.end()
                 break
         part = answer[opening.start() : end]
         yield part, deepest
-        if depth and (num_reread := num_reread + len(part)) <= _MAX_REREAD:
-            end = opening.start() + _json_length(part)
+        if depth:
+            num_rescanned += len(part)
+            if num_rescanned <= _MAX_RESCANNED:
+                end = opening.start() + _json_length(part)
 
 
 def _json_length(text: str) -> int:
@@ -296,7 +294,20 @@ def _json_length(text: str) -> int:
     return len(text)
 
 
-def _format_leaves(leaves: Sequence[_Leaf], is_list: bool) -> str:
-    if not (values := [value for _, value in leaves]):
-        return ""
-    return brief(values) if is_list else "null" if values[0] is None else brief(values[0])
+def _values(leaves: Sequence[_Leaf]) -> list[Any]:
+    return [value for _, value in leaves]
+
+
+def _describe_difference(name: str, given: Any, expected: Any) -> str:
+    """Describe how two values differ in one field, as in "'age' is 5, expected 6"."""
+    given_values = _values(leaves_of(given, keeps_nulls=True).get(name, []))
+    expected_values = _values(leaves_of(expected, keeps_nulls=True).get(name, []))
+
+    def describe(values: list[Any], if_empty: str) -> str:
+        if not values:
+            return if_empty
+        if len(given_values) > 1 or len(expected_values) > 1:
+            return brief(values)
+        return "null" if values[0] is None else brief(values[0])
+
+    return f"{brief(name)} is {describe(given_values, 'missing')}, expected {describe(expected_values, 'absent')}"

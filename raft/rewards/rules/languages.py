@@ -1,4 +1,4 @@
-"""Language detection, so that rules can adapt to a language or warn that they do not support it."""
+"""Detect the language of a text, so that rules can adapt to it or warn that they do not support it."""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -11,22 +11,24 @@ import regex
 from raft.functional.words import is_unspaced, words_of
 from raft.rewards.source import Candidate
 
-MAX_CHARACTERS = 1000  # read per text
-MAX_TEXTS = 64  # sampled per batch
-MIN_FRACTION = 0.1  # of a batch, before a warning; fewer foreign responses are sampling noise, not the task
+MAX_CHARACTERS = 1000  # that are read of a text
+MAX_TEXTS = 64  # that are sampled from a batch
+MIN_FRACTION = 0.1  # Warn if this fraction of a batch is in an unsupported language. Fewer are sampling noise.
 MIN_WORDS = 6  # distinct words that the detector needs to tell English from other Latin-script languages
 
+# Code blocks, LaTeX and tags: "```x```", "\frac", "<answer>", "$x^2$"
 _NOT_PROSE = regex.compile(r"(?s)```.*?(?:```|\Z)|\\[A-Za-z]+|</?\w+>|\$[^$\n]*[\\^_=][^$\n]*\$")
 # A text with one of these words counts as English. This avoids the detector, which loads slowly and errs on formulas.
 _ENGLISH_WORDS = frozenset(
     {"the", "and", "what", "how", "with", "that", "this", "you", "she", "answer"}
     | {"find", "solve", "compute", "calculate", "evaluate", "simplify"}
 )
+# The group of scripts that a letter is in: "a", "中", "ж", "ع"
 _SCRIPT = regex.compile(
     r"(?P<latin>\p{Latin})|(?P<han>\p{Han})|(?P<european>[\p{Cyrillic}\p{Greek}\p{Armenian}\p{Georgian}])"
     r"|(?P<other>[^\p{Common}])"
 )
-_KANA = regex.compile(r"[\p{Hiragana}\p{Katakana}]")
+_KANA = regex.compile(r"[\p{Hiragana}\p{Katakana}]")  # Japanese syllables: "の"
 
 
 class Language(Enum):
@@ -39,12 +41,12 @@ class Language(Enum):
     OTHER_SCRIPT = "another language, which writes decimal points"
 
     @property
-    def is_other(self) -> bool:
-        """Whether it is known to be neither English nor Chinese."""
+    def is_unsupported(self) -> bool:
+        """Whether it is known to be neither English nor Chinese. ``UNKNOWN`` is neither this nor supported."""
         return self in (Language.EUROPEAN_SCRIPT, Language.OTHER_SCRIPT)
 
     @property
-    def is_read(self) -> bool:
+    def is_supported(self) -> bool:
         """Whether it is English or Chinese, whose words and notation the checker of final answers knows."""
         return self in (Language.ENGLISH, Language.CHINESE)
 
@@ -52,11 +54,8 @@ class Language(Enum):
 @lru_cache(maxsize=256)
 def language_of(text: str, min_words: int = MIN_WORDS) -> Language:
     """Tell the language of a text by the script of most of its words, and for the Latin script by a detector."""
-    words = _prose_of(text)
-    by_script = Counter[str | None]()
-    for word in words:
-        if script := _SCRIPT.match(word):
-            by_script[script.lastgroup] += 1
+    words = _prose_words(text)
+    by_script = Counter(script.lastgroup for script in map(_SCRIPT.match, words) if script)
     match max(by_script, key=by_script.__getitem__, default=None):
         case "han":
             return Language.OTHER_SCRIPT if any(map(_KANA.match, words)) else Language.CHINESE
@@ -69,7 +68,7 @@ def language_of(text: str, min_words: int = MIN_WORDS) -> Language:
     distinct_words = [*dict.fromkeys(words)]
     if len(distinct_words) < min_words:
         return Language.UNKNOWN
-    return Language.ENGLISH if "en" in detected(" ".join(distinct_words)) else Language.EUROPEAN_SCRIPT
+    return Language.ENGLISH if "en" in likely_languages(" ".join(distinct_words)) else Language.EUROPEAN_SCRIPT
 
 
 def seems_english(text: str) -> bool:
@@ -90,26 +89,27 @@ def question_of(candidate: Candidate) -> str:
     return next((message["content"] for message in reversed(candidate.messages) if message["role"] == "user"), "")
 
 
-def are_many_unsupported(candidates: Sequence[Candidate], is_unread: Callable[[Candidate, Language], bool]) -> bool:
-    """Tell whether ``is_unread(candidate, language)`` holds for at least ``MIN_FRACTION`` of the responses."""
+def are_many_unsupported(
+    candidates: Sequence[Candidate], is_unsupported: Callable[[Candidate, Language], bool]
+) -> bool:
+    """Tell whether a rule should warn: ``is_unsupported`` holds for at least ``MIN_FRACTION`` of the responses."""
     sampled = candidates[:: len(candidates) // MAX_TEXTS + 1]
-    answers = [(candidate, candidate.reading.answer or "") for candidate in sampled]
-    count = sum(
-        is_unread(candidate, language_of_response(answer, question_of(candidate)))
-        for candidate, answer in answers
-        if _prose_of(answer)
-    )
+    count = 0
+    for candidate in sampled:
+        answer = candidate.reading.answer or ""
+        if _prose_words(answer) and is_unsupported(candidate, language_of_response(answer, question_of(candidate))):
+            count += 1
     return count > 0 and count >= MIN_FRACTION * len(sampled)
 
 
-def _prose_of(text: str) -> list[str]:
+def _prose_words(text: str) -> list[str]:
     """List the words of a text in lower case, without code, formulas, numbers and variables."""
     words = words_of(_NOT_PROSE.sub(" ", text[:MAX_CHARACTERS]).lower())
-    return [word for word in words if (word[1:] or is_unspaced(word)) and not any(map(str.isdigit, word))]
+    return [word for word in words if (len(word) > 1 or is_unspaced(word)) and not any(map(str.isdigit, word))]
 
 
 @cache
-def detectors() -> Any:
+def detector_factory() -> Any:
     """Load the profiles of langdetect, which takes about a second."""
     from langdetect import PROFILES_DIRECTORY, DetectorFactory  # type: ignore[import-untyped]
 
@@ -119,11 +119,15 @@ def detectors() -> Any:
     return factory
 
 
-def detected(text: str, among: Sequence[str] = ()) -> list[str]:
-    """List the codes of the languages that a text may be in, the likeliest first; none if it has no known letter."""
+def likely_languages(text: str, among: Sequence[str] = ()) -> list[str]:
+    """List the codes of the languages that a text may be in, the likeliest first; [] if it has no known letter.
+
+    Args:
+        among: the only codes to consider, if any.
+    """
     from langdetect import LangDetectException
 
-    detector = detectors().create()
+    detector = detector_factory().create()
     if among:
         detector.set_prior_map(dict.fromkeys(among, 1.0))
     detector.append(text)

@@ -14,9 +14,10 @@ from raft.data.files.gym_tasks import GYM_COLUMN, registry, task_of
 from raft.rewards.code.programs import inside_tags
 from raft.rewards.source import Candidate, NoScore, Wrong
 
-NONSENSE = "qzx"
+_TASK_FIELD = f"{GYM_COLUMN}.task"
+NONSENSE = "qzx"  # an answer that no scorer should accept
 REMEDY = "Choose another task, or check the column answer with --reward rule:math or rule:exact"
-RUNNERS = ("eval", "exec", "sympy", "subprocess")
+CODE_RUNNERS = ("eval", "exec", "sympy", "subprocess")
 """Built-ins and packages that run a string as code. SymPy evaluates any string that it is given."""
 
 
@@ -37,31 +38,30 @@ class ReasoningGym:
 
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt is from reasoning-gym."""
-        return candidate.column(f"{GYM_COLUMN}.task") is not None
+        return candidate.column(_TASK_FIELD) is not None
 
     def check_prompts(self, prompts: Sequence[Candidate]) -> None:
         """Raise UserError for an invalid task, and for a scorer that would run a response or that accepts nonsense."""
         for prompt in filter(self.can_check, prompts):
             if self(prompt.with_response(NONSENSE)) == self.correct_score:
-                raise UserError(
-                    f"{prompt.column(f'{GYM_COLUMN}.task')}: the scorer of this task accepts {NONSENSE!r} as an "
-                    f"answer. {REMEDY}"
-                )
+                task = prompt.column(_TASK_FIELD)
+                raise UserError(f"{task}: the scorer of this task accepts {NONSENSE!r} as an answer. {REMEDY}")
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
         if not self.can_check(candidate):
             return NoScore(f"was given no {GYM_COLUMN}", self.needs[GYM_COLUMN])
-        task = _safe_task(str(candidate.column(f"{GYM_COLUMN}.task")))
+        task = _safe_task(str(candidate.column(_TASK_FIELD)))
         if not (answer := inside_tags(candidate.reading.answer or "", "answer").strip()):
             return Wrong("no answer")
         entry = literal_eval(candidate.column(f"{GYM_COLUMN}.entry"))
         try:
             score = float(task.score_answer(answer, entry))
         except Exception as error:  # many scorers raise for an answer in another format
-            return Wrong("unreadable answer", f"{brief(error, 100)}")
+            return Wrong("unreadable answer", brief(error, 100))
         if score >= 1:
             return 0.0
-        return Wrong("other answer", f"{brief(answer)} scores {score:.2g}", max(score, 0) - 1 if self.partial else -1.0)
+        credit = max(score, 0) if self.partial else 0
+        return Wrong("other answer", f"{brief(answer)} scores {score:.2g}", credit - 1.0)
 
 
 def _safe_task(path: str) -> Any:
@@ -78,32 +78,38 @@ def _safe_task(path: str) -> Any:
 
 @cache
 def _find_code_runner(task_class: Any) -> str | None:
-    """Find one of ``RUNNERS`` in a task's scorer, or in the functions and classes of reasoning-gym that it names."""
+    """Find one of ``CODE_RUNNERS`` in a task's scorer, or in the code of reasoning-gym that the scorer may call."""
     pending, seen = [task_class.score_answer], set[Any]()
     while pending:
-        if (function := inspect.unwrap(pending.pop())) in seen or not inspect.isfunction(function):
+        function = inspect.unwrap(pending.pop())
+        if function in seen or not inspect.isfunction(function):
             continue
         seen.add(function)
-        for name in _names(function.__code__):
-            if name.partition(".")[0] in RUNNERS:
+        for name in _referenced_names(function.__code__):
+            if name.partition(".")[0] in CODE_RUNNERS:
                 return name
+            # The name may be a global of the function's module, or a method of the task.
             for value in (function.__globals__.get(name), *(getattr(base, name, None) for base in task_class.__mro__)):
                 module = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", None)
-                if (package := str(module).partition(".")[0]) in RUNNERS:
+                package = str(module).partition(".")[0]
+                if package in CODE_RUNNERS:
                     return package
                 if package == "reasoning_gym":
-                    is_namespace = inspect.isclass(value) or inspect.ismodule(value)
-                    members = (
-                        [member for _, member in inspect.getmembers(value, inspect.isroutine)]
-                        if is_namespace
-                        else [value]
-                    )
-                    pending += [getattr(member, "__func__", member) for member in members if callable(member)]
+                    pending += _functions_in(value)
     return None
 
 
-def _names(code: CodeType) -> Iterator[str]:
+def _functions_in(value: Any) -> list[Any]:
+    """List the functions of a class or a module, or the value itself if it is a function."""
+    members = [value]
+    if inspect.isclass(value) or inspect.ismodule(value):
+        members = [member for _, member in inspect.getmembers(value, inspect.isroutine)]
+    return [getattr(member, "__func__", member) for member in members if callable(member)]
+
+
+def _referenced_names(code: CodeType) -> Iterator[str]:
+    """Yield the globals, attributes and imports that code names, also in its nested functions."""
     yield from code.co_names
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _names(constant)
+            yield from _referenced_names(constant)

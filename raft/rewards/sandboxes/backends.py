@@ -1,4 +1,9 @@
-"""Start the sandbox that ``sandbox=`` names, and test its isolation before it runs any model-written code."""
+"""The three sandboxes that ``sandbox=`` can name, and the test of their isolation before they run a model's code.
+
+- ``Bubblewrap``, the default, runs this Python in Linux namespaces, where it sees its libraries and no other files.
+- ``Fusion`` sends jobs to a SandboxFusion server.
+- ``Monty`` runs them in pydantic-monty, an interpreter for a subset of Python without files or a network.
+"""
 
 import base64
 import builtins
@@ -52,20 +57,44 @@ from raft.rewards.sandboxes.jobs import (
 )
 
 DEFAULT = "bubblewrap"
-REMEDY = (
+INSTALL_REMEDY = (
     "Install it (apt install bubblewrap, or from conda-forge) and allow user namespaces, which Docker and Ubuntu 24.04 "
     "refuse by default"
 )
 OTHER_PYTHON_REMEDY = "Try another installation of Python, and report this with the output of raft doctor"
-ALTERNATIVES = (
-    "Or add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
-    "docs/checkers.md"
-)
-_NON_LINUX_REMEDY = (
-    "Add sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
+OTHER_SANDBOXES = (
+    "sandbox=URL for a SandboxFusion server, or sandbox=monty, which needs only pip and runs a part of Python: "
     "docs/checkers.md"
 )
 _START_LOCK = threading.Lock()
+
+
+TMP_BYTES = 64 << 20
+MAX_FILES, MAX_THREADS = 32, 64
+LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share/zoneinfo", "/etc/ld.so.cache")
+# By architecture: its seccomp ID, the system call number of clone, and the numbers of the denied calls. Denied are:
+# fork and vfork; unshare; socket; shmget, semget and msgget, whose memory no limit counts; add_key, request_key and
+# keyctl; io_uring_setup; and ptrace, process_vm_readv, process_vm_writev and pidfd_getfd, which reach other processes.
+SYSTEM_CALLS = {
+    "x86_64": (0xC000003E, 56, (57, 58, 272, 41, 29, 64, 68, 248, 249, 250, 425, 101, 310, 311, 438)),
+    "aarch64": (0xC00000B7, 220, (97, 198, 194, 190, 186, 217, 218, 219, 425, 117, 270, 271, 438)),
+}
+CLONE3, CLONE_THREAD = 435, 0x10000
+REQUEST_GRACE_SECONDS = 60.0  # that a request may take beyond the program's time limit
+STDOUT_FILE = "stdout.txt"
+# Monty's error for a program that exits: "name 'exit' is not defined"
+_MISSING_EXIT = re.compile(r"name '(exit|quit)' is not defined|module '(sys|os)' has no attribute '_?exit'")
+# "__name__ == '__main__'". Monty's __name__ cannot be changed.
+_MAIN_GUARD = re.compile(r"""__name__ *== *['"]__main__['"]""")
+# Monty ignores most special methods ("def __lt__"), and evaluates an endless generator expression ("count() if")
+# eagerly.
+_UNSUPPORTED_CONSTRUCT = re.compile(r"def __(?!init__|eq__|repr__|str__)\w+__|\b(?:count|cycle|repeat)\(\w*\) +if\b")
+# Monty's error for a feature that it lacks: "not yet supported"
+_MISSING_FEATURE = re.compile(r"monty syntax|not yet (support|implement)|in this environment|in [Mm]onty|by [Mm]onty")
+_QUOTED_NAME = re.compile(r"'([\w.]+)'")  # "No module named 'os.path'"
+_CALLED_NAME = re.compile(r"\b(\w+)\(")  # "abs("
+_STDIN = re.compile(r"\bsys\.stdin\b")
+_MAX_INPUT_CALLS = 10**7
 
 
 def check_name(name: str) -> None:
@@ -85,22 +114,26 @@ def load_sandbox(name: str) -> Sandbox:
 @cache
 def _load(name: str) -> Sandbox:
     host = urlsplit(name).hostname
-    if host:
-        check_reachable(name, "sandbox")
+    sandbox: Sandbox
     try:
-        sandbox: Sandbox = Fusion(name) if host else Monty() if name == "monty" else Bubblewrap()
-        prove(sandbox, is_here=host in (None, "localhost", "127.0.0.1", "::1"))
+        if host:
+            check_reachable(name, "sandbox")
+            sandbox = Fusion(name)
+        else:
+            sandbox = Monty() if name == "monty" else Bubblewrap()
+        prove(sandbox, is_local=host in (None, "localhost", "127.0.0.1", "::1"))
     except SandboxError as error:
         message = f"the sandbox {name} cannot be used: {error}."
-        if name == DEFAULT and not is_supported():
-            message += f" {_NON_LINUX_REMEDY}."
+        if name == DEFAULT and not _supports_bubblewrap():
+            message += f" Add {OTHER_SANDBOXES}."
         elif name == DEFAULT:
-            message += f" {REMEDY if 'bwrap' in str(error) else OTHER_PYTHON_REMEDY}. {ALTERNATIVES}."
+            remedy = INSTALL_REMEDY if "bwrap" in str(error) else OTHER_PYTHON_REMEDY
+            message += f" {remedy}. Or add {OTHER_SANDBOXES}."
         raise UserError(message) from error
     return sandbox
 
 
-def prove(sandbox: Sandbox, *, is_here: bool = True) -> None:
+def prove(sandbox: Sandbox, *, is_local: bool = True) -> None:
     """Test a sandbox's isolation. Raise SandboxError if a program fails to run, or reaches a host file or port.
 
     Args:
@@ -112,30 +145,18 @@ def prove(sandbox: Sandbox, *, is_here: bool = True) -> None:
             actual = f"{brief(outcome.stdout)} {outcome.failure} {outcome.message}"
             raise SandboxError(f"a program that prints 42 gave {actual}".rstrip())
     with tempfile.NamedTemporaryFile("w", prefix="raft-canary-") as canary, suppress(Unsupported):
-        print(secret := secrets.token_hex(16), file=canary, flush=True)
+        secret = secrets.token_hex(16)
+        print(secret, file=canary, flush=True)
         if secret in sandbox.run(Job(f"print(open({canary.name!r}).read())")).stdout:
             raise SandboxError("a program in it has read a file of this machine")
-    if is_here:
+    if is_local:
         with socket.create_server(("127.0.0.1", 0)) as listener, suppress(Unsupported):
             sandbox.run(Job(f"import socket\nsocket.create_connection({listener.getsockname()!r}, timeout=1)"))
             if select.select([listener], [], [], 0)[0]:
                 raise SandboxError("a program in it has connected to a port of this machine")
 
 
-TMP_BYTES = 64 << 20
-MAX_FILES, MAX_THREADS = 32, 64
-LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share/zoneinfo", "/etc/ld.so.cache")
-# By architecture: its seccomp ID, the system call number of clone, and the numbers of the denied calls. Denied are:
-# fork and vfork; unshare; socket; shmget, semget and msgget, whose memory no limit counts; add_key, request_key and
-# keyctl; io_uring_setup; and ptrace, process_vm_readv, process_vm_writev and pidfd_getfd, which reach other processes.
-SYSTEM_CALLS = {
-    "x86_64": (0xC000003E, 56, (57, 58, 272, 41, 29, 64, 68, 248, 249, 250, 425, 101, 310, 311, 438)),
-    "aarch64": (0xC00000B7, 220, (97, 198, 194, 190, 186, 217, 218, 219, 425, 117, 270, 271, 438)),
-}
-CLONE3, CLONE_THREAD = 435, 0x10000
-
-
-def is_supported() -> bool:
+def _supports_bubblewrap() -> bool:
     return platform.system() == "Linux" and platform.machine() in SYSTEM_CALLS
 
 
@@ -143,7 +164,7 @@ class Bubblewrap:
     """Runs each job in new namespaces, as many at a time as there are cores. Raises SandboxError without bwrap."""
 
     def __init__(self) -> None:
-        if not is_supported():
+        if not _supports_bubblewrap():
             system = f"{platform.system()} on {platform.machine()}"
             raise SandboxError(f"it needs Linux on {' or '.join(SYSTEM_CALLS)}, found {system}")
         if not (program := shutil.which("bwrap")):
@@ -163,23 +184,24 @@ class Bubblewrap:
             *("--setenv", "LD_LIBRARY_PATH", ":".join(python_libs), "--setenv", "PYTHONHOME", sys.base_prefix),
         ]
         self._command = ["--", python, "-S", "-B", "-X", "utf8", "-c"]
-        self._free = threading.Semaphore(num_cores())
+        self._free_cores = threading.Semaphore(num_cores())
 
     def run(self, job: Job) -> Outcome:
-        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
+        """Run a job, or raise SandboxError."""
         limits = {"RLIMIT_CPU": math.ceil(job.seconds), "RLIMIT_NOFILE": MAX_FILES, "RLIMIT_NPROC": MAX_THREADS}
         try:
-            with self._free, tempfile.TemporaryFile() as stdin:
+            with self._free_cores, tempfile.TemporaryFile() as stdin:
                 stdin.write(job.stdin.encode(errors="replace"))
                 stdin.seek(0)
                 exchange = Exchange(job, limits=job.limits | limits, packages=self._packages, stdin=stdin.fileno())
                 start = time.monotonic()
                 seconds = 2 * job.seconds + 1  # a program may also sleep
-                stdout, stderr, code = self._start(exchange, seconds, [stdin.fileno()])
+                stdout, stderr, code = self._run_harness(exchange, seconds, [stdin.fileno()])
         except OSError as error:
             raise SandboxError(str(error)) from error
         if code is None:
             return exchange.outcome(stdout, stderr, 1, TIMEOUT)
+        # bwrap reports a program's death by a signal as 128 plus its number. Linux sends SIGKILL at the CPU limit.
         if code < 0 or (code == 128 + signal.SIGKILL and time.monotonic() - start < job.seconds):
             raise SandboxError("it was killed before its limit, as when the machine runs out of memory")
         limit_by_code = {
@@ -189,7 +211,7 @@ class Bubblewrap:
         }
         return exchange.outcome(stdout, stderr, code, limit_by_code.get(code, ""))
 
-    def _start(self, exchange: Exchange, seconds: float, files: Sequence[int]) -> tuple[str, str, int | None]:
+    def _run_harness(self, exchange: Exchange, seconds: float, files: Sequence[int]) -> tuple[str, str, int | None]:
         """Run the harness; return stdout, stderr and the exit code (None on timeout). Output goes to capped files."""
         with ExitStack() as stack:
             out, err, seccomp = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
@@ -214,16 +236,15 @@ def _seccomp_filter() -> bytes:
     """
     arch, clone, denied = SYSTEM_CALLS[platform.machine()]
     load, equals, at_least, has_bit, ret = 0x20, 0x15, 0x35, 0x45, 0x06
-    allow, deny = (ret, 0, 0, 0x7FFF0000), (ret, 0, 0, 0x50000 | errno.EPERM)
-    steps = [(load, 0, 0, 4), (equals, 1, 0, arch), deny, (load, 0, 0, 0), (at_least, 0, 1, 1 << 30), deny]
+    permit, fail_with = 0x7FFF0000, 0x50000  # SECCOMP_RET_ALLOW and SECCOMP_RET_ERRNO
+    allow, deny = (ret, 0, 0, permit), (ret, 0, 0, fail_with | errno.EPERM)
+    call_number, architecture, first_argument = 0, 4, 16  # offsets in the kernel's struct seccomp_data
+    steps = [(load, 0, 0, architecture), (equals, 1, 0, arch), deny]
+    steps += [(load, 0, 0, call_number), (at_least, 0, 1, 1 << 30), deny]  # the x32 ABI has numbers from 1 << 30
     steps += [step for call in denied for step in ((equals, 0, 1, call), deny)]
-    steps += [(equals, 0, 1, CLONE3), (ret, 0, 0, 0x50000 | errno.ENOSYS)]  # the C library then uses clone
-    steps += [(equals, 0, 3, clone), (load, 0, 0, 16), (has_bit, 1, 0, CLONE_THREAD), deny]
+    steps += [(equals, 0, 1, CLONE3), (ret, 0, 0, fail_with | errno.ENOSYS)]  # the C library then uses clone
+    steps += [(equals, 0, 3, clone), (load, 0, 0, first_argument), (has_bit, 1, 0, CLONE_THREAD), deny]
     return b"".join(struct.pack("HBBI", *step) for step in (*steps, allow))
-
-
-PATIENCE = 60.0  # seconds that a request may take beyond the program's time limit
-STDOUT_FILE = "stdout.txt"
 
 
 class Fusion:
@@ -239,11 +260,13 @@ class Fusion:
         self._has_answered = False
 
     def run(self, job: Job) -> Outcome:
-        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
+        """Run a job, or raise SandboxError."""
         exchange = Exchange(job, limits=job.limits, stdout_file=STDOUT_FILE)
         request = {"code": exchange.harness, "stdin": exchange.stdin, "language": "python"}
         body = json.dumps(request | {"run_timeout": job.seconds, "fetch_files": [STDOUT_FILE]}).encode()
-        settings = RemoteSettings(job.seconds + PATIENCE, requests=sys.maxsize)  # ``workers`` limits requests
+        settings = RemoteSettings(
+            job.seconds + REQUEST_GRACE_SECONDS, requests=sys.maxsize
+        )  # ``workers`` limits requests
         client = self._clients.setdefault(
             job.seconds, HttpClient(self.address, settings, token=None, flag=self.address, is_known=self._has_answered)
         )
@@ -282,13 +305,6 @@ def _is_alive(client: HttpClient) -> bool:
     return True
 
 
-_EXIT = re.compile(r"name '(exit|quit)' is not defined|module '(sys|os)' has no attribute '_?exit'")
-_MAIN = re.compile(r"""__name__ *== *['"]__main__['"]""")  # Monty's __name__ cannot be changed
-# Monty ignores most special methods, and evaluates a generator expression at once.
-_UNSUPPORTED_CONSTRUCT = re.compile(r"def __(?!init__|eq__|repr__|str__)\w+__|\b(?:count|cycle|repeat)\(\w*\) +if\b")
-_MAX_LINES = 10**7  # the limit on calls of input()
-
-
 class Monty:
     """Runs each job in a new session of a pool of processes. Raises SandboxError without the package."""
 
@@ -300,11 +316,11 @@ class Monty:
         weakref.finalize(self, self._pool.__exit__, None, None, None)
 
     def run(self, job: Job) -> Outcome:
-        """See :class:`raft.rewards.sandboxes.jobs.Sandbox`."""
-        if re.search(r"\bsys\.stdin\b", job.program):  # the program might catch the error
+        """Run a job, or raise SandboxError."""
+        if _STDIN.search(job.program):  # the program might catch the error
             raise Unsupported("sys.stdin")
         limits = {"max_feed_duration_secs": job.seconds, "max_total_sleep_secs": job.seconds}
-        limits |= {"max_memory": job.memory << 20, "max_suspensions": _MAX_LINES}
+        limits |= {"max_memory": job.memory << 20, "max_suspensions": _MAX_INPUT_CALLS}
         printed, lines = self._package.CollectStreams(MAX_OUTPUT), iter(job.stdin.splitlines())
 
         def read_line(prompt: str = "") -> str:
@@ -315,7 +331,7 @@ class Monty:
         failure, is_in_tests = None, False
         try:
             with self._pool.checkout(limits=limits, assert_message_annotations=False) as session:
-                for step in _steps(job):  # each step ends with None, so no value is sent back to this process
+                for step in _monty_steps(job):  # each step ends with None, so no value is sent back to this process
                     is_in_tests = step is job.tests
                     session.feed_run(step + "\nNone", print_callback=printed, external_lookup={"input": read_line})
         except self._package.MontyError as error:
@@ -323,9 +339,8 @@ class Monty:
         stdout = "".join(text for stream, text in printed.output if stream == "stdout")
         if failure is None:
             return Outcome(stdout)
-        return replace(
-            self._failed(failure, job, stdout), test_line=self._failed_test_line(failure) if is_in_tests else 0
-        )
+        test_line = self._failed_test_line(failure) if is_in_tests else 0
+        return replace(self._failure_outcome(failure, job, stdout), test_line=test_line)
 
     def _failed_test_line(self, error: Any) -> int:
         """Find the line of the tests that raised an error."""
@@ -333,14 +348,16 @@ class Monty:
         lines = [frame.line for frame in frames if frame.filename == frames[0].filename]
         return lines[-1] if lines else 0
 
-    def _failed(self, error: Any, job: Job, stdout: str) -> Outcome:
+    def _failure_outcome(self, error: Any, job: Job, stdout: str) -> Outcome:
+        """Translate Monty's error into what CPython would report. Raise ``Unsupported`` if Monty itself is at fault."""
         if isinstance(error, self._package.MontyCrashedError) and error.timed_out:
             return Outcome(stdout, TIMEOUT)
         if not isinstance(error, self._package.MontyRuntimeError | self._package.MontySyntaxError):
             raise SandboxError(str(error))
         kind, message = type(error.exception()).__name__, str(error.exception())
-        if kind == "SystemExit" or (job.tests is not None and _EXIT.fullmatch(message)):
-            return Outcome(stdout, "" if job.tests is None and message in ("", "0") else ENDED_EARLY)
+        if kind == "SystemExit" or (job.tests is not None and _MISSING_EXIT.fullmatch(message)):
+            is_normal_end = job.tests is None and message in ("", "0")
+            return Outcome(stdout, "" if is_normal_end else ENDED_EARLY)
         if _is_missing_feature(kind, message) or _UNSUPPORTED_CONSTRUCT.search(job.program):
             raise Unsupported(message)
         if kind == "MemoryError":
@@ -350,37 +367,32 @@ class Monty:
         return Outcome(stdout, kind, message[:500])
 
 
-def _steps(job: Job) -> list[str]:
+def _monty_steps(job: Job) -> list[str]:
     """List the code to run. Monty has a single namespace, so ``job.names`` only restores overridden built-ins."""
     if job.tests is None:
         return [job.program]
-    shared = {*re.findall(r"\w+", job.program)} & {*re.findall(r"\b(\w+)\(", job.tests)}
-    restored = sorted(shared & {*vars(builtins)} - {*job.names}) if job.names else []
+    called_builtins = {*_CALLED_NAME.findall(job.tests)} & {*vars(builtins)}
+    maybe_overridden = called_builtins & {*re.findall(r"\w+", job.program)}
+    restored = sorted(maybe_overridden - {*job.names}) if job.names else []
     save = "".join(f"_raft_{name} = {name}\n" for name in restored)
     restore = "".join(f"{name} = _raft_{name}\n" for name in restored)
-    return [save, _MAIN.sub("False", job.program), f"{restore}def _raft_share(name, value):\n    pass", job.tests]
+    return [save, _MAIN_GUARD.sub("False", job.program), f"{restore}def _raft_share(name, value):\n    pass", job.tests]
 
 
 def _is_missing_feature(kind: str, message: str) -> bool:
     """Whether an error is due to a feature that CPython has but Monty lacks. Inspects only already imported modules."""
-    names = re.findall(r"'([\w.]+)'", message)
-    if kind == "ModuleNotFoundError" and names:
-        package = names[0].partition(".")[0]
-        return package in sys.modules or (package.isidentifier() and find_spec(package) is not None)
-    if kind == "NameError" and names:
-        return hasattr(builtins, names[0])
-    if kind in ("AttributeError", "ImportError") and len(names) == 2:
-        owner, name = names[:: -1 if kind == "ImportError" else 1]
-        if kind == "ImportError" or message.startswith("module"):
-            return owner not in sys.modules or name in dir(sys.modules[owner])
-        *module, class_name = owner.split(".")
-        modules = [sys.modules.get(".".join(module))] if module else [builtins, collections]
-        return any(
-            name in dir(vars(namespace)[class_name])
-            for namespace in modules
-            if namespace and class_name in vars(namespace)
-        )
-    names_monty_limit = re.search(
-        r"monty syntax|not yet (support|implement)|in this environment|in [Mm]onty|by [Mm]onty", message
-    )
-    return kind == "PermissionError" or names_monty_limit is not None
+    match kind, _QUOTED_NAME.findall(message):
+        case "ModuleNotFoundError", [module, *_]:
+            package = module.partition(".")[0]
+            return package in sys.modules or (package.isidentifier() and find_spec(package) is not None)
+        case "NameError", [name, *_]:
+            return hasattr(builtins, name)
+        case "ImportError", [name, module]:  # cannot import name 'comb' from 'math'
+            return module not in sys.modules or name in dir(sys.modules[module])
+        case "AttributeError", [module, name] if message.startswith("module"):  # module 'math' has no attribute 'comb'
+            return module not in sys.modules or name in dir(sys.modules[module])
+        case "AttributeError", [type_name, name]:  # 'str' object has no attribute 'casefold'
+            module, _, class_name = type_name.rpartition(".")
+            homes = [sys.modules.get(module)] if "." in type_name else [builtins, collections]
+            return any(name in dir(vars(home)[class_name]) for home in homes if home and class_name in vars(home))
+    return kind == "PermissionError" or _MISSING_FEATURE.search(message) is not None

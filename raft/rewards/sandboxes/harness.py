@@ -1,6 +1,6 @@
-"""Runs inside a sandbox: reads a job from stdin, sets limits, runs the program and its tests, and reports on stderr.
+"""The script in a sandbox: read a job from stdin, set limits, run the program and its tests, and report on stderr.
 
-It is sent as text, also to servers, so it imports nothing of raft and works from Python 3.8.
+Its source is sent as text, also to servers, so it imports nothing from raft and works from Python 3.8.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ def prepare(stdin: str | int, limits: dict[str, int], packages: list[str]) -> No
     for name in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"):  # numpy would reserve memory for every core
         os.putenv(name, "1")
     signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
-    for name, most in limits.items():
+    for name, limit in limits.items():
         kind = getattr(resource, name)
-        if (hard := resource.getrlimit(kind)[1]) == resource.RLIM_INFINITY or hard > most:
-            resource.setrlimit(kind, (most, most))
+        if (hard := resource.getrlimit(kind)[1]) == resource.RLIM_INFINITY or hard > limit:
+            resource.setrlimit(kind, (limit, limit))
     sys.path[:] = [*sys.path[1:], *packages, sys.path[0]]  # a file that the program writes cannot replace a library
     sys.argv[:] = ["solution.py"]
     site.setquit()
@@ -44,21 +44,24 @@ def prepare(stdin: str | int, limits: dict[str, int], packages: list[str]) -> No
 
 
 def open_streams(file: str, *arguments: object, **options: object) -> object:
-    """Open a file. /dev/stdin and its kin are links into /proc, which the sandbox does not show."""
-    place = os.dup(STREAMS.index(file)) if file in STREAMS else file
-    return io.open(place, *arguments, **options)  # type: ignore[call-overload]  # noqa: UP020
+    """Open a file, also /dev/stdin, /dev/stdout and /dev/stderr. They link into /proc, which the sandbox hides."""
+    target = os.dup(STREAMS.index(file)) if file in STREAMS else file
+    return io.open(target, *arguments, **options)  # type: ignore[call-overload]  # noqa: UP020
 
 
 class _ProgramNames(dict):
-    """The built-in names of tests with a namespace of their own. Each use looks them up, since they may change."""
+    """The ``__builtins__`` of tests that have their own globals: the program's ``names``, and then Python's built-ins.
+
+    Nothing is copied, because the program may assign a global again while the tests run.
+    """
 
     def __init__(self, program: ModuleType, names: list[str]) -> None:
         super().__init__(__import__=__import__, __build_class__=__build_class__)  # Python does not ask __missing__
         self.program, self.names = vars(program), {*names}
 
     def __missing__(self, name: str) -> object:
-        is_of_program = name in self.names and name in self.program
-        return (self.program if is_of_program else vars(builtins))[name]
+        comes_from_program = name in self.names and name in self.program
+        return (self.program if comes_from_program else vars(builtins))[name]
 
 
 def _load(program: str, module: ModuleType, tests: str) -> None:
@@ -66,14 +69,15 @@ def _load(program: str, module: ModuleType, tests: str) -> None:
     owners = [builtins, math]
     if "unittest" in tests:
         owners.append(__import__("unittest").TestCase)
-    restore, saved = setattr, [(owner, *item) for owner in owners for item in vars(owner).items() if callable(item[1])]
+    saved = [(owner, name, value) for owner in owners for name, value in vars(owner).items() if callable(value)]
+    restore = setattr  # the program may replace this one too
     exec(compile(program, "<program>", "exec", dont_inherit=True), vars(module))
     for owner, name, function in saved:
         restore(owner, name, function)
 
 
 def run(program: str, tests: str | None, names: list[str] | None = None) -> tuple[str, str, int]:
-    """Return the failure, its message, and the line of the tests. ``jobs.Job`` describes the arguments."""
+    """Return the failure ("" for none), its message, and the line of the tests. ``jobs.Job`` has the arguments."""
     module = ModuleType("__main__" if tests is None else "solution")
     module.__file__ = "solution.py"
     sys.modules["__main__"] = sys.modules[module.__name__] = module
@@ -86,10 +90,11 @@ def run(program: str, tests: str | None, names: list[str] | None = None) -> tupl
         if names:
             namespace = vars(sys.modules.setdefault("tests", ModuleType("tests")))
             namespace["__builtins__"] = _ProgramNames(module, names)
-        namespace["_raft_share"] = vars(module).setdefault
+        namespace["_raft_share"] = vars(module).setdefault  # gives the program a class of the tests, such as ListNode
         exec(compile(tests, TESTS, "exec", dont_inherit=True), namespace)
     except SystemExit as stop:
-        return ("", "", 0) if tests is None and not stop.code else ("ended early", f"exit({stop.code!r:.100})", 0)
+        if tests is not None or stop.code:
+            return "ended early", f"exit({stop.code!r:.100})", 0
     except MemoryError:
         vars(module).clear()
         return "out of memory", "", 0
@@ -104,7 +109,7 @@ def run(program: str, tests: str | None, names: list[str] | None = None) -> tupl
 
 
 def main() -> None:
-    """Report the start, which tells a failure of the program from one of the sandbox, and the end."""
+    """Run the job. The report of the start tells a failure of the program from a failure of the sandbox."""
     job = json.loads(sys.stdin.buffer.read())
     stderr, write, encode = os.dup(2), os.write, json.dumps  # the program or its tests may replace these
     if "stdout_file" in job:  # a server reads its pipe only after the end, and a full pipe blocks

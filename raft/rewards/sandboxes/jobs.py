@@ -1,4 +1,7 @@
-"""The interface of a sandbox: a job goes in, and its outcome comes out."""
+"""The interface of a sandbox: a job goes in, and its outcome comes out.
+
+A sandbox with CPython runs the job through ``harness.py``, the *harness*, which ``Exchange`` talks to.
+"""
 
 import json
 import secrets
@@ -9,9 +12,9 @@ from typing import Any, Protocol
 
 MAX_OUTPUT = 16 << 20
 """Bytes that a program may print, and write to one file."""
-TIMEOUT, TOO_MUCH_OUTPUT, OUT_OF_MEMORY, ENDED_EARLY = LIMITS = (
-    "timeout", "too much output", "out of memory", "ended early",
-)  # fmt: skip
+TIMEOUT, TOO_MUCH_OUTPUT, OUT_OF_MEMORY, ENDED_EARLY = "timeout", "too much output", "out of memory", "ended early"
+LIMITS = (TIMEOUT, TOO_MUCH_OUTPUT, OUT_OF_MEMORY, ENDED_EARLY)
+"""The failures that are not exceptions."""
 
 
 @dataclass(frozen=True)
@@ -95,8 +98,10 @@ class Exchange:
             raise SandboxError(f"Python did not start: {stderr.strip()[-300:] or limit or f'exit code {exit_code}'}")
         if limit:
             return Outcome(stdout, limit)
-        failure, message, test_line = json.loads(reports[-1]) if reports[1:] else (ENDED_EARLY, "", 0)
-        is_script = self.job.tests is None  # a script may end with os._exit, which leaves no final report
-        if exit_code and failure in ("", ENDED_EARLY):
+        if len(reports) > 1:
+            outcome = Outcome(stdout, *json.loads(reports[-1]))
+        else:  # the program has called os._exit, which is a normal end only without tests
+            outcome = Outcome(stdout, "" if self.job.tests is None else ENDED_EARLY)
+        if exit_code and outcome.failure in ("", ENDED_EARLY):
             return Outcome(stdout, ENDED_EARLY, f"exit code {exit_code}")
-        return Outcome(stdout, "" if is_script and not reports[1:] else failure, message, test_line)
+        return outcome

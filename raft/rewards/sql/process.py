@@ -7,20 +7,29 @@ every query, so the script imports as little as possible.
 import json
 import sqlite3
 import sys
+from enum import IntEnum
 
 MEMORY = 2**30
 """SQLite's memory limit in bytes, including sorting."""
 MAX_CHARACTERS = 2**26  # the limit on the size of a result
 STEPS_PER_CHECK = 1000
-NOTHING, SCHEMA, TABLE, DATA = range(4)
-"""The part of a database that a query reads. ``SELECT 2 FROM pet`` is TABLE: it names a table, but reads no data."""
 
 
-class Stop(Exception):
+class Reads(IntEnum):
+    """How much of a database a query reads. A response that reads less than the reference has a constant result."""
+
+    NOTHING = 0  # SELECT 2
+    SCHEMA = 1  # SELECT name FROM sqlite_master
+    TABLE = 2  # SELECT 2 FROM pet
+    DATA = 3  # SELECT age FROM pet
+
+
+class QueryError(Exception):
     """A failed query. The arguments are the reason and its detail."""
 
 
-tables: set[str] = set()
+# What the authorizer has seen. A process runs only one query, so these are never reset.
+user_tables: set[str] = set()
 columns_read: set[tuple[str, str | None]] = set()  # (table, column); count(*) reads the column ""
 functions_called: set[str | None] = set()
 
@@ -39,14 +48,14 @@ def _authorize_script(action: int, *names: str | None) -> int:
     return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else sqlite3.SQLITE_OK
 
 
-def _read_level(query: str) -> int:
-    """Return how much the query read, NOTHING to DATA. A function or EXISTS may count rows without reading a column."""
+def _read_level(query: str) -> Reads:
+    """Return how much the query read. A function or EXISTS may count rows without reading a column."""
     may_count_rows = bool(functions_called) or "exists" in query.lower()
-    if user_columns := [column for table, column in columns_read if table in tables]:
-        return DATA if may_count_rows or any(user_columns) else TABLE
+    if user_columns := [column for table, column in columns_read if table in user_tables]:
+        return Reads.DATA if may_count_rows or any(user_columns) else Reads.TABLE
     # SQLite itself reads the schema's ROWID when it sets up a function such as json_each.
     schema_columns = [column for table, column in columns_read if table.startswith("sqlite_") and column != "ROWID"]
-    return SCHEMA if any(may_count_rows or column for column in schema_columns) else NOTHING
+    return Reads.SCHEMA if any(may_count_rows or column for column in schema_columns) else Reads.NOTHING
 
 
 def connect(database: dict[str, str]) -> sqlite3.Connection:
@@ -58,34 +67,35 @@ def connect(database: dict[str, str]) -> sqlite3.Connection:
     connection.set_authorizer(_authorize_script)
     connection.executescript(database.get("script", ""))
     names = connection.execute("SELECT name FROM sqlite_master UNION SELECT name FROM sqlite_temp_master")
-    tables.update(name.lower() for (name,) in names if not name.startswith("sqlite_"))
+    user_tables.update(name.lower() for (name,) in names if not name.startswith("sqlite_"))
     connection.execute("PRAGMA query_only = ON")
     connection.set_authorizer(_authorize)
     return connection
 
 
 def rows_of(connection: sqlite3.Connection, query: str, max_steps: int, max_rows: int) -> list[object]:
-    """Run a query and return its rows, or raise Stop."""
+    """Run a query and return its rows, or raise QueryError."""
     checks_left = iter(range(max_steps // STEPS_PER_CHECK))
-    connection.set_progress_handler(lambda: next(checks_left, None) is None, STEPS_PER_CHECK)
+    connection.set_progress_handler(lambda: next(checks_left, None) is None, STEPS_PER_CHECK)  # True interrupts
     rows, size = list[object](), 0
     try:
         cursor = connection.execute(query)
         if cursor.description is None:
-            raise Stop("no query", "the statement has no result")
+            raise QueryError("no query", "the statement has no result")
         for row in cursor:
             rows.append([f"x'{value.hex()}'" if isinstance(value, bytes) else value for value in row])
             size += len(str(rows[-1]))
             if len(rows) > max_rows or size > MAX_CHARACTERS:
-                raise Stop("too many rows", f"over {max_rows} rows or {MAX_CHARACTERS} characters")
+                raise QueryError("too many rows", f"over {max_rows} rows or {MAX_CHARACTERS} characters")
     except MemoryError:
-        raise Stop("out of memory", f"over {MEMORY >> 20} MiB") from None
+        raise QueryError("out of memory", f"over {MEMORY >> 20} MiB") from None
     except (sqlite3.Error, sqlite3.Warning, ValueError) as error:
-        raise Stop(*_reason(str(error), max_steps)) from None
+        raise QueryError(*_classify_error(str(error), max_steps)) from None
     return rows
 
 
-def _reason(message: str, max_steps: int) -> tuple[str, str]:
+def _classify_error(message: str, max_steps: int) -> tuple[str, str]:
+    """Return the reason and the detail for SQLite's message. The reason "database" does not blame the query."""
     if message == "interrupted":
         return "too many steps", f"over {max_steps}"
     if message in ("database is locked", "disk I/O error", "database disk image is malformed"):
@@ -102,11 +112,11 @@ def main() -> None:
             try:
                 connection = connect(database)
             except (sqlite3.Error, ValueError, MemoryError) as error:
-                raise Stop("database", str(error)) from None
+                raise QueryError("database", str(error)) from None
             results.append(rows_of(connection, request["query"], request["max_steps"], request["max_rows"]))
             connection.close()
-    except Stop as stop:
-        json.dump({"stop": stop.args, "at": len(results)}, sys.stdout)
+    except QueryError as failure:
+        json.dump({"failure": failure.args, "database_index": len(results)}, sys.stdout)
     else:
         sys.stdout.write(json.dumps({"results": results, "reads": _read_level(request["query"])}))
 

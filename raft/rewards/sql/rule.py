@@ -1,4 +1,8 @@
-"""``rule:sql``: a query is correct if, on every database, it returns the expected rows or a reference query's rows."""
+"""``rule:sql``: a query is correct if it returns the expected rows on every database.
+
+The prompt's *reference* is either a query that returns those rows, or the *listed rows* themselves. ``queries`` reads
+the text of a query, and ``process`` runs it.
+"""
 
 import json
 import math
@@ -25,6 +29,7 @@ from raft.data.nested_values import parse_nested
 from raft.rewards.sandboxes.jobs import TIMEOUT
 from raft.rewards.source import Candidate, NoScore, Wrong
 from raft.rewards.sql import process as sql_process
+from raft.rewards.sql.process import Reads
 from raft.rewards.sql.queries import (
     contains_query,
     is_aggregate,
@@ -38,22 +43,27 @@ from raft.rewards.sql.queries import (
 
 MAX_CHECKED = 200
 """Maximum references that are run before sampling starts."""
-UNMATCHED = "was not given rows for each database"
-EMPTY = "was given a reference that finds nothing"
+_MISSING_DATABASE_REASON = "was not given rows for each database"
+_EMPTY_REASON = "was given a reference that finds nothing"
 _ADD_ROWS = "add a database on which it finds rows"
 
 
+SIGNIFICANT_DIGITS = 12  # significant digits compared, since the order of summation changes the last digits
+MIN_DECIMALS = 2  # a file stores 4.50 as 4.5, which must not match 4.54
+_NUMBER = re.compile(r"-?(0|[1-9]\d{0,18})(\.\d+)?([eE][-+]?\d{1,2})?")  # "-2.5", "1e5", but not a code such as 007
+_QUERY_START = re.compile(r"(?i)(SELECT|WITH)\b")
+MAX_COLUMN_ORDERS = 720  # orders of the columns to try if a query breaks ties differently
+MAX_PERMUTED_ROWS = 1000  # for a longer result, only the given order is tried
+MAX_SEARCH_STEPS = 1000  # of the search for a matching order of the columns
 Rows = list[tuple[Any, ...]]
 
 
-class Results(list[Rows]):
-    """The rows of a query on each database.
+@dataclass(frozen=True)
+class Results:
+    """The rows on each database, and how much of the databases a query read to find them."""
 
-    Attributes:
-        reads: how much of the database the query read: see ``NOTHING`` to ``DATA`` in ``raft.rewards.sql.process``.
-    """
-
-    reads: int
+    rows: list[Rows]
+    reads: Reads
 
 
 @dataclass(frozen=True)
@@ -91,15 +101,13 @@ class Sql:
     @property
     def needs(self) -> dict[str, str]:
         """The required columns, each with a hint for when it is missing."""
-        path_columns = dict.fromkeys(
+        hints = {self.column: "the reference query or rows; set column=NAME for another one"}
+        hints |= dict.fromkeys(
             COLUMN_PLACEHOLDER.findall(self.database), "or name the database: rule:sql,database=FILE"
         )
-        order_column = (
-            {} if self.ordered in ("", "true", "false") else {self.ordered: "ordered= is true, false or a column"}
-        )
-        return (
-            {self.column: "the reference query or rows; set column=NAME for another one"} | path_columns | order_column
-        )
+        if self.ordered not in ("", "true", "false"):
+            hints[self.ordered] = "ordered= is true, false or a column"
+        return hints
 
     @property
     def num_threads(self) -> int:
@@ -109,12 +117,8 @@ class Sql:
     @property
     def fixed_databases(self) -> list[Database]:
         """The databases that are the same for all prompts, because their path has no ``{NAME}``."""
-        return [
-            database
-            for pattern in self.database.split(",")
-            if not COLUMN_PLACEHOLDER.search(pattern)
-            for database in databases_at(pattern)
-        ]
+        paths = [path for path in self.database.split(",") if not COLUMN_PLACEHOLDER.search(path)]
+        return [database for path in paths for database in databases_at(path)]
 
     @property
     def files(self) -> dict[str, list[Path]]:
@@ -123,9 +127,10 @@ class Sql:
 
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt has a reference query or rows. Other values in ``answer`` may belong to another task."""
-        if (reference := candidate.column(self.column)) is not None and self.column != "answer":
+        reference = candidate.column(self.column)
+        if reference is not None and self.column != "answer":
             return True
-        return is_table(reference) or bool(re.match(r"(?i)(SELECT|WITH)\b", reference_in(str(reference))))
+        return _is_table(reference) or bool(_QUERY_START.match(reference_in(str(reference))))
 
     def has_responses_as_references(self, prompts: Sequence[Candidate]) -> bool:
         """Whether any reference is a query. Expected rows are not a response."""
@@ -134,38 +139,44 @@ class Sql:
     def check_prompts(self, prompts: Sequence[Candidate]) -> None:
         """Find all databases and run some of the references; count those that cannot be used."""
         prompts = [prompt for prompt in prompts if prompt.column(self.column) is not None]
-        queries = [prompt for prompt in prompts if is_query(prompt.column(self.column))]
-        for prompt in prompts:
+        with_query = [prompt for prompt in prompts if is_query(prompt.column(self.column))]
+        with_rows = [prompt for prompt in prompts if not is_query(prompt.column(self.column))]
+        for prompt in prompts:  # both raise UserError
             databases_of(self.database, prompt.column)
             self._is_ordered(prompt)
-        self._check_listed_rows([row for row in prompts if not is_query(row.column(self.column))], len(queries))
-        if 2 * (num_leaked := sum(map(self._shows_reference, queries))) > len(prompts):
+        self._check_listed_rows(with_rows, len(with_query))
+        num_leaked = sum(map(self._shows_reference, with_query))
+        if 2 * num_leaked > len(prompts):
             raise UserError(
                 f"{num_leaked} of {len(prompts)} prompts contain their reference query, so a copy would pass. Keep the "
                 f"column {self.column} out of the prompt and of --prompt_template"
             )
-        sampled = prompts[:: -(-len(prompts) // MAX_CHECKED) or 1]
+        sampled = prompts[:: max(1, math.ceil(len(prompts) / MAX_CHECKED))]
         with ThreadPoolExecutor(self.num_threads) as threads:
-            results = [*threads.map(self._expected, sampled)]
-        out_of = f"of {len(sampled)} references" + f" (a sample of the {len(prompts)})" * (len(sampled) < len(prompts))
-        if unusable := [result for result in results if isinstance(result, NoScore)]:
-            verb = "run" if queries and all(result.reason != EMPTY for result in unusable) else "be used"
-            text = f"{len(unusable)} {out_of} cannot {verb}, such as: {unusable[0].detail}"
-            if len(unusable) == len(sampled):
-                raise UserError(text)
-            warn_once(f"rule:sql: {text}. The responses to their prompts get no reward.")
+            unusable = [result for result in threads.map(self._expected, sampled) if isinstance(result, NoScore)]
+        if not unusable:
+            return
+        count = f"{len(unusable)} of {len(sampled)} references"
+        if len(sampled) < len(prompts):
+            count += f" (a sample of the {len(prompts)})"
+        verb = "run" if with_query and all(result.reason != _EMPTY_REASON for result in unusable) else "be used"
+        message = f"{count} cannot {verb}, such as: {unusable[0].detail}"
+        if len(unusable) == len(sampled):
+            raise UserError(message)
+        warn_once(f"rule:sql: {message}. The responses to their prompts get no reward.")
 
     def _check_listed_rows(self, prompts: Sequence[Candidate], num_queries: int) -> None:
         """Refuse expected rows that do not fit the databases, and warn about bare texts among queries."""
-        texts = [text for row in prompts if isinstance(text := parse_nested(row.column(self.column)), str)]
+        references = [parse_nested(prompt.column(self.column)) for prompt in prompts]
+        texts = [reference for reference in references if isinstance(reference, str)]
         if texts and num_queries:
             warn_once(
                 f"rule:sql: {num_queries} references are queries, but {len(texts)} are read as the expected value, "
                 f'such as {brief(texts[0], 80)}. Correct those that are queries, and write a value as a list: ["..."].'
             )
         for prompt in prompts:
-            result = self._written(prompt)
-            if isinstance(result, NoScore) and result.reason == UNMATCHED and not num_queries:
+            result = self._listed_rows(prompt)
+            if isinstance(result, NoScore) and result.reason == _MISSING_DATABASE_REASON and not num_queries:
                 question = "".join(message["content"] for message in prompt.messages[-1:])
                 raise UserError(f"the column {self.column} of the prompt {brief(question)}: {result.detail}")
 
@@ -173,72 +184,77 @@ class Sql:
         expected = self._expected(candidate)
         if isinstance(expected, NoScore):
             return expected
-        if not (query := query_in(candidate.reading.answer or "")):
+        query = query_in(candidate.reading.answer or "")
+        if not query:
             return Wrong("no query")
         databases = databases_of(self.database, candidate.column)
         results = self._run_cached(query, databases)
         if not isinstance(results, Results):
             return results
-        cell, actual = candidate.column(self.column), [*results]
-        reference = reference_in(cell) if is_query(cell) else None
-        if reference is None:
-            parts = zip(actual, expected, by_database(cell, databases), strict=True)
-            actual = [as_written(rows, wanted, part) for rows, wanted, part in parts]
+        reference = candidate.column(self.column)
+        if is_query(reference):
+            reference_query, actual = reference_in(reference), results.rows
+        else:
+            listed = _split_by_database(reference, databases)
+            reference_query, actual = "", [*map(_in_listed_format, results.rows, expected.rows, listed, strict=True)]
         ordered = self._is_ordered(candidate)
-        for database, rows, wanted in zip(databases, actual, expected, strict=True):
-            if same_rows(rows, wanted, ordered=ordered) or self._breaks_ties(
-                rows, wanted, reference, database, ordered
-            ):
+        for database, rows, expected_rows in zip(databases, actual, expected.rows, strict=True):
+            if same_rows(rows, expected_rows, ordered=ordered):
+                continue
+            if self._differs_only_in_ties(rows, expected_rows, reference_query, database, ordered):
                 continue
             where = f"on {Path(database.name).name}"
-            if same_rows(rows, wanted, ordered=False):
+            if same_rows(rows, expected_rows, ordered=False):
                 return Wrong("other order", where)
-            return Wrong("other rows", f"{where}, found {_format_rows(rows)}, expected {_format_rows(wanted)}")
+            return Wrong("other rows", f"{where}, found {_format_rows(rows)}, expected {_format_rows(expected_rows)}")
         if _is_empty(actual, may_aggregate=selects_aggregate(query)):  # the reference's 0 is a stored value
             return NoScore("cannot tell a stored 0 from a count of nothing", f"{query:.200}")
-        if results.reads < getattr(expected, "reads", sql_process.SCHEMA):  # expected rows have no ``reads``
-            return Wrong(
-                "constant result", f"it reads no {'column' if results.reads == sql_process.TABLE else 'table'}"
-            )
+        if results.reads < expected.reads:  # such as SELECT 42
+            unread = "column" if results.reads == Reads.TABLE else "table"
+            return Wrong("constant result", f"it reads no {unread}")
         return 0.0
 
-    def _breaks_ties(
-        self, rows: Rows, expected: Rows, reference: str | None, database: Database, ordered: bool
+    def _differs_only_in_ties(
+        self, rows: Rows, expected: Rows, reference_query: str, database: Database, ordered: bool
     ) -> bool:
         """Whether the rows differ from the reference's only in how they break the ties of its ORDER BY."""
         has_same_shape = rows and len(rows) == len(expected) and len(rows[0]) == len(expected[0])
-        if not (has_same_shape and reference and is_ordered(reference)):
+        if not (has_same_shape and is_ordered(reference_query)):
             return False
-        if not (queries := tie_breaks(reference, len(expected[0]))):
+        if not (queries := tie_breaks(reference_query, len(expected[0]))):
             return False
-        results = [self._run_cached(query, (database,)) for query in (queries.ascending, queries.descending)]
-        if not all(isinstance(result, Results) for result in results):  # without its LIMIT, it may have too many rows
+        ascending = self._run_cached(queries.ascending, (database,))
+        descending = self._run_cached(queries.descending, (database,))
+        if not (isinstance(ascending, Results) and isinstance(descending, Results)):  # too many rows without LIMIT
             return False
-        return fits_ties(rows, tied_groups(results[0][0], results[1][0]), queries.offset, ordered=ordered)
+        return _fits_ties(rows, _tied_groups(ascending.rows[0], descending.rows[0]), queries.offset, ordered=ordered)
 
     def _is_ordered(self, candidate: Candidate) -> bool:
+        """Whether the order of the rows counts for this prompt."""
         if not self.ordered:
-            return is_query(reference := candidate.column(self.column)) and is_ordered(reference_in(reference))
+            reference = candidate.column(self.column)
+            return is_query(reference) and is_ordered(reference_in(reference))
         value = self.ordered if self.ordered in ("true", "false") else candidate.column(self.ordered)
-        if (is_required := truth_of(value or False)) is None:
+        is_required = truth_of(value or False)
+        if is_required is None:
             raise UserError(f"the column {self.ordered}: found {brief(value)}, expected true or false")
         return is_required
 
-    def _written(self, candidate: Candidate) -> list[Rows] | NoScore:
+    def _listed_rows(self, candidate: Candidate) -> Results | NoScore:
         """Read the expected rows that the prompt's column lists, for each database."""
         databases = databases_of(self.database, candidate.column)
         try:
-            parts = by_database(candidate.column(self.column), databases)
+            parts = _split_by_database(candidate.column(self.column), databases)
         except ValueError as error:
-            return NoScore(UNMATCHED, str(error))
+            return NoScore(_MISSING_DATABASE_REASON, str(error))
         try:
-            expected = [rows_in(part) for part in parts]
+            expected = [_read_listed_rows(part) for part in parts]
         except ValueError as error:
             return NoScore("could not read the expected rows", str(error))
         if _is_empty(expected, may_aggregate=all(len(rows) <= 1 for rows in expected)):
             detail = f"{brief(parts[0])} is also the result of an unrelated query; {_ADD_ROWS}"
             return NoScore("was given expected rows that prove nothing", detail)
-        return expected
+        return Results(expected, Reads.SCHEMA)  # a response must read at least something
 
     def _shows_reference(self, prompt: Candidate) -> bool:
         """Whether the prompt contains its reference query, so that a copy would pass."""
@@ -246,24 +262,28 @@ class Sql:
         questions = [message["content"] for message in prompt.messages if message["role"] == "user"][-1:]
         return bool(query) and not self.may_copy and any(contains_query(text, query) for text in questions)
 
-    def _expected(self, candidate: Candidate) -> list[Rows] | NoScore:
-        if (text := candidate.column(self.column)) is None:
+    def _expected(self, candidate: Candidate) -> Results | NoScore:
+        """Run the prompt's reference query, or read its listed rows."""
+        reference = candidate.column(self.column)
+        if reference is None:
             return NoScore(f"was given no query in {self.column}", "set column=NAME to the column with the reference")
-        if not is_query(text):
-            return self._written(candidate)
-        query = reference_in(text)
+        if not is_query(reference):
+            return self._listed_rows(candidate)
+        query = reference_in(reference)
         if self._shows_reference(candidate):
             return NoScore("was given a prompt with its reference", f"the prompt already contains {query:.200}")
         result = self._run_cached(query, databases_of(self.database, candidate.column))
         if isinstance(result, Wrong):
-            hint = '; if it is the expected value, write it as a list: ["..."]' * ("syntax error" in result.detail)
-            return NoScore("could not run the reference", f"{query:.200}: {result.text}{hint}")
-        if isinstance(result, Results) and _is_empty(result, may_aggregate=is_aggregate(query)):
-            return NoScore(EMPTY, f"{query:.200} finds nothing, as an unrelated query may; {_ADD_ROWS}")
+            detail = f"{query:.200}: {result.text}"
+            if "syntax error" in result.detail:
+                detail += '; if it is the expected value, write it as a list: ["..."]'
+            return NoScore("could not run the reference", detail)
+        if isinstance(result, Results) and _is_empty(result.rows, may_aggregate=is_aggregate(query)):
+            return NoScore(_EMPTY_REASON, f"{query:.200} finds nothing, as an unrelated query may; {_ADD_ROWS}")
         return result
 
     @cached_property
-    def _run_cached(self) -> Any:
+    def _run_cached(self) -> Callable[[str, tuple[Database, ...]], Results | Wrong | NoScore]:
         """A cached :meth:`_run`. The responses to a prompt share their reference, and often their query."""
         cached_run = lru_cache(maxsize=256)(self._run)
 
@@ -275,7 +295,8 @@ class Sql:
         return run
 
     def _run(self, query: str, databases: tuple[Database, ...]) -> Results | Wrong | NoScore:
-        request = {"query": query, "databases": [db.as_json() for db in databases]}
+        """Run a query in a new process. ``Wrong`` blames the query, and ``NoScore`` the database or the machine."""
+        request = {"query": query, "databases": [database.as_json() for database in databases]}
         text = json.dumps(request | {"max_steps": self.max_steps, "max_rows": self.max_rows})
         command = [sys.executable, "-I", "-S", sql_process.__file__]
         try:  # a new session keeps Ctrl-C from reaching the child
@@ -286,20 +307,19 @@ class Sql:
         except subprocess.TimeoutExpired:
             return Wrong(TIMEOUT, f"over {self.timeout:g} seconds")
         if process.returncode:
-            return NoScore(
-                "lost its process", process.stderr.strip().rpartition("\n")[2] or f"exit code {process.returncode}"
-            )
+            last_line = process.stderr.strip().rpartition("\n")[2]
+            return NoScore("lost its process", last_line or f"exit code {process.returncode}")
         reply = json.loads(process.stdout)
-        if "stop" not in reply:
-            results = Results([tuple(map(rounded, row)) for row in rows] for rows in reply["results"])
-            results.reads = reply["reads"]
-            return results
-        reason, detail = reply["stop"]
-        if reason == "database":
-            database = databases[reply["at"]]
-            hint = "; expected a script for SQLite, not a dump of MySQL or PostgreSQL" * bool(database.script)
-            return NoScore("could not read the database", f"{database.name}: {detail}{hint}")
-        return Wrong(reason, detail)
+        if "failure" not in reply:
+            all_rows = [[tuple(map(_rounded, row)) for row in rows] for rows in reply["results"]]
+            return Results(all_rows, Reads(reply["reads"]))
+        reason, detail = reply["failure"]
+        if reason != "database":
+            return Wrong(reason, detail)
+        database = databases[reply["database_index"]]
+        if database.script:
+            detail += "; expected a script for SQLite, not a dump of MySQL or PostgreSQL"
+        return NoScore("could not read the database", f"{database.name}: {detail}")
 
 
 def _is_empty(result: list[Rows], *, may_aggregate: bool) -> bool:
@@ -308,15 +328,11 @@ def _is_empty(result: list[Rows], *, may_aggregate: bool) -> bool:
 
 
 def _format_rows(rows: Rows) -> str:
-    return f"{len(rows)} row{'s' * (len(rows) != 1)}" + (f" such as {brief([*rows[0]])}" if rows else "")
+    count = "1 row" if len(rows) == 1 else f"{len(rows)} rows"
+    return f"{count} such as {brief([*rows[0]])}" if rows else count
 
 
-SIGNIFICANT_DIGITS = 12  # significant digits compared, since the order of summation changes the last digits
-MIN_DECIMALS = 2  # a file stores 4.50 as 4.5, which must not match 4.54
-_NUMBER = re.compile(r"-?(0|[1-9]\d{0,18})(\.\d+)?([eE][-+]?\d{1,2})?")  # 007 is a code, not a number
-
-
-def is_table(reference: object) -> bool:
+def _is_table(reference: object) -> bool:
     """Whether a reference is a table of rows, rather than a final answer for another checker."""
     value = parse_nested(reference)
     if isinstance(value, Mapping):
@@ -324,7 +340,7 @@ def is_table(reference: object) -> bool:
     return isinstance(value, list) and all(isinstance(item, list | tuple | Mapping) for item in value)
 
 
-def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
+def _split_by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
     """Return the part of a reference for each database, or raise ValueError. Keys are file names, or their stems."""
     value, paths = parse_nested(reference), [Path(database.name) for database in databases]
     parts: list[Any] = [None] * len(paths)
@@ -346,7 +362,7 @@ def by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
     return [value]
 
 
-def rows_in(value: Any) -> Rows:
+def _read_listed_rows(value: Any) -> Rows:
     """Read a list of rows, of values or of objects, one object, or one value; raise ValueError for anything else."""
     if isinstance(value, str) and value.lstrip().startswith(("[[", "[(", "[{", '["', "['", '{"', "{'")):
         raise ValueError(f"found {brief(value)}, expected valid JSON")
@@ -368,104 +384,101 @@ def _cell(value: Any) -> Any:
     if isinstance(value, bytes):
         return f"x'{value.hex()}'"
     if isinstance(value, float | Decimal):
-        return None if math.isnan(value) else rounded(float(value))
+        return None if math.isnan(value) else _rounded(float(value))
     if isinstance(value, str) and (number := _NUMBER.fullmatch(value)):
-        return rounded(float(value)) if number[2] or number[3] else int(value)
+        _, decimals, exponent = number.groups()
+        return _rounded(float(value)) if decimals or exponent else int(value)
     return value if value is None or isinstance(value, int) else str(value)
 
 
-def rounded(value: Any) -> Any:
+def _rounded(value: Any) -> Any:
     """Drop the digits of a float that depend on the order of a sum."""
     if not isinstance(value, float) or abs(value) >= 10**SIGNIFICANT_DIGITS:
         return value
     return float(f"{value:.{SIGNIFICANT_DIGITS}g}") if abs(value) > 1e-15 else 0
 
 
-def as_written(found: Rows, expected: Rows, reference: Any) -> Rows:
-    """Convert a query's rows to the format of ``expected``: round to its decimals, and parse numeric strings.
+def _in_listed_format(rows: Rows, expected: Rows, reference: Any) -> Rows:
+    """Convert a query's rows to the format of the listed rows ``expected``, so that 3.14159 matches a listed 3.14.
 
     Args:
         reference: the value that ``expected`` was read from. A flat list may be one column or one row.
     """
     fractions = sorted({value for row in expected for value in row if isinstance(value, float) and value % 1 > 0})
 
-    def convert(value: Any) -> Any:
-        if not isinstance(value := _cell(value), float) or not fractions:
+    def convert(cell: Any) -> Any:
+        value = _cell(cell)
+        if not (isinstance(value, float) and fractions):
             return value
         position = bisect(fractions, value)
         nearest = min(fractions[max(0, position - 1) : position + 1], key=lambda fraction: abs(fraction - value))
         decimals = max(MIN_DECIMALS, -int(Decimal(repr(nearest)).as_tuple().exponent))
-        return nearest if abs(nearest - value) <= 0.500001 * 10**-decimals else value
+        return nearest if abs(nearest - value) <= 0.500001 * 10**-decimals else value  # half of the last digit
 
-    rows = [tuple(map(convert, row)) for row in found]
-    is_flat = isinstance(reference, list | tuple) and not is_table(list(reference))
+    rows = [tuple(map(convert, row)) for row in rows]
+    is_flat = isinstance(reference, list | tuple) and not _is_table(list(reference))
     return [(value,) for value in rows[0]] if is_flat and len(rows) == 1 else rows
 
 
-MAX_ORDERS = 720  # permutations of the columns to try
+def _tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
+    """Split the rows of ``TieBreaks`` into groups with equal sort keys.
 
-
-def tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
-    """Split rows into runs of ties. A run ends wherever both orders have listed the same rows so far."""
-    groups, start, balance = [], 0, Counter[object]()
+    A group ends wherever both orders have listed the same rows so far.
+    """
+    groups, start = [], 0
+    surplus = Counter[object]()  # how much more often each row has occurred in ascending than in descending
     for end, (ascending_row, descending_row) in enumerate(zip(ascending, descending, strict=False), 1):
         for row, change in ((ascending_row, 1), (descending_row, -1)):
-            balance[row] += change
-            if not balance[row]:
-                del balance[row]
-        if not balance:
+            surplus[row] += change
+            if not surplus[row]:
+                del surplus[row]
+        if not surplus:
             groups.append(ascending[start:end])
             start = end
     return groups
 
 
-def fits_ties(rows: Rows, groups: list[Rows], offset: int, *, ordered: bool) -> bool:
+def _fits_ties(rows: Rows, groups: list[Rows], offset: int, *, ordered: bool) -> bool:
     """Whether some way to break the ties gives these rows after ``offset``, in some order of the columns."""
-    spans, start = [], -offset  # each group, with the part of the result that it fills
+    parts, start = [], -offset  # each group of tied rows, with the positions in the result that it fills
     for group in groups:
-        first, last = max(start, 0), min(start + len(group), len(rows))
-        if first < last:
-            spans.append((Counter(group), first, last))
+        if positions := range(max(start, 0), min(start + len(group), len(rows))):
+            parts.append((Counter(group), positions))
         start += len(group)
-    if sum(last - first for _, first, last in spans) != len(rows):
+    if sum(len(positions) for _, positions in parts) != len(rows):
         return False
+    parts.sort(key=lambda part: part[0].total() > len(part[1]))  # groups that LIMIT or OFFSET cuts have a choice: last
 
-    def in_order(rows: Rows) -> bool:
-        return all(Counter(rows[first:last]) <= group for group, first, last in spans)
-
-    def in_any_order(rows: Rows) -> bool:
+    def fits(rows: Rows) -> bool:
+        if ordered:
+            return all(Counter(rows[i] for i in positions) <= group for group, positions in parts)
         unmatched = Counter(rows)
-        for group, first, last in sorted(spans, key=lambda span: span[0].total() > span[2] - span[1]):
-            unmatched -= Counter(islice((unmatched & group).elements(), last - first))
+        for group, positions in parts:
+            unmatched -= Counter(islice((unmatched & group).elements(), len(positions)))
         return not unmatched
 
-    fits: Callable[[Rows], bool] = in_order if ordered else in_any_order
-    orders = islice(permutations(range(len(rows[0]))), MAX_ORDERS if len(rows) <= 1000 else 1)
+    orders = islice(permutations(range(len(rows[0]))), MAX_COLUMN_ORDERS if len(rows) <= MAX_PERMUTED_ROWS else 1)
     return any(fits([tuple(row[i] for i in order) for row in rows]) for order in orders)
 
 
-MAX_SEARCH_STEPS = 1000  # steps of the search for an order of the columns
-
-
-def same_rows(found: Rows, expected: Rows, *, ordered: bool) -> bool:
+def same_rows(rows: Rows, expected: Rows, *, ordered: bool) -> bool:
     """Whether two results have the same rows, counting duplicates, under some permutation of the columns."""
-    if len(found) != len(expected) or not found or len(found[0]) != len(expected[0]):
-        return found == expected
+    if len(rows) != len(expected) or not rows or len(rows[0]) != len(expected[0]):
+        return rows == expected
     container: Any = list if ordered else Counter
-    if container(found) == container(expected):
+    if container(rows) == container(expected):
         return True
-    # Search depth first for an order of the found columns, extending it while it matches the expected prefix.
-    found_columns, expected_columns = Counter(zip(*found, strict=True)), [*zip(*expected, strict=True)]
-    orders: list[list[Any]] = [[]]
+    # Search depth first for an order of the columns, extending it while it matches the first expected columns.
+    columns, expected_columns = Counter(zip(*rows, strict=True)), [*zip(*expected, strict=True)]
+    partial_orders: list[list[Any]] = [[]]
     for _ in range(MAX_SEARCH_STEPS):
-        if not orders:
+        if not partial_orders:
             break
-        if len(chosen := orders.pop()) == len(expected_columns):
+        chosen = partial_orders.pop()
+        if len(chosen) == len(expected_columns):
             return True
-        prefix = container(zip(*expected_columns[: len(chosen) + 1], strict=True))
-        orders += [
-            [*chosen, column]
-            for column in found_columns - Counter(chosen)
-            if container(zip(*chosen, column, strict=True)) == prefix
-        ]
+        expected_start = container(zip(*expected_columns[: len(chosen) + 1], strict=True))
+        for column in columns - Counter(chosen):
+            if container(zip(*chosen, column, strict=True)) == expected_start:
+                partial_orders.append([*chosen, column])
     return False
