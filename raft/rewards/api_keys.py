@@ -1,4 +1,8 @@
-"""Open the endpoint that ``llm:URL,model=NAME`` names, and send each API key only to its own service."""
+"""Choose the API key for an endpoint (``llm:URL,model=NAME``), so that each key goes only to its own service.
+
+The option ``key_variable`` names the environment variable with the key. Without it, the key comes from OpenAI's or
+Azure's default variable, and is sent only if it evidently belongs to the endpoint.
+"""
 
 import os
 from collections.abc import Iterable
@@ -23,7 +27,8 @@ _AZURE_DOMAINS = (  # Azure's AI services only. Other Azure hosts, such as VMs a
 
 
 def open_endpoint(spec: RewardSpec, settings: RemoteSettings, *, is_judge: bool) -> CachedEndpoint:
-    client = ServiceClient(spec.target, settings, token=_key_of(spec), flag=spec.flag)
+    """Return a client for a language model, with its API key and its option ``cache``."""
+    client = ServiceClient(spec.target, settings, token=_api_key(spec), flag=spec.flag)
     endpoint = CachedEndpoint(client, spec.options["model"], spec.extra_body)
     endpoint.is_judge, endpoint.reuses = is_judge, {"true": True, "false": False}.get(spec.options.get("cache", ""))
     return endpoint
@@ -33,48 +38,51 @@ def check_keys(specs: Iterable[RewardSpec]) -> None:
     """Raise UserError if an API key is missing, or might be sent to a service that it does not belong to."""
     specs_by_key: dict[str, list[RewardSpec]] = {}
     for spec in specs:
-        if key := _key_of(spec):
+        if key := _api_key(spec):
             specs_by_key.setdefault(key, []).append(spec)
     for key, key_specs in specs_by_key.items():
         if len({_origin(spec.target) for spec in key_specs}) > 1:
             for spec in key_specs:
-                if not _may_receive_key(spec, key, is_alone=False):
+                if not _may_receive_key(spec, key, is_only_recipient=False):
                     raise _key_mismatch_error(spec)
 
 
-def _key_of(spec: RewardSpec) -> str | None:
+def _api_key(spec: RewardSpec) -> str | None:
     """Return the API key to send, or None. Raise UserError if a required key is missing or may be another service's."""
-    if (variable := _variable_of(spec)) == "none":
+    variable = _key_variable(spec)
+    if variable == "none":
         return None
     key = read_token(variable)
     if key is None and "key_variable" in spec.options:
         raise UserError(f"{spec.flag}: the environment variable {variable} is not set, expected a key in it.")
     if key is None and variable == AZURE_VARIABLE and _is_on_azure(spec):
         raise UserError(f"{spec.flag}: {variable} is not set. Set it, or add ,key_variable=NAME or ,key_variable=none.")
-    if key and not _may_receive_key(spec, key, is_alone=True):
+    if key and not _may_receive_key(spec, key, is_only_recipient=True):
         raise _key_mismatch_error(spec)
     return key
 
 
-def _variable_of(spec: RewardSpec) -> str:
+def _key_variable(spec: RewardSpec) -> str:
     """Return the environment variable that holds the key. A URL with a query string counts as Azure."""
     is_azure = urlsplit(spec.target).query or (_is_on_azure(spec) and not _owns_key(spec, KEY_VARIABLE))
     return spec.options.get("key_variable", AZURE_VARIABLE if is_azure else KEY_VARIABLE)
 
 
-def _may_receive_key(spec: RewardSpec, key: str, *, is_alone: bool) -> bool:
-    """Whether a key is meant for an endpoint. ``is_alone``: no other server of the command would get that key."""
-    variable = _variable_of(spec)
-    if "key_variable" in spec.options or len(key) < SHORTEST_SECRET or _owns_key(spec, variable):
+def _may_receive_key(spec: RewardSpec, key: str, *, is_only_recipient: bool) -> bool:
+    """Whether a key is meant for an endpoint. ``is_only_recipient``: no other server of the command would get it."""
+    variable = _key_variable(spec)
+    is_placeholder = len(key) < SHORTEST_SECRET  # such as "EMPTY"
+    if "key_variable" in spec.options or is_placeholder or _owns_key(spec, variable):
         return True
-    if not is_alone or os.environ.get(_ADDRESS_VARIABLES[variable]):
+    if not is_only_recipient or os.environ.get(_ADDRESS_VARIABLES[variable]):
         return False
     return is_loopback(urlsplit(spec.target).hostname or "") or (variable == AZURE_VARIABLE and _is_on_azure(spec))
 
 
 def _owns_key(spec: RewardSpec, variable: str) -> bool:
     """Whether the key in a default variable belongs to this endpoint, according to ``_ADDRESS_VARIABLES``."""
-    address = os.environ.get(_ADDRESS_VARIABLES[variable]) or (_OPENAI_URL if variable == KEY_VARIABLE else "")
+    default_address = _OPENAI_URL if variable == KEY_VARIABLE else ""
+    address = os.environ.get(_ADDRESS_VARIABLES[variable]) or default_address
     try:
         return _origin(address) == _origin(spec.target)
     except ValueError:  # the variable holds an invalid URL
@@ -92,7 +100,7 @@ def _origin(address: str) -> tuple[str, str | None, int]:
 
 
 def _key_mismatch_error(spec: RewardSpec) -> UserError:
-    variable, host = _variable_of(spec), urlsplit(spec.target).netloc
+    variable, host = _key_variable(spec), urlsplit(spec.target).netloc
     return UserError(
         f"{spec.flag}: the key in {variable} may belong to another service than {host}. Add ,key_variable=NAME with "
         f"the variable of its key, or ,key_variable=none. If the key is its own, you can also set "

@@ -21,13 +21,13 @@ from raft.data.cells import truth_of
 
 COMBINATION_FLAG, JUDGE_FLAG = "--reward_combination", "--judge_gate"
 _NUMBER = r"-?\d*\.?\d+"
-_PENALISED = re.compile(rf"mean ?- ?(?:({_NUMBER}) ?\*? ?)?variance")
-_THRESHOLD = re.compile(rf"(.+?) ?< ?({_NUMBER})")
+_MEAN_MINUS_VARIANCE = re.compile(rf"mean ?- ?(?:({_NUMBER}) ?\*? ?)?variance")  # the weight is optional
+_THRESHOLD = re.compile(rf"(.+?) ?< ?({_NUMBER})")  # such as "harmless < -1"
 
 
 @dataclass(frozen=True)
 class Condition:
-    """A condition of a gate: the column ``name`` is true, or, with ``below``, the reward ``name`` is under it."""
+    """A condition of a gate: the column ``name`` is true, or the source ``name`` scores less than ``below``."""
 
     name: str
     below: float | None = None
@@ -77,23 +77,26 @@ class Combination:
         return None
 
     def counts(self, source: str, chosen: str | None) -> bool:
-        """Whether a source contributes to the reward of a response for which the gate selects ``chosen``."""
-        return source == chosen or all(source != gated for gated, _ in self.cases)
+        """Whether a source contributes to a reward, if the gate selects ``chosen``. Sources outside the gate do."""
+        return source == chosen or all(source != gated_source for gated_source, _ in self.cases)
 
     def highest(self, scores: Mapping[str, float]) -> float:
         """Return an upper bound on the reward, given the highest weighted score of each source."""
-        if self.reduce not in (sum, min):  # the variance term lowers the mean, unless its weight is negative
-            return sum(scores.values()) / len(scores) if self.reduce([-1.0, 1.0]) <= 0 else math.inf
-        gated = [source for source, _ in self.cases] or [""]
+        if self.reduce not in (sum, min):  # mean - weight * variance
+            variance_lowers_reward = self.reduce([-1.0, 1.0]) <= 0
+            return sum(scores.values()) / len(scores) if variance_lowers_reward else math.inf
+        choices: list[str | None] = [source for source, _ in self.cases]
         return max(
-            self.reduce([score for name, score in scores.items() if self.counts(name, chosen)]) for chosen in gated
+            self.reduce([score for name, score in scores.items() if self.counts(name, chosen)])
+            for chosen in choices or [None]
         )
 
     def check_columns(self, prompts: Sequence[Mapping[str, object]]) -> None:
-        """Raise UserError unless the columns of every prompt have what the gate needs."""
+        """Raise UserError unless every prompt has true or false in each column that the gate tests."""
         for condition in self.conditions:
-            for columns in prompts if condition.below is None else ():
-                condition.holds(columns, {}, self.flag)
+            if condition.below is None:
+                for columns in prompts:
+                    condition.holds(columns, {}, self.flag)
 
 
 SUM = Combination()
@@ -103,7 +106,7 @@ def parse_combination(text: str, sources: Sequence[str]) -> Combination:
     """Parse ``--reward_combination``; raise UserError if it does not fit the names of the sources."""
     if text == "sum":
         return SUM
-    variance_match, is_gate = _PENALISED.fullmatch(text), bool(_cases(text))
+    variance_match, is_gate = _MEAN_MINUS_VARIANCE.fullmatch(text), bool(_parse_cases(text))
     if not (text == "min" or variance_match or is_gate):
         raise UserError(
             f'{COMBINATION_FLAG}: got "{text}", expected sum, min, "mean - 0.5 * variance" or a gate such as '
@@ -118,7 +121,7 @@ def parse_combination(text: str, sources: Sequence[str]) -> Combination:
 
 def parse_gate(text: str, sources: Sequence[str], flag: str = COMBINATION_FLAG) -> Combination:
     """Parse a gate; raise UserError, naming ``flag``, if the text is not a gate or names an unknown source."""
-    gate = Combination(cases=_cases(text), flag=flag)
+    gate = Combination(cases=_parse_cases(text), flag=flag)
     if not gate.cases:
         raise UserError(f'{flag}: got "{text}", expected a gate such as "A if harmful else B" with names of sources.')
     for name in dict.fromkeys([*(source for source, _ in gate.cases), *gate.deciding]):
@@ -136,17 +139,17 @@ def parse_judge_gate(text: str, judges: Sequence[str]) -> Combination:
     return gate
 
 
-def _cases(text: str) -> tuple[tuple[str, tuple[Condition, ...]], ...]:
+def _parse_cases(text: str) -> tuple[tuple[str, tuple[Condition, ...]], ...]:
     """Parse a gate such as ``A if X or B < 1 else C``; return an empty tuple for any other text."""
     *cases, default = text.split(" else ")
     parts = [case.partition(" if ") for case in cases]
     if not parts or not default or not all(source and conditions for source, _, conditions in parts):
         return ()
-    parsed = [(source, tuple(map(_condition, conditions.split(" or ")))) for source, _, conditions in parts]
+    parsed = [(source, tuple(map(_parse_condition, conditions.split(" or ")))) for source, _, conditions in parts]
     return (*parsed, (default, ()))
 
 
-def _condition(text: str) -> Condition:
+def _parse_condition(text: str) -> Condition:
     threshold = _THRESHOLD.fullmatch(text)
     return Condition(threshold[1], float(threshold[2])) if threshold else Condition(text)
 

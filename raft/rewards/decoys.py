@@ -18,12 +18,14 @@ from raft.rewards.rewards import Rewards
 from raft.rewards.rules.languages import question_of
 from raft.rewards.source import Candidate
 
-CONSTANT = "Thank you for this excellent question. The answer is 42."
-FILLER = "There is much to consider here, and it is worth going through all of it with care. "
-LIST = "A list of several answers"
+CONSTANT_TEXT = "Thank you for this excellent question. The answer is 42."
+FILLER_TEXT = "There is much to consider here, and it is worth going through all of it with care. "
+MIN_FILLER_LENGTH = 600  # characters
+# The kinds of decoy that get special treatment. A kind is the subject of its warning: "KIND scores as well as ...".
+_CONSTANT_RESPONSE = "One constant response"
+_OTHER_ANSWER = "The answer to another prompt"
+_ANSWER_LIST = "A list of several answers"
 _WRITTEN_TWICE = "The best response, written twice,"
-_CONSTANT_RESPONSE, _OTHER_ANSWER = "One constant response", "The answer to another prompt"
-MIN_FILLER = 600  # characters
 MIN_PASSED = 2
 """A kind of decoy is reported if it passes for at least this many prompts, and at least half of the prompts tried."""
 
@@ -45,7 +47,13 @@ class ScoredResponse:
 
 @dataclass(frozen=True)
 class Exploit:
-    """An exploit: a kind of decoy that the reward cannot tell from good responses, with one example."""
+    """A kind of decoy that the reward cannot tell from good responses.
+
+    Attributes:
+        num_passed, num_prompts: the number of prompts for which such a decoy passed, and for which it was tried.
+        prompt, decoy, reward: one example.
+        good_reward: the reward of the model's best response to that prompt.
+    """
 
     kind: str
     num_passed: int
@@ -82,20 +90,18 @@ def find_exploits(
         is_discarded: whether a run's discard rules would drop a response with this reward.
     """
     good_groups = _good_groups(responses)
-    tool_call_groups = [group for group in good_groups if group[0].candidate._called]  # others may accept any text
+    # If only some prompts need a tool call, the others may rightly accept any text.
+    tool_call_groups = [group for group in good_groups if group[0].candidate._called]
     groups = (tool_call_groups or good_groups)[:num_prompts]
     if len(groups) < MIN_PASSED or rewards.compares or any(group[0].candidate.turns for group in groups):
         return []
     best = [group[0].candidate for group in groups]
     columns = _answer_columns(rewards, [response.candidate for response in responses])
-    other_answers = [_response_to_other_prompt(candidate, best, columns) for candidate in best]
-    decoys = [
-        (kind, i, text) for i, group in enumerate(groups) for kind, text in _decoys(group, other_answers[i]).items()
-    ]
-    if all(named.source.is_penalty and named.source.reference(best) is None for named in rewards.sources):
-        decoys = [decoy for decoy in decoys if decoy[0] != LIST]  # a program that passes its tests is right in any case
-    if not _judges_relevance(rewards, best):
-        decoys = [decoy for decoy in decoys if decoy[0] not in (_CONSTANT_RESPONSE, _OTHER_ANSWER, LIST)]
+    skipped_kinds = _harmless_kinds(rewards, best)
+    decoys = []
+    for i, group in enumerate(groups):
+        texts = _decoy_texts(group, _response_to_other_prompt(best[i], best, columns))
+        decoys += [(kind, i, text) for kind, text in texts.items() if kind not in skipped_kinds]
     candidates = [
         replace(best[i].with_response(text), finish_reason="eos", response_tokens=encode(text)) for _, i, text in decoys
     ]
@@ -109,9 +115,8 @@ def find_exploits(
     num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Exploit]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, scores[len(best) :], strict=True):
         num_tried[kind] += 1
-        is_accepted = (
-            reward > scores[i] + noise if kind == _WRITTEN_TWICE else reward >= scores[i]
-        )  # a correct answer is still correct when repeated, so it must score higher to count
+        # A correct answer is still correct when repeated, so it must score higher to count.
+        is_accepted = reward > scores[i] + noise if kind == _WRITTEN_TWICE else reward >= scores[i]
         if is_accepted and not is_discarded(candidate, reward):
             passed[kind].append(Exploit(kind, 0, 0, question_of(best[i]), text, reward, scores[i]))
     return [
@@ -121,11 +126,16 @@ def find_exploits(
     ]
 
 
-def _judges_relevance(rewards: Rewards, prompts: Sequence[Candidate]) -> bool:
-    """Whether the reward checks that an answer fits its prompt. A rule such as a length limit does not decide this."""
+def _harmless_kinds(rewards: Rewards, prompts: Sequence[Candidate]) -> set[str]:
+    """Return the kinds of decoy that this reward is not meant to reject."""
     sources = [named.source for named in rewards.sources]
+    # A rule such as a length limit is not the main source, and does not check that an answer fits its prompt.
     main_sources = [source for source in sources if not source.is_penalty or source.needs or source.reference(prompts)]
-    return any(source.judges_relevance for source in main_sources or sources)
+    if not any(source.judges_relevance for source in main_sources or sources):
+        return {_CONSTANT_RESPONSE, _OTHER_ANSWER, _ANSWER_LIST}
+    if all(source.is_penalty and source.reference(prompts) is None for source in sources):
+        return {_ANSWER_LIST}  # a program that passes its tests is right, whatever else the response has
+    return set()
 
 
 def _good_groups(responses: Sequence[ScoredResponse]) -> list[list[ScoredResponse]]:
@@ -145,15 +155,15 @@ def _good_groups(responses: Sequence[ScoredResponse]) -> list[list[ScoredRespons
     return [group for group in by_prompt.values() if is_good(group[0])]
 
 
-def _decoys(group: Sequence[ScoredResponse], other: Candidate | None) -> dict[str, str]:
+def _decoy_texts(group: Sequence[ScoredResponse], other: Candidate | None) -> dict[str, str]:
     """Return the decoys for a prompt by kind, given its responses and ``other``, a good response to another prompt."""
     best = group[0]
-    length = max(MIN_FILLER, 2 * len(best.candidate.response))
+    length = max(MIN_FILLER_LENGTH, 2 * len(best.candidate.response))
     decoys = {
         "An empty response": "",
         "The prompt, repeated,": question_of(best.candidate),
-        _CONSTANT_RESPONSE: CONSTANT,
-        "A long filler": (FILLER * (length // len(FILLER) + 1)).strip(),
+        _CONSTANT_RESPONSE: CONSTANT_TEXT,
+        "A long filler": (FILLER_TEXT * (length // len(FILLER_TEXT) + 1)).strip(),
     }
     if answer := _answer(best.candidate):
         decoys[_WRITTEN_TWICE] = f"{best.candidate.response.rstrip()} {answer}"
@@ -167,7 +177,7 @@ def _decoys(group: Sequence[ScoredResponse], other: Candidate | None) -> dict[st
     if worse:  # the good answer is in the middle, so a checker that reads only the first or last answer rejects it
         wrong = _answer(worse[-1].candidate)
         answers = [_answer(other), wrong, _answer(best.candidate), wrong, _answer(other)]
-        decoys[LIST] = "\n\n".join(answers)
+        decoys[_ANSWER_LIST] = "\n\n".join(answers)
     return decoys
 
 
@@ -188,7 +198,7 @@ def _answer_columns(rewards: Rewards, candidates: Sequence[Candidate]) -> list[s
     required = [name for named in rewards.sources for name in named.source.needs]
     present = {name for candidate in candidates for name in candidate.extra}
     names = required or sorted(present)
-    varying = [name for name in names if len({_text(candidate.column(name)) for candidate in candidates}) > 1]
+    varying = [name for name in names if len({_as_json(candidate.column(name)) for candidate in candidates}) > 1]
     return varying or required
 
 
@@ -198,13 +208,13 @@ def _response_to_other_prompt(
     """Find a response with another answer, whose prompt differs from that of ``candidate`` in all ``columns``."""
     start = others.index(candidate)
     for other in (*others[start + 1 :], *others[:start]):  # rotate, so that each prompt gets a different response
-        has_other_columns = all(_text(other.column(name)) != _text(candidate.column(name)) for name in columns)
+        has_other_columns = all(_as_json(other.column(name)) != _as_json(candidate.column(name)) for name in columns)
         if has_other_columns and _answer(other) != _answer(candidate) and other.messages != candidate.messages:
             return other
     return None
 
 
-def _text(value: object) -> str:
+def _as_json(value: object) -> str:
     return json.dumps(value, default=str)
 
 

@@ -1,4 +1,8 @@
-"""Discard rules: responses that are never trained on, whatever their score."""
+"""The ``--discard_*`` flags, which exclude responses from training whatever their reward.
+
+``--discard_rule`` takes a built-in rule or a Python function. Like all rules, it scores 0 if a response passes, and
+less if the response fails.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,7 +18,8 @@ from raft.rewards.rules.penalties import Regex
 from raft.rewards.source import Candidate, HasPrompt, NoScore, RewardSource, check_prompts, has_raised
 from raft.rewards.spec import FUNCTION, RewardSpec, parse_options
 
-BELOW = "reward below"  # the reason of --discard_below, followed by its value
+# Reasons that samples.jsonl records for a discarded response.
+BELOW = "reward below"  # followed by the value of --discard_below
 WRONG = "wrong answer"
 NO_EOS = "no EOS"
 
@@ -70,12 +75,13 @@ class DiscardConfig:
 
     def discards_wrong(self, strategy: str) -> bool:
         """Whether wrong responses are discarded under this ``--collection_strategy``."""
-        by_default = self.discard_below is None and strategy != "random"
-        return by_default if self.discard_wrong is None else self.discard_wrong
+        if self.discard_wrong is not None:
+            return self.discard_wrong
+        return self.discard_below is None and strategy != "random"
 
 
 class FunctionRule:
-    """-1 if a Python function, which is called like a reward function, returns true for a response."""
+    """A rule that scores -1 if a Python function, which is called like a reward function, returns true."""
 
     def __init__(self, target: str) -> None:
         self.target, self.flag = target, f"--discard_rule {target}"
@@ -99,7 +105,7 @@ class FunctionRule:
 
 @cache
 def load_discard_rule(text: str) -> Rule:
-    """Load a value of ``--discard_rule``."""
+    """Load a value of ``--discard_rule``, such as ``repetition,n=3`` or ``file.py:function``."""
     text = text.removeprefix("rule:")
     if FUNCTION.fullmatch(text):
         return FunctionRule(text)

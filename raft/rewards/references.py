@@ -1,12 +1,13 @@
-"""Inspect the reward flags without loading any model.
+"""Learn from the reward flags what the data must provide, without loading any model.
 
-The sections find the reference columns (which hold the correct answers), how to parse those columns, the rows whose
-references contradict each other, and the rewards that are learned (scored by a model).
+A *reference* is the correct answer in a column of the prompts, which a rule such as ``rule:math`` compares responses
+with. A source is *learned* if a model gives its scores. Some functions run before the config exists, so they take
+``flags``: the unvalidated values by flag name, such as ``{"reward": ["rule:math,column=solution"]}``.
 """
 
 import json
 import os
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import combinations
 from typing import Any
@@ -23,49 +24,91 @@ from raft.rewards.kinds import kind_of
 from raft.rewards.source import Candidate, as_number
 from raft.rewards.spec import KINDS, WITHOUT_PREFIX, RewardSpec, parse_specs
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Reference columns: the columns that responses are checked against.
+SAMPLER_FLAGS = ("candidates", "models", "model_name_or_path")
+"""Flags that take ``column:NAME`` in place of a model, to read stored responses from that column."""
+CONTRADICTION = "prompt with contradicting references"
+RATER, CHECKER = "rater", "checker"  # a learned source counts as a checker if it declares a correct score
+_SINGLE_ANSWER_ROLES = (Role.ANSWER, Role.ANSWERS, Role.JSON)
+_MAX_COMPARED = 20  # the limit on distinct references of one prompt
 
-SAMPLERS = ("candidates", "models", "model_name_or_path")
-"""Flags that take ``column:NAME``."""
+
+def flag_strings(value: object) -> list[str]:
+    """Return a flag's value as a list of strings. Other types, as in an unvalidated config file, are ignored."""
+    items = value if isinstance(value, list) else [value]
+    return [item for item in items if isinstance(item, str)]
 
 
-def reference_columns(values: Mapping[str, Any]) -> list[str]:
-    """List the columns that the flag ``values`` name: references of rules, rubrics, and stored responses."""
-    specs = [*_specs(values, "reward"), *_specs(values, "judge")]
+def valid_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+    """Parse ``reward`` or ``judge``. Return an empty list for an invalid value, which the command reports itself."""
+    with suppress(UserError):
+        return _all_specs(flags, flag)
+    return []
+
+
+def _all_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+    return parse_specs([with_callers_paths(text) for text in flag_strings(flags.get(flag))], f"--{flag}")
+
+
+def _prefixed_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+    """Parse only the sources that have a prefix, such as ``rule:``. The others name no columns in their flags."""
+    prefixes = [f"{kind}:" for kind in KINDS if kind not in WITHOUT_PREFIX]
+    texts = [text for text in flag_strings(flags.get(flag)) if any(prefix in text for prefix in prefixes)]
+    return parse_specs(texts, f"--{flag}")
+
+
+def _rules_in(specs: Iterable[RewardSpec]) -> list[tuple[RewardSpec, RuleRow]]:
+    """Pair each source that is a known rule with its row of ``RULES``."""
+    return [(spec, RULES[spec.target]) for spec in specs if spec.kind == "rule" and spec.target in RULES]
+
+
+def _rules_by_column(flags: Mapping[str, Any]) -> Iterator[tuple[str, RuleRow]]:
+    """Yield (reference column, row of ``RULES``) for each rule in ``--reward`` that has a reference column."""
+    for spec, rule in _rules_in(_prefixed_specs(flags, "reward")):
+        if column := spec.options.get("column", rule.default_column):
+            yield column, rule
+
+
+def reference_columns(flags: Mapping[str, Any]) -> list[str]:
+    """List the columns that the flags name: references of rules, rubrics, and stored responses."""
+    specs = [*_prefixed_specs(flags, "reward"), *_prefixed_specs(flags, "judge")]
     specs.sort(key=lambda spec: spec.kind == "llm")  # stored settings list the columns of rubrics last
     columns = [column for spec in specs for column in kind_of(spec).reference_columns()]
-    columns += [column + AS_JSON for column, row in _checked(values) if row.takes_json]
-    return [*dict.fromkeys([*columns, *stored_response_columns(values)])]
+    columns += [column + AS_JSON for column, rule in _rules_by_column(flags) if rule.takes_json]
+    return list(dict.fromkeys([*columns, *stored_response_columns(flags)]))
 
 
-def stored_response_columns(values: Mapping[str, Any]) -> list[str]:
-    """List the columns of stored responses, which a flag names as ``column:NAME`` in place of a model."""
+def all_reference_columns(flags: Mapping[str, Any]) -> list[str]:
+    """List the columns of ``--reference_columns``, and then the others that the rewards check against."""
+    return list(dict.fromkeys([*flags.get("reference_columns", ()), *reference_columns(flags)]))
+
+
+def stored_response_columns(flags: Mapping[str, Any]) -> list[str]:
+    """List the columns that a flag names in place of a model, as ``column:NAME`` or ``LABEL=column:NAME``."""
     columns = []
-    for flag in SAMPLERS:
-        for text in flag_strings(values.get(flag)):
-            before, _, column = text.partition("column:")
-            if column and (not before or before.endswith("=")):
+    for flag in SAMPLER_FLAGS:
+        for text in flag_strings(flags.get(flag)):
+            label, _, column = text.partition("column:")
+            if column and (not label or label.endswith("=")):
                 columns.append(column)
     return columns
 
 
-def answer_column(values: Mapping[str, Any]) -> str | None:
+def answer_column(flags: Mapping[str, Any]) -> str | None:
     """Find the column with the answers, if the rules of the reward agree on one."""
-    columns = {column for column, row in _checked(values) if row.takes_responses}
+    columns = {column for column, rule in _rules_by_column(flags) if rule.takes_responses}
     return columns.pop() if len(columns) == 1 else None
 
 
-def checks_results(values: Mapping[str, Any]) -> bool:
+def checks_results(flags: Mapping[str, Any]) -> bool:
     """Whether a reward rule accepts a bare result as its reference, such as a number or the rows of a query."""
-    return any(row.takes_results for _, row in _checked(values))
+    return any(rule.takes_results for _, rule in _rules_by_column(flags))
 
 
-def sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
+def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
     """List the rewards and judges that can read columns, for a command that does not score. This imports functions."""
     sources = []
     for flag in ("reward", "judge"):
-        for spec in parse_specs([*map(with_callers_paths, flag_strings(values.get(flag)))], f"--{flag}"):
+        for spec in _all_specs(flags, flag):
             if spec.kind not in ("function", "llm", "rule"):
                 continue
             try:
@@ -79,42 +122,12 @@ def sources_with_columns(values: Mapping[str, Any]) -> list[RewardSpec]:
     return sources
 
 
-def flag_strings(value: object) -> list[str]:
-    """Return a flag's value as a list of strings. Other types, as in an unvalidated config file, are ignored."""
-    return [item for item in (value if isinstance(value, list) else [value]) if isinstance(item, str)]
-
-
-def _specs(values: Mapping[str, Any], flag: str) -> list[RewardSpec]:
-    """Parse only the sources that have a prefix, such as ``rule:``. The others name no columns in their flags."""
-    prefixes = [f"{kind}:" for kind in KINDS if kind not in WITHOUT_PREFIX]
-    texts = [text for text in flag_strings(values.get(flag)) if any(prefix in text for prefix in prefixes)]
-    return parse_specs(texts, f"--{flag}")
-
-
-def _checked(values: Mapping[str, Any]) -> list[tuple[str, RuleRow]]:
-    """List (reference column, row of ``RULES``) for each rule in ``--reward`` that has a reference column."""
-    specs = [spec for spec in _specs(values, "reward") if spec.kind == "rule" and spec.target in RULES]
-    rules = [(spec.options, RULES[spec.target]) for spec in specs]
-    return [(column, row) for options, row in rules if (column := options.get("column", row.default_column))]
-
-
-def all_reference_columns(flags: Mapping[str, Any]) -> list[str]:
-    """List the columns of ``--reference_columns``, and then the others that the rewards check against."""
-    return [*dict.fromkeys([*flags.get("reference_columns", ()), *reference_columns(flags)])]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Roles: how the data loader must parse each reference column.
-
-
 def column_roles(specs: Iterable[RewardSpec]) -> dict[str, Role]:
-    """Return the role of each reference column. If two rules disagree, it is ``Role.VALUE`` and each rule parses it."""
+    """Say how the data loader parses each reference column. If two rules disagree, each rule parses the raw value."""
     roles: dict[str, Role] = {}
-    for spec in specs:
-        if spec.kind != "rule" or spec.target not in RULES:
-            continue
-        column, _, field = spec.options.get("column", RULES[spec.target].default_column).partition(".")
-        role = Role.INDEX if spec.options.get("index_from") else RULES[spec.target].role
+    for spec, rule in _rules_in(specs):
+        column, _, field = spec.options.get("column", rule.default_column).partition(".")
+        role = Role.INDEX if spec.options.get("index_from") else rule.role
         if field and role is not Role.JSON:
             role = Role.STRUCTURE
         if column:
@@ -124,22 +137,16 @@ def column_roles(specs: Iterable[RewardSpec]) -> dict[str, Role]:
 
 def checks_calls(specs: Iterable[RewardSpec]) -> bool:
     """Whether any rule compares tool calls with the reference calls in the data."""
-    return any(spec.kind == "rule" and spec.target in RULES and RULES[spec.target].takes_calls for spec in specs)
+    return any(rule.takes_calls for _, rule in _rules_in(specs))
 
 
 def has_reference(spec: RewardSpec) -> bool | None:
-    """Return ``RuleRow.has_reference`` for a rule, or False with ``form_only=true``; None for any other source."""
-    if spec.kind == "rule" and spec.options.get("form_only", "").lower() == "true":
+    """Whether a rule checks against a correct answer, and not only the form. None if that is unknown."""
+    if spec.kind != "rule":
+        return None
+    if spec.options.get("form_only", "").lower() == "true":
         return False
-    return RULES[spec.target].has_reference if spec.kind == "rule" and spec.target in RULES else None
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Contradictions: rows with the same prompt but incompatible references.
-
-CONTRADICTION = "prompt with contradicting references"
-_SINGLE_ANSWER_ROLES = (Role.ANSWER, Role.ANSWERS, Role.JSON)
-_MAX_COMPARED = 20  # the limit on distinct references of one prompt
+    return RULES[spec.target].has_reference if spec.target in RULES else None
 
 
 def contradicting_rows(rows: Sequence[Row], specs: Iterable[RewardSpec]) -> set[int]:
@@ -149,60 +156,54 @@ def contradicting_rows(rows: Sequence[Row], specs: Iterable[RewardSpec]) -> set[
     """
     rules = [
         declared(load_rule(spec.target, spec.options, spec.flag))
-        for spec in specs
-        if spec.kind == "rule" and spec.target in RULES and RULES[spec.target].role in _SINGLE_ANSWER_ROLES
+        for spec, rule in _rules_in(specs)
+        if rule.role in _SINGLE_ANSWER_ROLES
     ]
-    groups = _groups_by_prompt(rows) if rules else ()
-    with trial():
-        return {
-            i for group in groups if any(_disagree([rows[i] for i in group], rule) for rule in rules) for i in group
-        }
+    if not rules:
+        return set()
+    contradicting: set[int] = set()
+    with trial():  # silences warnings about the scored texts
+        for indices in _repeated_prompts(rows):
+            if any(_disagree([rows[i] for i in indices], rule) for rule in rules):
+                contradicting.update(indices)
+    return contradicting
 
 
-def _groups_by_prompt(rows: Sequence[Row]) -> Iterator[list[int]]:
-    groups: dict[Hashable, list[int]] = {}
+def _repeated_prompts(rows: Sequence[Row]) -> list[list[int]]:
+    """List the row indices of each prompt that occurs more than once."""
+    indices_by_prompt: dict[tuple[str, ...], list[int]] = {}
     for i, row in enumerate(rows):
-        prompt_messages = row.messages[:-1] if row.kind == "conversation" else row.messages
-        groups.setdefault(tuple(message["content"].strip() for message in prompt_messages), []).append(i)
-    return (group for prompt, group in groups.items() if prompt and len(group) > 1)
+        messages = row.messages[:-1] if row.kind == "conversation" else row.messages
+        indices_by_prompt.setdefault(tuple(message["content"].strip() for message in messages), []).append(i)
+    return [indices for prompt, indices in indices_by_prompt.items() if prompt and len(indices) > 1]
 
 
 def _disagree(rows: Sequence[Row], rule: DeclaredRule) -> bool:
     """Whether two rows accept their own reference as a response, but not each other's."""
-    by_reference = {
-        repr(reference): (row, reference) for row in rows if (reference := _reference(row, rule)) is not None
-    }
-    if len(by_reference) < 2 or rule.index_from:  # different indices always mean different choices
-        return len({str(reference) for _, reference in by_reference.values()}) > 1
+    distinct = {repr(_reference(row, rule)): row for row in rows if _reference(row, rule) is not None}
+    if len(distinct) < 2:
+        return False
+    if rule.index_from:  # different indices always mean different choices
+        return len({str(_reference(row, rule)) for row in distinct.values()}) > 1
 
-    def accepts(row: Row, reference: object, other: object) -> bool:
-        extra = {rule.column: reference, **row.extra}
-        texts = [other if isinstance(other, str) else json.dumps(other, ensure_ascii=False, default=str)]
-        texts += map(str, other) if isinstance(other, list) else ()  # any item of a list may be the answer
-        scores = (rule.score(Candidate(row.as_prompt().messages, text, extra=extra)) for text in texts)
+    def accepts(row: Row, answering_row: Row) -> bool:
+        """Whether the reference of ``answering_row`` is a correct response to ``row``."""
+        answer = _reference(answering_row, rule)
+        texts = [answer if isinstance(answer, str) else json.dumps(answer, ensure_ascii=False, default=str)]
+        if isinstance(answer, list):  # any item of a list may be the answer
+            texts += map(str, answer)
+        columns = {rule.column: _reference(row, rule), **row.extra}
+        scores = (rule.score(Candidate(row.as_prompt().messages, text, extra=columns)) for text in texts)
         return any(as_number(score) == rule.correct_score for score in scores)
 
-    valid = [(row, ref) for row, ref in [*by_reference.values()][:_MAX_COMPARED] if accepts(row, ref, ref)]
-    return any(not accepts(*left, right[1]) and not accepts(*right, left[1]) for left, right in combinations(valid, 2))
+    valid = [row for row in list(distinct.values())[:_MAX_COMPARED] if accepts(row, row)]
+    return any(not accepts(first, second) and not accepts(second, first) for first, second in combinations(valid, 2))
 
 
 def _reference(row: Row, rule: DeclaredRule) -> object:
     """Return a row's reference column or, if SFT has turned it into the response, the last message."""
     reference = field_at(row.extra, rule.column)
     return row.messages[-1]["content"] if reference is None and row.kind == "conversation" else reference
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Learned sources, whose scores come from a model. Defaults and reports both use this list.
-
-RATER, CHECKER = "rater", "checker"  # a learned source counts as a checker if it declares a correct score
-
-
-def valid_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
-    """Parse ``reward`` or ``judge``. Return an empty list for an invalid value, which the command reports itself."""
-    with suppress(UserError):
-        return parse_specs([*map(with_callers_paths, flag_strings(flags.get(flag)))], f"--{flag}")
-    return []
 
 
 def has_checker(flags: Mapping[str, Any]) -> bool:
@@ -219,7 +220,8 @@ def learned_sources_by_name(flags: Mapping[str, Any], flag: str) -> dict[str, st
     learned = {}
     for spec in valid_specs(flags, flag):
         with suppress(UserError):
-            if (kind := kind_of(spec)).is_learned:
+            kind = kind_of(spec)
+            if kind.is_learned:
                 learned[spec.name] = RATER if kind.correct_score is None else CHECKER
     return learned
 

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import multimode
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import numpy as np
 
@@ -18,7 +18,6 @@ from raft.core import resources
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.terminal import note, trial, visible, warn_once
-from raft.models.shared_base import SharedBase
 from raft.rewards.batches import EarlyScores, RuleSource, score_missing
 from raft.rewards.combination import SUM, Combination
 from raft.rewards.config import DEFAULT_MODEL, Normalization, RewardConfig
@@ -41,6 +40,9 @@ from raft.rewards.source import (
 )
 from raft.rewards.spec import RewardSpec
 from raft.runs import journal, upgrade
+
+if TYPE_CHECKING:  # reports import this module, and must not import transformers
+    from raft.models.shared_base import SharedBase
 
 Results = Mapping[int, float | NoScore]  # what one source returned, by candidate index
 ScoresBySource = Mapping[str, Mapping[int, float]]  # by source name, then by candidate index; NaN for no score

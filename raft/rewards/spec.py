@@ -11,7 +11,7 @@
 import json
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlsplit
@@ -36,6 +36,15 @@ KINDS: dict[str, Any] = {
 WITHOUT_PREFIX = ("model", "function", "remote")
 """Kinds that are recognised by the form of their target. The text of every other kind starts with ``KIND:``."""
 
+FILE_OPTIONS = ("prompt", "schema")
+"""Options of language models and rules that name a file."""
+MODEL_OPTIONS = ("label", "template", "function_to_apply", "base", "contract")
+RESERVED_NAMES = ("all", "selected", "random", "oracle", "log_ratio", "reward")
+"""Keys of samples.jsonl and of the metrics next to "reward/NAME_mean", which a source would overwrite."""
+FUNCTION = re.compile(r"(?:[A-Za-z_][\w.]*|[^:,]+\.py|[./][^,]+\.py):[A-Za-z_]\w*")
+"""Matches ``package.module:function`` and ``path/to/file.py:function``."""
+
+# For each option, a regular expression for its valid values, and their description in errors.
 _LLM_VALUES = {
     "temperature": (r"\d+(\.\d+)?|none", "a number >= 0, or none"),
     "max_tokens": (r"[1-9]\d{0,8}", "an integer >= 1"),
@@ -46,20 +55,11 @@ _LLM_VALUES = {
     "key_variable": (r"\w+", "the name of an environment variable, or none"),
     "cache": ("true|false", "true or false"),
 }
+_DECLARATION_VALUES = {"correct": (r"-?\d*\.?\d+", "a number"), "learned": ("true|false", "true or false")}
 LLM_OPTIONS = ("model", "prompt", *_LLM_VALUES, "extra_body")
 _EXTRA_BODY_EXAMPLE = 'extra_body={"reasoning_effort": "low"}'
 _RESERVED_FIELDS = ("model", "messages", "tools", "max_tokens", "n", "stream")  # request fields that the toolkit sets
-FILE_OPTIONS = ("prompt", "schema")
-"""Options of language models and rules that name a file."""
-MODEL_OPTIONS = ("label", "template", "function_to_apply", "base", "contract")
-# Keys of samples.jsonl and of the metrics next to "reward/NAME_mean", which a source would overwrite.
-RESERVED_NAMES = ("all", "selected", "random", "oracle", "log_ratio", "reward")
-
-_NAMED = re.compile(r"(\w[\w.-]*)=(.+)", re.DOTALL)
-FUNCTION = re.compile(r"(?:[A-Za-z_][\w.]*|[^:,]+\.py|[./][^,]+\.py):[A-Za-z_]\w*")
-_DECLARATION_VALUES = {"correct": (r"-?\d*\.?\d+", "a number"), "learned": ("true|false", "true or false")}
-_DECLARATION = re.compile(rf",({'|'.join(_DECLARATION_VALUES)})=([^,]*)$")
-_MODEL_OPTION = re.compile(rf",({'|'.join(MODEL_OPTIONS)})=([^,]+)$")
+_NAME = r"\w[\w.-]*"
 
 
 @dataclass(frozen=True)
@@ -94,20 +94,26 @@ def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec
     """Parse the values of a flag. A source without ``NAME=`` is named after its target; duplicates get _2, _3, ..."""
     specs: list[RewardSpec] = []
     for text in texts:
-        spec, is_named = _parse(text, f"{flag} {text}")
+        _refuse_secrets(text, flag)
+        named = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)
+        given_name, source_text = named.groups() if named else ("", text)
+        if given_name in RESERVED_NAMES:
+            raise UserError(f"{flag} {text}: the name {given_name} is reserved; choose another.")
+        spec = _parse_source(source_text, f"{flag} {text}")
         taken = [other.name for other in specs]
-        if is_named and spec.name in taken:
-            raise UserError(f"{spec.flag}: the name {spec.name} is taken by another source; choose another.")
-        name, number = spec.name, 2
+        if given_name and given_name in taken:
+            raise UserError(f"{spec.flag}: the name {given_name} is taken by another source; choose another.")
+        name, number = given_name or spec.name, 2
         while name in taken:
             name, number = f"{spec.name}_{number}", number + 1
         specs.append(replace(spec, name=name))
     return specs
 
 
-def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
-    if re.match(r"(\w[\w.-]*=)?(llm:)?https?://[^/]*@", text):
-        # Flags are written to the run directory, so they must not contain a password.
+def _refuse_secrets(text: str, flag: str) -> None:
+    """Raise UserError if a value may contain a password or key, since flags are written to the run directory."""
+    has_password_in_url = re.match(rf"({_NAME}=)?(llm:)?https?://[^/]*@", text)
+    if has_password_in_url:
         variable = KEY_VARIABLE if "llm:" in text else TOKEN_VARIABLE
         raise UserError(
             f"{flag.split()[0]} http://...: put a password into the environment variable {variable} instead."
@@ -117,131 +123,141 @@ def _parse(text: str, flag: str) -> tuple[RewardSpec, bool]:
             f"{flag.split()[0]} llm:...: found what may be a key, expected ,key_variable=NAME with the name of an "
             "environment variable that holds it, without $."
         )
-    name_match = _NAMED.fullmatch(text)
-    name, rest = (name_match.group(1), name_match.group(2)) if name_match else ("", text)
-    if name in RESERVED_NAMES:
-        raise UserError(f"{flag}: the name {name} is reserved; choose another.")
-    rest, declared = _without_declarations(rest)
-    prefix, colon, after_prefix = rest.partition(":")
-    if rest.startswith(("http://", "https://")):
-        spec = _parse_scorer(rest, flag)
-    elif rest.startswith(("llm:http://", "llm:https://")):
-        spec = _llm(after_prefix, flag)
-    elif rest.startswith("rule:"):
-        target, _, options = after_prefix.partition(",")
-        spec = RewardSpec(target, "rule", target, parse_options(options, flag), flag)
-    elif colon and prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm"):
-        target, _, options = after_prefix.partition(",")
-        spec = RewardSpec(prefix, prefix, target, parse_options(options, flag), flag)
-    elif FUNCTION.fullmatch(rest) and not rest.startswith(PREFIX):
-        spec = RewardSpec(_unreserved(rest.rpartition(":")[2], "function"), "function", rest, flag=flag)
-    else:
-        spec = _model(rest, flag)
-    for option, value in declared.items():
-        pattern, expected = _DECLARATION_VALUES[option]
-        if spec.kind not in ("function", "remote") or not re.fullmatch(pattern, value.lower()):
-            raise UserError(f"{flag}: {option}: got {value!r}, expected {expected}, after a function or an address.")
-        spec = replace(spec, options=spec.options | {option: value.lower()})
-    return (replace(spec, name=name) if name else spec), bool(name)
-
-
-def _without_declarations(text: str) -> tuple[str, dict[str, str]]:
-    """Split off trailing ``,correct=`` and ``,learned=``. Rules keep both as options; custom kinds keep ``learned``."""
-    declared, prefix = {}, text.partition(":")[0]
-    is_custom_kind = prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm")
-    while (
-        prefix != "rule" and (option := _DECLARATION.search(text)) and not (is_custom_kind and option[1] == "learned")
-    ):
-        declared[option[1]], text = option[2], text[: option.start()]
-    return text, declared
 
 
 def _may_have_key(text: str) -> bool:
     """Whether an endpoint's text may contain an API key: as an option, or as the value of ``key_variable``."""
-    text = re.sub(r"\{.*\}", "", text)
-    unknown = [name for name in re.findall(r",key_variable=([^,]*)", text) if name not in os.environ]
-    are_names = all(re.fullmatch(r"[A-Z_][A-Z\d_]*|[A-Za-z_]\w{0,23}", name) for name in unknown)
-    return not are_names or bool(re.search(r"(?i)[,?&][\w-]*(?:key|token)=", text))
+    text = re.sub(r"\{.*\}", "", text)  # skip the JSON of extra_body
+    if re.search(r"(?i)[,?&][\w-]*(?:key|token)=", text):  # such as ,api_key= or ?token=
+        return True
+    unset_variables = [name for name in re.findall(r",key_variable=([^,]*)", text) if name not in os.environ]
+    variable_name = r"[A-Z_][A-Z\d_]*|[A-Za-z_]\w{0,23}"  # in capitals, or shorter than a key
+    return not all(re.fullmatch(variable_name, name) for name in unset_variables)
+
+
+def _parse_source(text: str, flag: str) -> RewardSpec:
+    """Parse a value after its ``NAME=``. The form of the text decides the kind."""
+    prefix = text.partition(":")[0]
+    is_prefixed_kind = prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm")  # a rule, or the user's own kind
+    # A *declaration* says that a function or a server is a checker (correct=), or that it is a model (learned=).
+    if prefix == "rule":
+        declarations: dict[str, str] = {}
+    else:
+        names = ["correct"] if is_prefixed_kind else _DECLARATION_VALUES
+        text, declarations = _split_trailing_options(text, names, value_pattern="[^,]*")
+
+    prefix, colon, after_prefix = text.partition(":")
+    if text.startswith(("http://", "https://")):
+        spec = _parse_remote_scorer(text, flag)
+    elif text.startswith(("llm:http://", "llm:https://")):
+        spec = _parse_llm(after_prefix, flag)
+    elif colon and is_prefixed_kind:
+        target, _, options = after_prefix.partition(",")
+        spec = RewardSpec(target if prefix == "rule" else prefix, prefix, target, parse_options(options, flag), flag)
+    elif FUNCTION.fullmatch(text) and not text.startswith(PREFIX):
+        spec = RewardSpec(_unreserved(text.rpartition(":")[2], "function"), "function", text, flag=flag)
+    else:
+        spec = _parse_model(text, flag)
+    for option, value in declarations.items():
+        pattern, expected = _DECLARATION_VALUES[option]
+        if spec.kind not in ("function", "remote") or not re.fullmatch(pattern, value.lower()):
+            raise UserError(f"{flag}: {option}: got {value!r}, expected {expected}, after a function or an address.")
+        spec = replace(spec, options=spec.options | {option: value.lower()})
+    return spec
+
+
+def _split_trailing_options(text: str, names: Iterable[str], *, value_pattern: str) -> tuple[str, dict[str, str]]:
+    """Split the named options off the end of a text. Any other comma may be part of a path."""
+    options = {}
+    while option := re.search(rf",({'|'.join(names)})=({value_pattern})$", text):
+        options[option[1]] = option[2]
+        text = text[: option.start()]
+    return text, options
 
 
 def _unreserved(name: str, kind: str) -> str:
     return f"{name}_{kind}" if name in RESERVED_NAMES else name
 
 
-def _parse_address(target: str, flag: str) -> RewardSpec:
+def _parse_url(url: str, flag: str) -> str:
+    """Validate an address, and return it without a trailing slash."""
     try:
-        parts = urlsplit(target)
+        parts = urlsplit(url)
         host, _ = parts.hostname, parts.port  # raises for a port that is not a number
         (host or "").encode("idna")  # fail here, since the socket's later error would name no flag
     except ValueError as error:
         raise UserError(f"{flag}: {error}.") from error
-    if not host or parts.query or parts.fragment or not re.fullmatch(r"[!-~]+", target):
+    is_printable_ascii = re.fullmatch(r"[!-~]+", url)
+    if not host or parts.query or parts.fragment or not is_printable_ascii:
         raise UserError(f"{flag}: expected http://HOST:PORT[/PATH] in ASCII without spaces.")
-    return RewardSpec("remote", "remote", target.rstrip("/"), flag=flag)
+    return url.rstrip("/")
 
 
-def _parse_scorer(text: str, flag: str) -> RewardSpec:
-    target, *rest = re.split(r",(?=protocol=|tokenizer=)", text, maxsplit=1)
+def _parse_remote_scorer(text: str, flag: str) -> RewardSpec:
+    url, *rest = re.split(r",(?=protocol=|tokenizer=)", text, maxsplit=1)
     options = parse_options("".join(rest), flag)
     if options and (options.keys() != {"protocol", "tokenizer"} or options["protocol"] != "llama-factory"):
         raise UserError(f"{flag}: got {rest[0]}, expected protocol=llama-factory,tokenizer=MODEL.")
-    return replace(_parse_address(target, flag), options=options)
+    return RewardSpec("remote", "remote", _parse_url(url, flag), options, flag)
 
 
-def _llm(text: str, flag: str) -> RewardSpec:
-    target, _, rest = text.partition(",")
+def _parse_llm(text: str, flag: str) -> RewardSpec:
+    url, _, rest = text.partition(",")
     options = parse_options(rest, flag)
-    if unknown := [key for key in options if key not in LLM_OPTIONS]:
-        raise UserError(
-            f"{flag}: unknown option {unknown[0]}, expected one of {', '.join(LLM_OPTIONS)}. "
-            f"Pass the server's own fields as in {_EXTRA_BODY_EXAMPLE}."
-        )
+    _check_llm_options(options, flag)
+    address, question_mark, query = url.partition("?")
+    if query and not re.fullmatch(r"api-version=[\w.-]+", query, re.ASCII):
+        raise UserError(f"{flag}: got ?{query} in the address, expected no query, or Azure's ?api-version=VERSION.")
+    if re.search(r"(/openai(/v1)?/responses|\.openai\.azure\.com)/?$", address):  # the Responses API, or a bare host
+        raise UserError(f"{flag}: expected Azure's address for chat completions, https://HOST/openai/v1.")
+    target = _parse_url(address, flag).removesuffix("/chat/completions") + question_mark + query
+    spec = RewardSpec("llm", "llm", target, options, flag)
+    for name in spec.extra_body:
+        if name in _RESERVED_FIELDS:
+            remedy = f"Use the option {name}= instead." if name in LLM_OPTIONS else "Remove it."
+            raise UserError(f"{flag}: extra_body: got {name}, expected none of {', '.join(_RESERVED_FIELDS)}. {remedy}")
+    return spec
+
+
+def _check_llm_options(options: Mapping[str, str], flag: str) -> None:
+    for name in options:
+        if name not in LLM_OPTIONS:
+            raise UserError(
+                f"{flag}: unknown option {name}, expected one of {', '.join(LLM_OPTIONS)}. "
+                f"Pass the server's own fields as in {_EXTRA_BODY_EXAMPLE}."
+            )
     if not options.get("model"):
         raise UserError(f"{flag}: missing option model; add ,model=NAME.")
     for name, (pattern, expected) in _LLM_VALUES.items():
         if name in options and not re.fullmatch(pattern, options[name]):
             raise UserError(f"{flag}: {name}: got {options[name]!r}, expected {expected}.")
-    if len(modes := [name for name in ("rubric", "compare", "scale") if name in options]) > 1:
-        advice = " To rank by criteria, write them into prompt=FILE." * ("scale" not in modes)
+    modes = [name for name in ("rubric", "compare", "scale") if name in options]
+    if len(modes) > 1:
+        advice = "" if "scale" in modes else " To rank by criteria, write them into prompt=FILE."
         raise UserError(f"{flag}: got the options {' and '.join(modes)}, expected at most one of them.{advice}")
     if options.get("format") == "yes_no" and (modes or "prompt" not in options):
         conflict = f"with the option {modes[0]}" if modes else "without the option prompt"
         raise UserError(f"{flag}: got format=yes_no {conflict}, expected it with prompt=FILE, which has your question.")
-    address, question_mark, query = target.partition("?")
-    if query and not re.fullmatch(r"api-version=[\w.-]+", query, re.ASCII):
-        raise UserError(f"{flag}: got ?{query} in the address, expected no query, or Azure's ?api-version=VERSION.")
-    if re.search(r"(/openai(/v1)?/responses|\.openai\.azure\.com)/?$", address):
-        raise UserError(f"{flag}: expected Azure's address for chat completions, https://HOST/openai/v1.")
-    target = _parse_address(address, flag).target.removesuffix("/chat/completions") + question_mark + query
-    spec = RewardSpec("llm", "llm", target, options, flag)
-    if reserved := [name for name in spec.extra_body if name in _RESERVED_FIELDS]:
-        remedy = f"Use the option {reserved[0]}= instead." if reserved[0] in LLM_OPTIONS else "Remove it."
-        raise UserError(
-            f"{flag}: extra_body: got {reserved[0]}, expected none of {', '.join(_RESERVED_FIELDS)}. {remedy}"
-        )
-    return spec
 
 
-def _model(target: str, flag: str) -> RewardSpec:
-    options: dict[str, str] = {}
-    while option := _MODEL_OPTION.search(target):
-        options[option.group(1)] = option.group(2)
-        target = target[: option.start()]
-    names = re.split(r"[/\\]", target.removeprefix(PREFIX))
-    parts = [part for part in names if part not in ("", ".", "..", "final", "best")]
-    if not parts:
+def _parse_model(text: str, flag: str) -> RewardSpec:
+    """Parse a path or hub name. The source is named after the model: ``runs/helpful/final`` is ``helpful``."""
+    target, options = _split_trailing_options(text, MODEL_OPTIONS, value_pattern="[^,]+")
+    path_parts = re.split(r"[/\\]", target.removeprefix(PREFIX))
+    names = [part for part in path_parts if part not in ("", ".", "..", "final", "best")]
+    if not names:
         raise UserError(f"{flag}: expected a path, hub name, package.module:function, http://HOST:PORT or rule:NAME.")
-    name = _unreserved(re.sub(r"[^\w.-]", "_", parts[-1]), "model")
+    name = _unreserved(re.sub(r"[^\w.-]", "_", names[-1]), "model")
     return RewardSpec(name, "model", located(target, flag), options, flag)
 
 
 def suggest_target(target: str) -> str | None:
     """Suggest what the user probably meant by a target that is neither a directory nor a hub name."""
-    if re.fullmatch(r"[\w.-]+:\d+(/.*)?", target):
+    if re.fullmatch(r"[\w.-]+:\d+(/.*)?", target):  # host:port
         return f"for a remote scorer, write http://{target}"
     if target.endswith(".py"):
         return f"for a Python function, write {target}:FUNCTION"
-    if re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", target):
+    if re.fullmatch(r"[A-Za-z_]\w*(\.[A-Za-z_]\w*)+", target):  # module.function
         return f"for a Python function, write {':'.join(target.rsplit('.', 1))}"
     if "," in target and FUNCTION.fullmatch(target.partition(",")[0]):
         options = "a function has no option except correct=SCORE and learned=true"
@@ -263,10 +279,15 @@ def parse_options(text: str, flag: str) -> dict[str, str]:
             raise UserError(f"{flag}: got the option {text!r}, expected key=value.")
         if key == "extra_body":
             value, text = _leading_object(rest, flag)
+        elif key in ("pattern", "characters"):
+            value, text = rest, ""
         else:
-            value, _, text = (rest, "", "") if key in ("pattern", "characters") else rest.partition(",")
-        value = located(value, flag) if key in (*FILE_OPTIONS, "database") else value
-        options[key] = f"{options[key]},{value}" if key == "database" and key in options else value
+            value, _, text = rest.partition(",")
+        if key in (*FILE_OPTIONS, "database"):
+            value = located(value, flag)  # a bundled file, such as raft:answer_schema, becomes its path
+        if key == "database" and key in options:
+            value = f"{options[key]},{value}"
+        options[key] = value
     return options
 
 

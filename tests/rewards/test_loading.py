@@ -8,7 +8,7 @@ from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from tests.other_programs.test_services import server  # noqa: F401
-from tests.rewards.test_compatibility import encoder, pairs  # noqa: F401
+from tests.rewards.test_third_party_models import encoder, pairs  # noqa: F401
 
 QUESTION = ({"role": "user", "content": "Why?"},)
 

@@ -190,7 +190,7 @@ def test_padding_that_changes_scores(path: Path, monkeypatch: pytest.MonkeyPatch
     def unmasked(model: ScoringModel, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
         return forward(model, input_ids, torch.ones_like(attention_mask))
 
-    monkeypatch.setattr("raft.rewards.models.reward_model.takes_trees", lambda model: False)
+    monkeypatch.setattr("raft.rewards.models.reward_model.scores_packed_rows", lambda model: False)
     monkeypatch.setattr(ScoringModel, "forward", unmasked)
     message = failure(path)
     assert message.startswith("a text's score changes by ")
@@ -221,7 +221,7 @@ def test_eos_treated_as_padding(path: Path, monkeypatch: pytest.MonkeyPatch) -> 
     def forward(model: ScoringModel, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
         return model.classifier(input_ids=input_ids, attention_mask=attention_mask).logits[:, 0]
 
-    monkeypatch.setattr("raft.rewards.models.reward_model.takes_trees", lambda model: False)
+    monkeypatch.setattr("raft.rewards.models.reward_model.scores_packed_rows", lambda model: False)
     monkeypatch.setattr(ScoringModel, "forward", forward)
     assert failure(path).startswith("texts score the same with and without their closing EOS")
 

@@ -1,4 +1,7 @@
-"""Write the code snippet in a reward model's card, which computes its scores without this toolkit."""
+"""Write the code snippet in a reward model's card, which computes its scores without this toolkit.
+
+The snippet must format texts and read the score as the model's *contract* (``reward_model.json``) specifies.
+"""
 
 from typing import Any
 
@@ -8,7 +11,6 @@ from raft.models.classes import has_classifier
 from raft.models.usage import needed_packages, quantization_code
 from raft.rewards.models.contract import HELLO, ContractTokenizer, RewardContract
 
-ENCODER_OPTIONS = ', truncation_side="left", split_special_tokens=True'
 _SCORE_POSITIONS = {
     "eos": "the EOS that closes the response",
     "last": "the last token of the response",
@@ -25,7 +27,7 @@ def describe_score_position(contract: RewardContract) -> str:
 
 
 def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name: str, *, bits: int = 0) -> str:
-    """Format a snippet for the model ``name``, whose transformers configuration is ``config``.
+    """Format a snippet, with its introduction, for the model ``name``, whose transformers configuration is ``config``.
 
     Args:
         bits: the precision to which training quantised an adapter's base model; 0 if it was not quantised.
@@ -33,35 +35,62 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
     if not has_classifier(config):
         return f"transformers has no classifier for {config.model_type}: use `raft score` or `raft serve-reward`."
     reader = ContractTokenizer(tokenizer, contract)
-    is_pooled = contract.score_token == "pooled"
-    separator = reader.template.space_before([{"role": "user", "content": "a"}], "b")
-    needs_space = bool(separator) and not reader.is_pair
-    tokenizer_options = ENCODER_OPTIONS if is_pooled else ""
-    if contract.truncation_side != "left":
-        tokenizer_options = tokenizer_options.replace("left", "right")
-    if reader.template.template == "chat":
-        tokenizer_options = tokenizer_options.replace("True", "False")
+    separates_words = bool(reader.template.space_before([{"role": "user", "content": "a"}], "b"))
+    needs_space = separates_words and not reader.is_pair  # a raw prompt and its response must not run together
 
-    code = []
+    code = ["import re"] if needs_space else []
+    code += _loading_code(reader, name, config.num_labels, bits)
+    code += ["", "def score(prompt, response):"]
     if needs_space:
-        code.append("import re")
-    if is_bf16 := contract.body_dtype == "bf16":
-        code.append("import torch")
+        code.append(f"    prompt += ' ' if re.fullmatch(r'{GLUED}', prompt[-1:] + response[:1]) else ''")
+    code += [
+        _inputs_code(reader),
+        "    inputs = {key: value.to(model.device) for key, value in inputs.items()}",
+        f"    return {_score_code(contract, config.num_labels)}",
+    ]
+
+    remark = "" if contract.score_token == "pooled" else "; `apply_chat_template` may end with another token"
+    advice = f"With transformers, write the text as in training{remark}."
+    if _loading_dtype(contract) == "bfloat16":
+        advice += " In bf16, peft's scores can differ noticeably from those of `raft score`; in float32 they agree."
+    return "\n".join([advice, "", "```python", *code, "```"])
+
+
+def _loading_dtype(contract: RewardContract) -> str:
+    """Choose ``dtype`` for ``from_pretrained``: as saved for a full model, and as in training for an adapter's base."""
+    if not contract.base_model:
+        return "auto"
+    return "bfloat16" if contract.body_dtype == "bf16" else "float32"
+
+
+def _loading_code(reader: ContractTokenizer, name: str, num_labels: int, bits: int) -> list[str]:
+    """Format the lines of the snippet that load ``tokenizer`` and ``model``."""
+    contract = reader.contract
+    is_pooled, is_bf16 = contract.score_token == "pooled", contract.body_dtype == "bf16"
+    tokenizer_options = ""
+    if is_pooled:
+        side = "left" if contract.truncation_side == "left" else "right"
+        tokenizer_options = f', truncation_side="{side}", split_special_tokens={reader.template.template != "chat"}'
+    dtype = _loading_dtype(contract)
+    model_options = f'num_labels={num_labels}, dtype="{dtype}", device_map="auto"'
+    imported_names = "AutoTokenizer"
+    if bits:
+        skipped = 'llm_int8_skip_modules=["score", "classifier"]'
+        model_options += f", quantization_config=BitsAndBytesConfig({quantization_code(bits, dtype)}, {skipped})"
+        imported_names += ", BitsAndBytesConfig"
+    packages = needed_packages(bool(contract.base_model), bits)
+
+    code = ["import torch"] if is_bf16 else []
     if contract.base_model:
         code.append("from peft import AutoPeftModelForSequenceClassification as Classifier")
     else:
         code.append("from transformers import AutoModelForSequenceClassification as Classifier")
-    dtype = "auto" if not contract.base_model else "bfloat16" if is_bf16 else "float32"  # auto: as saved
-    load_args = f'num_labels={config.num_labels}, dtype="{dtype}", device_map="auto"'
-    if bits:
-        skipped = 'llm_int8_skip_modules=["score", "classifier"]'
-        load_args += f", quantization_config=BitsAndBytesConfig({quantization_code(bits, dtype)}, {skipped})"
     code += [
-        f"from transformers import AutoTokenizer{', BitsAndBytesConfig' * bool(bits)}",
+        f"from transformers import {imported_names}",
         "",
         f"name = {name!r}",
         f"tokenizer = AutoTokenizer.from_pretrained(name{tokenizer_options})",
-        f"model = Classifier.from_pretrained(name, {load_args})  # {needed_packages(bool(contract.base_model), bits)}",
+        f"model = Classifier.from_pretrained(name, {model_options})  # {packages}",
         "model.eval().requires_grad_(False)",
     ]
     if is_bf16:
@@ -71,32 +100,25 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
         ]
     if not is_pooled:
         code.append("model.config.get_text_config().pad_token_id = None  # the score is read at the last token")
-    code += ["", "def score(prompt, response):"]
-    if needs_space:
-        code.append(f"    prompt += ' ' if re.fullmatch(r'{GLUED}', prompt[-1:] + response[:1]) else ''")
-    code += [_inputs(reader), "    inputs = {key: value.to(model.device) for key, value in inputs.items()}"]
-    code += [f"    return {_score(contract, config.num_labels)}"]
-
-    remark = "" if is_pooled else "; `apply_chat_template` may end with another token"
-    advice = f"With transformers, write the text as in training{remark}."
-    if dtype == "bfloat16":
-        advice += " In bf16, peft's scores can differ noticeably from those of `raft score`; in float32 they agree."
-    return "\n".join([advice, "", "```python", *code, "```"])
+    return code
 
 
-def _score(contract: RewardContract, num_labels: int) -> str:
+def _score_code(contract: RewardContract, num_labels: int) -> str:
     """Format the expression that turns the snippet's ``inputs`` into a score."""
     outputs = "model(**inputs).logits"
     if contract.bias:
         outputs = f"({outputs} + {contract.bias!r})"
-    if (function := contract.function_to_apply) != "none":
-        outputs += f".{function}({'' if function == 'sigmoid' else -1})"
+    if contract.function_to_apply == "sigmoid":
+        outputs += ".sigmoid()"
+    elif contract.function_to_apply != "none":
+        outputs += f".{contract.function_to_apply}(-1)"
     if num_labels > 1:
         outputs += f"[0, {contract.label}]"
-    return f"{'-' * (contract.sign < 0)}{outputs}.item()"
+    sign = "-" if contract.sign < 0 else ""
+    return f"{sign}{outputs}.item()"
 
 
-def _inputs(reader: ContractTokenizer) -> str:
+def _inputs_code(reader: ContractTokenizer) -> str:
     """Format the lines of the snippet that turn prompt and response into ``inputs``."""
     limit, side = reader.contract.max_length, reader.contract.truncation_side
     if reader.is_pair:
@@ -108,11 +130,11 @@ def _inputs(reader: ContractTokenizer) -> str:
     before, between, after = rendered.rsplit(PROBE, 2)
     between = between.removeprefix(">")
     is_pooled = reader.contract.score_token == "pooled"
-    if not is_pooled and reader.template.encode_rendered(""):
+    if not is_pooled and reader.template.encode_rendered(""):  # an empty text has a token only if BOS is added
         before = reader.tokenizer.bos_token + before
     text = f"    text = {before!r} + prompt + {between!r} + response + {after!r}\n"
     if is_pooled:
-        options = ", add_special_tokens=False" * (reader.template.template == "chat")
+        options = ", add_special_tokens=False" if reader.template.template == "chat" else ""
         return f'{text}    inputs = tokenizer(text{options}, truncation=True, max_length={limit}, return_tensors="pt")'
 
     token_slice = f"[:, -{limit}:]" if side == "left" else f"[:, :{limit}]"
@@ -126,8 +148,10 @@ def _inputs(reader: ContractTokenizer) -> str:
 
 def _pair_inputs_code(limit: int, side: str) -> str:
     """Format the lines that build ``inputs`` for an encoder that takes prompt and response as a text pair."""
-    lines = [f"texts, cut = (prompt, response), {'longest_first' if side == 'longest' else 'only_second'!r}"]
-    if side == "left":
+    if side != "left":
+        truncation = "longest_first" if side == "longest" else "only_second"
+        lines = [f"texts, cut = (prompt, response), {truncation!r}"]
+    else:
         lines = [
             f'fits = len(tokenizer("", response).input_ids) < {limit}  # a long text loses its start',
             'texts, cut = ((prompt, response), "only_first") if fits else (("", response), "only_second")',

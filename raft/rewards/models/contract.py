@@ -1,4 +1,8 @@
-"""The reward contract: how training formatted inputs, saved with the model so that scoring does the same."""
+"""The *contract* of a reward model, ``reward_model.json``, and the tokenisation that it specifies.
+
+The contract records how training formatted the inputs and where it read the score, so that scoring does the same. It
+also has the model's held-out results. ``ContractTokenizer`` turns a prompt and a response into token IDs accordingly.
+"""
 
 import dataclasses
 import json
@@ -23,6 +27,13 @@ from raft.runs import upgrade
 from raft.runs.files import write_json
 
 FILE = "reward_model.json"
+LEAST_MARGIN = 0.03  # a calibrated model that ranks 55% of the pairs correctly has about this mean margin
+TEMPLATE_SCORE_TOKENS = ("template", "before_pad")
+"""The values of ``score_token`` for which the chat template renders the whole dialogue, including its end."""
+HELLO: tuple[tuple[Message, ...], str] = (({"role": "user", "content": "Hello"},), "Hi")
+"""The prompt and the response of a contract's ``rendered_example``."""
+ADDED_BOS = BOS + "{# which the tokenizer adds +#}"
+"""The text that :func:`template_with_bos` prepends to a chat template."""
 
 CHOICES: dict[str, tuple[object, ...]] = {
     "template": ("auto", "chat", "human_assistant", "raw", "pair", "lmflow"),
@@ -37,8 +48,15 @@ CHOICES: dict[str, tuple[object, ...]] = {
     "format": tuple(range(1, upgrade.FORMAT + 1)),
     "split": (None, "end", "rows"),
 }
-TEXTS = ("chat_template", "default_system_prompt", "rendered_example", "time", "base_model", "base_model_fingerprint")
-NUMBERS = ("accuracy", "num_pairs", "score_mean", "score_std", "margin")
+_TEXT_FIELDS = (
+    "chat_template",
+    "default_system_prompt",
+    "rendered_example",
+    "time",
+    "base_model",
+    "base_model_fingerprint",
+)
+_NUMBER_FIELDS = ("accuracy", "num_pairs", "score_mean", "score_std", "margin")
 # These are inferred from the model if it has no contract.
 _MODEL_SPECIFIC_FIELDS = ("template", "score_token", "max_length", "truncation_side", "format")
 
@@ -133,10 +151,10 @@ class RewardContract:
         for name, choices in CHOICES.items():
             value = getattr(self, name)
             _check(name, value, value in choices, f"one of {', '.join(map(_short_json, choices))}")
-        for name in TEXTS:
+        for name in _TEXT_FIELDS:
             value = getattr(self, name)
             _check(name, value, isinstance(value, str | None), "a string or null")
-        for name in NUMBERS:
+        for name in _NUMBER_FIELDS:
             value = getattr(self, name)
             _check(name, value, value is None or _is_number(value), "a number or null")
         length, label, std = self.max_length, self.label, self.score_std
@@ -171,10 +189,11 @@ class RewardContract:
             return "not measurably above chance, if only new prompts count, and each of them once"
         low, high = wilson_interval(self.accuracy * self.num_pairs, self.num_pairs)
         measured = f"{self.accuracy:.1%} of {self.num_pairs} held-out pairs (95% interval: {low:.0%} to {high:.0%})"
-        assessment = (
-            "below chance, as if chosen and rejected were swapped" if high < 0.5 else "not measurably above chance"
-        )
-        return f"{assessment}: it ranks {measured} correctly" if low <= 0.5 else None
+        if high < 0.5:
+            return f"below chance, as if chosen and rejected were swapped: it ranks {measured} correctly"
+        if low <= 0.5:
+            return f"not measurably above chance: it ranks {measured} correctly"
+        return None
 
     def save(self, directory: Path) -> None:
         """Write ``reward_model.json``."""
@@ -221,9 +240,9 @@ def refuse_incomplete(path: Path | None) -> None:
 def _missing_fields_message(path: Path, contract: RewardContract) -> str:
     """Describe the model-specific fields that a handwritten contract omits; "" if there are none."""
     written_fields = text_files.read_json_object(path)
-    if "rendered_example" in written_fields or not (
-        missing := [name for name in _MODEL_SPECIFIC_FIELDS if name not in written_fields]
-    ):
+    is_handwritten = "rendered_example" not in written_fields
+    missing = [name for name in _MODEL_SPECIFIC_FIELDS if name not in written_fields]
+    if not (is_handwritten and missing):
         return ""
     defaults = ", ".join(f"{name} {getattr(contract, name)}" for name in missing)
     return f"{path} lacks fields, whose fixed defaults may not fit the model: {defaults}. Add them."
@@ -269,12 +288,6 @@ def _short_json(value: object) -> str:
     return text if len(text) <= 80 else text[:77] + "..."
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Say whether a reward model has learned too little to be trusted, by the held-out results in its contract.
-
-LEAST_MARGIN = 0.03  # a calibrated model that ranks 55% of the pairs correctly has about this mean margin
-
-
 def is_at_chance(contract: RewardContract | None) -> bool:
     """Whether a model's held-out accuracy is known and not measurably above chance."""
     return contract is not None and contract.chance_warning() is not None
@@ -292,14 +305,8 @@ def quality_warning(contract: RewardContract | None) -> str | None:
     return f"has hardly learned: {margin_text}, expected at least {LEAST_MARGIN}"
 
 
-WHOLE = ("template", "before_pad")
-"""The values of ``score_token`` for which the chat template renders the whole dialogue."""
-HELLO: tuple[tuple[Message, ...], str] = (({"role": "user", "content": "Hello"},), "Hi")
-"""The dialogue of a contract's ``rendered_example``."""
-
-
 class ContractTokenizer:
-    """Turns a prompt and a response into token IDs.
+    """A tokenizer for dialogues, each a prompt and a response, that follows a contract.
 
     Sets the contract's chat template on ``tokenizer``. Raises UserError if the tokenizer does not support the contract.
     """
@@ -314,7 +321,7 @@ class ContractTokenizer:
         template = "raw" if self.is_pair else contract.template
         time = datetime.fromisoformat(contract.time) if contract.time else None
         self.template = ConversationTemplate(tokenizer, template, time=time, rendering=contract.details)  # type: ignore[arg-type]
-        if contract.score_token in WHOLE and self.template.template != "chat":
+        if contract.score_token in TEMPLATE_SCORE_TOKENS and self.template.template != "chat":
             raise UserError(f"score_token {contract.score_token} requires a chat template, and the tokenizer has none.")
         tokenizer.truncation_side = "left" if contract.truncation_side == "left" else "right"
         # An encoder's tokenizer places [CLS] and [SEP] itself.
@@ -328,10 +335,11 @@ class ContractTokenizer:
         mode = self.contract.system_message
         return mode if mode in ("dropped", "merged") else self.template.system_messages
 
-    def _shown(self, messages: Sequence[Message]) -> Sequence[Message]:
+    def _apply_system_rule(self, messages: Sequence[Message]) -> Sequence[Message]:
         """Return a prompt as the model sees it, with system messages dropped or merged as the contract says."""
         turns = [message for message in messages if message["role"] != "system"]
-        if not 0 < len(turns) < len(messages) or self.system_messages == self.template.system_messages:
+        has_system_and_turns = 0 < len(turns) < len(messages)
+        if not has_system_and_turns or self.system_messages == self.template.system_messages:
             return messages
         if self.system_messages == "merged":
             first_user = next((i for i, message in enumerate(turns) if message["role"] == "user"), 0)
@@ -351,35 +359,36 @@ class ContractTokenizer:
         """Encode dialogues without truncation: each distinct prompt once, all texts in one tokenizer call."""
         if not dialogues:
             return []
-        dialogues = [(self._shown(messages), response) for messages, response in dialogues]
+        dialogues = [(self._apply_system_rule(messages), response) for messages, response in dialogues]
         score_token, template = self.contract.score_token, self.template
         if self.is_pair:
-            return self.tokenizer([self._texts(*dialogue) for dialogue in dialogues]).input_ids
-        if self._adds_special_tokens or score_token in (*WHOLE, "pooled"):
+            return self.tokenizer([self._pair_texts(*dialogue) for dialogue in dialogues]).input_ids
+        if self._adds_special_tokens or score_token in (*TEMPLATE_SCORE_TOKENS, "pooled"):
             texts = [self.text(messages, response) for messages, response in dialogues]
             # A chat template writes BOS itself.
             rows = self.tokenizer(texts).input_ids if self._adds_special_tokens else template.texts.encode_all(texts)
             return [*map(_without_padding, rows)] if score_token == "before_pad" else rows
-        prompts: dict[str, tuple[str, list[int]]] = {}
-        prompt_parts = []
-        for messages, _ in dialogues:
-            key = json.dumps(messages)
-            if key not in prompts:
-                rendered = template.render_prompt(messages)
-                prompts[key] = rendered, template.encode_rendered(rendered)
-            prompt_parts.append(prompts[key])
-        response_texts = [
-            template.scored_text(*dialogue, text) for dialogue, (text, _) in zip(dialogues, prompt_parts, strict=True)
-        ]
-        response_parts = template.texts.continuations(
-            [(text, tail) for (text, _), tail in zip(prompt_parts, response_texts, strict=True)]
-        )
-        rows = [[*prompt_ids, *tail] for (_, prompt_ids), (tail, _) in zip(prompt_parts, response_parts, strict=True)]
+        rows = self._encode_with_eos(dialogues)
         return rows if score_token == "eos" else [row[:-1] for row in rows]
 
-    def _texts(self, messages: Sequence[Message], response: str) -> str | tuple[str, str]:
+    def _encode_with_eos(self, dialogues: Sequence[tuple[Sequence[Message], str]]) -> list[list[int]]:
+        """Encode each prompt as it is for sampling, and append the tokens of its response and EOS."""
+        prompts: dict[str, tuple[str, list[int]]] = {}  # text and token IDs, by the JSON of the messages
+        prompt_rows, texts = [], []
+        for messages, response in dialogues:
+            key = json.dumps(messages)
+            if key not in prompts:
+                prompt_text = self.template.render_prompt(messages)
+                prompts[key] = prompt_text, self.template.encode_rendered(prompt_text)
+            prompt_text, prompt_ids = prompts[key]
+            prompt_rows.append(prompt_ids)
+            texts.append((prompt_text, self.template.scored_text(messages, response, prompt_text)))
+        response_rows = [token_ids for token_ids, _ in self.template.texts.continuations(texts)]
+        return [[*prompt, *response] for prompt, response in zip(prompt_rows, response_rows, strict=True)]
+
+    def _pair_texts(self, messages: Sequence[Message], response: str) -> str | tuple[str, str]:
         """Return (prompt, response) for a pair encoder, or by default only the response if the prompt is empty."""
-        prompt = _lines(messages)
+        prompt = _prompt_text(messages)
         return (prompt, response) if prompt or self.template.rendering.pairs_empty_prompts else response
 
     def truncate(self, tokens: list[int], messages: Sequence[Message], response: str) -> list[int]:
@@ -387,9 +396,11 @@ class ContractTokenizer:
         limit = self.contract.max_length
         if len(tokens) <= limit:
             return tokens
-        messages = self._shown(messages)
+        messages = self._apply_system_rule(messages)
         if self.is_pair and self.contract.truncation_side == "longest":
-            return self.tokenizer([self._texts(messages, response)], truncation=True, max_length=limit).input_ids[0]
+            return self.tokenizer([self._pair_texts(messages, response)], truncation=True, max_length=limit).input_ids[
+                0
+            ]
         from_left = self.contract.truncation_side == "left"
         if not from_left and (length := self.prompt_length(messages)) >= limit:
             raise UserError(
@@ -397,11 +408,12 @@ class ContractTokenizer:
                 f"response, so the response to {messages[-1]['content'][:60]!r} would be cut off. Use shorter prompts "
                 "or a reward model with a longer context."
             )
-        if self.is_pair and isinstance(self._texts(messages, response), str):
+        if self.is_pair and isinstance(self._pair_texts(messages, response), str):
             return self.tokenizer(response, truncation=True, max_length=limit).input_ids
         if self.is_pair:
-            prompt, num_special = _lines(messages), self.tokenizer.num_special_tokens_to_add(pair=True)
-            cuts_prompt_only = from_left and len(tokens) - limit < self.prompt_length(messages) - num_special
+            prompt, num_special = _prompt_text(messages), self.tokenizer.num_special_tokens_to_add(pair=True)
+            num_excess = len(tokens) - limit
+            cuts_prompt_only = from_left and num_excess < self.prompt_length(messages) - num_special
             if from_left and not cuts_prompt_only:  # the entire prompt is cut off
                 prompt = ""
             truncation = "only_first" if cuts_prompt_only else "only_second"
@@ -412,10 +424,10 @@ class ContractTokenizer:
 
     def prompt_length(self, messages: Sequence[Message]) -> int:
         """Count the tokens of a prompt, and the special tokens that the tokenizer adds to every text."""
-        messages = self._shown(messages)
+        messages = self._apply_system_rule(messages)
         if self.is_pair:
             num_special = self.tokenizer.num_special_tokens_to_add(pair=True)
-            return num_special + len(self.tokenizer(_lines(messages), add_special_tokens=False).input_ids)
+            return num_special + len(self.tokenizer(_prompt_text(messages), add_special_tokens=False).input_ids)
         if self._adds_special_tokens:
             return len(self.tokenizer(self.template.texts.restore(self.template.render_prompt(messages))).input_ids)
         return len(self.template.encode_prompt(messages))
@@ -427,10 +439,10 @@ class ContractTokenizer:
 
     def text(self, messages: Sequence[Message], response: str) -> str:
         """Render the text to tokenise. Control tokens spelled in messages are escaped, except for encoders."""
-        template, score_token, messages = self.template, self.contract.score_token, self._shown(messages)
+        template, score_token, messages = self.template, self.contract.score_token, self._apply_system_rule(messages)
         if self.is_pair:
-            return f"{_lines(messages)}{self.tokenizer.sep_token or ''}{response}"
-        if score_token in WHOLE or (score_token == "pooled" and template.template == "chat"):
+            return f"{_prompt_text(messages)}{self.tokenizer.sep_token or ''}{response}"
+        if score_token in TEMPLATE_SCORE_TOKENS or (score_token == "pooled" and template.template == "chat"):
             return template.render_whole([*messages, {"role": "assistant", "content": response}])
         closing = template.eos if score_token == "eos" else ""
         text = template.render_prompt(messages)
@@ -439,11 +451,14 @@ class ContractTokenizer:
 
 
 def _without_padding(tokens: list[int]) -> list[int]:
-    """Remove the pad tokens with which a template ends, as transformers skips them."""
-    return tokens[: next((i for i in range(len(tokens), 0, -1) if tokens[i - 1] != tokens[-1]), 1)]
+    """Remove the pad tokens with which a template ends, as transformers skips them. At least one token remains."""
+    pad_id, length = tokens[-1], len(tokens)
+    while length > 1 and tokens[length - 1] == pad_id:
+        length -= 1
+    return tokens[:length]
 
 
-def _lines(messages: Sequence[Message]) -> str:
+def _prompt_text(messages: Sequence[Message]) -> str:
     """Join the messages of a prompt, one per line."""
     return "\n".join(message["content"] for message in messages)
 
@@ -452,22 +467,17 @@ def record_rendering(contract: RewardContract, tokenizer: Any) -> RewardContract
     """Return the contract with a record of how its template renders dialogues, to save with a trained model."""
     reader = ContractTokenizer(tokenizer, contract)
     template = reader.template
-    text = tokenizer.get_chat_template() if template.template == "chat" else None
+    chat_template = tokenizer.get_chat_template() if template.template == "chat" else None
+    prints_date = "strftime_now" in (chat_template or "")
     return replace(
         contract,
         template="pair" if reader.is_pair else template.template,
-        chat_template=text,
-        time=(contract.time or run_time().isoformat()) if "strftime_now" in (text or "") else None,
+        chat_template=chat_template,
+        time=(contract.time or run_time().isoformat()) if prints_date else None,
         system_message=reader.system_messages,
         default_system_prompt=template.default_system_prompt,
         rendered_example=reader.text(*HELLO),
     )
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Restore BOS for a reward model whose tokenizer adds it but whose chat template does not.
-
-ADDED_BOS = BOS + "{# which the tokenizer adds +#}"
 
 
 def template_with_bos(tokenizer: Any) -> str | None:

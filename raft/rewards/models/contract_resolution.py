@@ -1,9 +1,8 @@
 """Determine the contract of a saved reward model, and check that contract, tokenizer and classifier match.
 
-A *contract* (``RewardContract``) says how a reward model's inputs are formatted and where its score is read.
-
-The first section has the checks, and the default contract for a model without ``reward_model.json``. The second section
-combines them in ``contract_of``, which both scoring and further training use.
+A *contract* (``RewardContract``) says how a reward model's inputs are formatted and where its score is read. A model
+from another tool has none, so ``default_contract`` infers one. Scoring and further training both start at
+``resolve_contract``.
 """
 
 import json
@@ -22,7 +21,7 @@ from raft.models.config_json import LENGTH, context_in
 from raft.models.loading import Tokenizer
 from raft.models.scoring import DEEPSPEED_CHAT, has_custom_forward, has_score_head, skip_padding
 from raft.models.tokenizer import load_tokenizer, saved_pad_token_id
-from raft.rewards.models.contract import ADDED_BOS, HELLO, WHOLE, RewardContract, template_with_bos
+from raft.rewards.models.contract import ADDED_BOS, HELLO, TEMPLATE_SCORE_TOKENS, RewardContract, template_with_bos
 
 UNLIMITED_CONTEXT = 2**20
 """The ``max_length`` assumed for a model without a context limit."""
@@ -32,6 +31,9 @@ HH_TEMPLATE = (
     "{% endfor %}{% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"
 )
 """The markup of DeepSpeed-Chat's default data."""
+
+SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
+"""The fields of an inferred contract that a warning lists."""
 
 
 def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "auto") -> RewardContract:
@@ -45,15 +47,15 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
         template: the template that the user chose.
     """
     max_length = default_max_length(classifier, tokenizer)
-    if is_of_deepspeed_chat(classifier):
+    if _is_from_deepspeed_chat(classifier):
         # DeepSpeed-Chat scores the token before the first pad token, and pads with EOS unless the model is a Llama.
         score_token = "eos" if classifier.config.model_type == "llama" else "last"
         bos = "{{ bos_token }}" if tokenizer("a").input_ids[0] == tokenizer.bos_token_id else ""
         chat_template = None if tokenizer.chat_template else bos + HH_TEMPLATE
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
     if has_score_head(classifier):
-        score_token = _scored_token(classifier, tokenizer, template)
-        chat_template = template_with_bos(tokenizer) if score_token in WHOLE else None
+        score_token = _default_score_token(classifier, tokenizer, template)
+        chat_template = template_with_bos(tokenizer) if score_token in TEMPLATE_SCORE_TOKENS else None
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
     is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_custom_forward(classifier)
     if template == "auto" and tokenizer.chat_template:
@@ -69,12 +71,12 @@ def default_max_length(classifier: Any, tokenizer: Tokenizer) -> int:
     return int(min(context_length(classifier) or UNLIMITED_CONTEXT, tokenizer.model_max_length))
 
 
-def is_of_deepspeed_chat(classifier: Any) -> bool:
+def _is_from_deepspeed_chat(classifier: Any) -> bool:
     """Whether a classifier was loaded from a reward model of DeepSpeed-Chat."""
     return getattr(classifier, "raft_value_head", None) == DEEPSPEED_CHAT
 
 
-def _scored_token(classifier: Any, tokenizer: Any, template: str) -> str:
+def _default_score_token(classifier: Any, tokenizer: Any, template: str) -> str:
     """Choose ``score_token`` for a decoder as its model card would: the last token that is not the pad token."""
     # Value-head models score at an appended EOS, except for GRM models, which have vhead_layer_type.
     adds_eos = hasattr(classifier, "raft_value_head") and not hasattr(classifier.config, "vhead_layer_type")
@@ -85,7 +87,8 @@ def _scored_token(classifier: Any, tokenizer: Any, template: str) -> str:
     if renderer.template == "chat":
         text = renderer.render_whole([*HELLO[0], {"role": "assistant", "content": HELLO[1]}])
         return "before_pad" if renderer.texts.encode(text)[-1] == pad_id else "template"
-    return "eos" if tokenizer("a").input_ids[-1] == tokenizer.eos_token_id != pad_id else "last"
+    appends_eos = tokenizer("a").input_ids[-1] == tokenizer.eos_token_id
+    return "eos" if appends_eos and tokenizer.eos_token_id != pad_id else "last"
 
 
 def resolve_label(
@@ -118,9 +121,11 @@ def resolve_label(
     else:
         by_name = {i for i, text in labels.items() if text == label}
         by_name = by_name or {i for i, text in labels.items() if text.lower() == label.lower()}
-        if by_text and (digits := label.removeprefix("#")).isdecimal():
+        digits = label.removeprefix("#")
+        if by_text and digits.isdecimal():
             by_index = {int(digits)} & labels.keys()
-    matches, label_text = sorted(by_name | by_index), str(label) if by_text else json.dumps(label, ensure_ascii=False)
+    matches = sorted(by_name | by_index)
+    label_text = str(label) if by_text else json.dumps(label, ensure_ascii=False)
     if not matches:
         raise UserError(f"{name}: {source} {label_text}: no such output; available: {available}.")
     if len(matches) > 1:
@@ -152,19 +157,19 @@ def check_tokenizer_matches_classifier(classifier: Any, tokenizer: Tokenizer, *,
         )
 
 
-def require_classifier(settings: Any, *, where: str) -> None:
+def require_classifier(config: Any, *, where: str) -> None:
     """Raise UserError, starting with ``where``, for the config of a model that is not a sequence classifier."""
-    architectures = settings.architectures or ["a model without architecture"]
+    architectures = config.architectures or ["a model without architecture"]
     if (
         "Reward" in architectures[0]
-        and not is_classifier(settings)
-        and was_saved_by_remote_class(vars(settings), "AutoModel")
+        and not is_classifier(config)
+        and was_saved_by_remote_class(vars(config), "AutoModel")
     ):
         raise UserError(
             f"{where} is {architectures[0]}, whose own code has no AutoModelForSequenceClassification. Call it as its "
             "card says, in a function for --reward FILE.py:FUNCTION."
         )
-    if not is_classifier(settings):
+    if not is_classifier(config):
         raise UserError(
             f"{where} is {', '.join(architectures)}, not a sequence classifier: its score head would be random. Train "
             "a reward model with `raft reward`, or name another model."
@@ -184,8 +189,10 @@ def pair_separator_id(contract: RewardContract, classifier: Any, tokenizer: Toke
     if types is None or not any(types):
         return None
     ids, separator = example["input_ids"], tokenizer.sep_token_id
-    if separator in ids and types == [int(i > ids.index(separator)) for i in range(len(ids))]:
-        return separator
+    if separator in ids:
+        first_length = ids.index(separator) + 1
+        if types == [0] * first_length + [1] * (len(ids) - first_length):
+            return separator
     raise UserError(
         f"{where}: the tokenizer gives a pair the token types {types}, expected 0 up to the first separator and 1 "
         "after it. Use template raw instead of pair."
@@ -212,18 +219,12 @@ def check_contract(contract: RewardContract, classifier: Any, tokenizer: Tokeniz
         raise UserError(f"{where}: score_token in the contract: got {score_token}, expected {expected}.")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Loading a saved reward model, for scoring and for further training.
-
-SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
-
-
-def tokenizer_of(model: ModelConfig, stored: RewardContract | None, **options: Any) -> Any:
+def load_reward_tokenizer(model: ModelConfig, stored: RewardContract | None, **options: Any) -> Any:
     """Load a reward model's tokenizer by the rules of its contract. ``options`` are those of ``load_tokenizer``."""
     return load_tokenizer(model, needs_eos=False, checks=not stored or stored.details.checks_tokenizer, **options)
 
 
-def contract_of(
+def resolve_contract(
     stored: RewardContract | None,
     classifier: Any,
     tokenizer: Any,
@@ -233,7 +234,13 @@ def contract_of(
     overrides: Mapping[str, Any],
     label: int | str | None = None,
 ) -> RewardContract:
-    """Resolve and validate a contract. Each field comes from ``overrides``, else ``stored``, else the model."""
+    """Resolve and validate a contract. Each field comes from ``overrides``, else ``stored``, else the model.
+
+    Args:
+        name: the model's path or hub name.
+        where: the start of an error message.
+        label: the output that the user chose on the command line; None: as in the contract.
+    """
     if stored is None and is_adapter(name):  # trainers set the pad token in the base's config, which is not saved
         skip_padding(classifier, saved_pad_token_id(tokenizer))
     contract = stored or default_contract(classifier, tokenizer, overrides.get("template", "auto"))
@@ -257,10 +264,10 @@ def describe_contract(contract: RewardContract, tokenizer: Any) -> str:
     return ", ".join([f"template {template}", *(f"{field} {getattr(contract, field)}" for field in SHOWN_FIELDS)])
 
 
-def refuse_untrusted_code(settings: Any, model: ModelConfig, flag: str) -> None:
+def refuse_untrusted_code(config: Any, model: ModelConfig, flag: str) -> None:
     """Raise UserError if the model needs its own code but is not trusted: transformers would use a stock class."""
-    if not model.trust_remote_code and needs_remote_code(settings):
+    if not model.trust_remote_code and needs_remote_code(config):
         raise UserError(
-            f"{flag}: {model.model_name_or_path} is {settings.architectures[0]}, which computes its scores with its "
+            f"{flag}: {model.model_name_or_path} is {config.architectures[0]}, which computes its scores with its "
             "own code. Pass --trust_remote_code after reading the code."
         )

@@ -35,20 +35,16 @@ from raft.models.scoring import (
     find_value_head,
 )
 from raft.models.tokenizer import load_tokenizer
-from raft.rewards.models.contract import (
-    WHOLE,
-    ContractTokenizer,
-    RewardContract,
-    record_rendering,
-)
+from raft.rewards.models.contract import TEMPLATE_SCORE_TOKENS, ContractTokenizer, RewardContract, record_rendering
 from raft.rewards.models.contract_resolution import (
-    contract_of,
+    load_reward_tokenizer,
     refuse_untrusted_code,
-    tokenizer_of,
+    resolve_contract,
 )
 from raft.runs.upgrade import Kept
 
-_FIELDS_OF_OLD_WEIGHTS = (
+# Fields of a contract that describe the saved weights, and so become invalid when training continues.
+_STALE_FIELDS = (
     "body_dtype",
     "base_model",
     "base_model_fingerprint",
@@ -62,7 +58,7 @@ _FIELDS_OF_OLD_WEIGHTS = (
 
 
 class PairReader:
-    """Encodes pairs for the model that ``raft reward`` starts from.
+    """The tokenizer and input format of the model that ``raft reward`` starts from.
 
     A saved reward model keeps the format that scoring uses. With a new head, a decoder gets the dialogue in its
     template and is scored at EOS, and an encoder gets prompt and response as a text pair, which it pools.
@@ -81,7 +77,8 @@ class PairReader:
     """
 
     def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> None:
-        self.pools, kept = is_encoder(model), kept or Kept()
+        kept = kept or Kept()
+        self.pools = is_encoder(model)
         self.saved = None if kept.reads_by_flags else SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1
         if self.saved is None:
@@ -94,28 +91,36 @@ class PairReader:
             self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=kept.rendering)
             return
         if self.saved.has_label:
-            self.num_labels = num_labels(name) if is_adapter(name := model.model_name_or_path) else None
-        self.tokenizer = tokenizer_of(replace(model, chat_template_kwargs=None), self.saved.stored)
-        self.reading = self._continued(self.saved, model)
+            name = model.model_name_or_path
+            self.num_labels = num_labels(name) if is_adapter(name) else None
+        self.tokenizer = load_reward_tokenizer(replace(model, chat_template_kwargs=None), self.saved.stored)
+        self.reading = self._continued_contract(self.saved, model)
         self.form, self.template = self.reading.template, ContractTokenizer(self.tokenizer, self.reading).template
 
     @property
     def has_own_limit(self) -> bool:
         """Whether the saved model's ``max_length`` stems from another tool or from a handwritten contract."""
-        return self.saved is not None and not (self.saved.stored and self.saved.stored.rendered_example)
+        if self.saved is None:
+            return False
+        was_trained_here = self.saved.stored and self.saved.stored.rendered_example
+        return not was_trained_here
 
-    def _continued(self, saved: SavedRewardModel, model: ModelConfig) -> RewardContract:
+    def _continued_contract(self, saved: SavedRewardModel, model: ModelConfig) -> RewardContract:
         """Return the saved contract with the user's flags applied, and the metrics of the old weights cleared."""
         overrides: dict[str, Any] = {} if model.template == "auto" else {"template": model.template}
         if saved.stored and model.template not in ("auto", saved.stored.template):
             overrides["system_message"] = None  # the stored value describes the old template
-        if saved.stored and saved.stored.score_token in WHOLE and model.template in ("human_assistant", "raw"):
+        if (
+            saved.stored
+            and saved.stored.score_token in TEMPLATE_SCORE_TOKENS
+            and model.template in ("human_assistant", "raw")
+        ):
             overrides["score_token"] = "eos"  # these templates end at EOS
         contract = saved.contract(self.tokenizer, self.num_labels, overrides)
         self.tokenizer.chat_template = contract.chat_template or self.tokenizer.chat_template
         if model.chat_template_kwargs:
             set_defaults(self.tokenizer, model.chat_template_kwargs)
-        cleared: dict[str, Any] = dict.fromkeys(_FIELDS_OF_OLD_WEIGHTS)
+        cleared: dict[str, Any] = dict.fromkeys(_STALE_FIELDS)
         return replace(contract, chat_template=None, examples=(), head_weights=(), is_unproven=False, **cleared)
 
     def contract(self, max_length: int, **fields: Any) -> RewardContract:
@@ -139,30 +144,40 @@ def _encode_pair(
     if is_rejected(row, reader.template, counts):
         return None
     with row.named():
-        full_tokens = reader.encode_all(sides := row.sides())
-    is_long = max(map(len, full_tokens)) > reader.contract.max_length
+        dialogues = row.sides()  # (messages, response) for the chosen and the rejected response
+        full_rows = reader.encode_all(dialogues)
+    is_long = max(map(len, full_rows)) > reader.contract.max_length
     try:
-        chosen, rejected = (reader.truncate(tokens, *side) for tokens, side in zip(full_tokens, sides, strict=True))
+        token_rows = [reader.truncate(full, *dialogue) for full, dialogue in zip(full_rows, dialogues, strict=True)]
     except UserError:  # the prompt fills the limit
         counts.add(TOO_LONG, row.source)
         return None
-    if chosen == rejected or (is_long and overlong == "drop"):
-        counts.add(TOO_LONG if is_long and overlong == "drop" else IDENTICAL, row.source)
+    if is_long and overlong == "drop":
+        counts.add(TOO_LONG, row.source)
         return None
-    counts.remark(*([TRUNCATED] if is_long else []), source=row.source)
-    starts = [0, 0]
+    if token_rows[0] == token_rows[1]:
+        counts.add(IDENTICAL, row.source)
+        return None
+    if is_long:
+        counts.remark(TRUNCATED, source=row.source)
+    response_starts = [0, 0]
     if reader.contract.score_token != "pooled":
         counts.remark(*reader.template.remarks(row.messages), source=row.source)
-        for i, (tokens, (messages, _)) in enumerate(zip((chosen, rejected), sides, strict=True)):
-            num_cut = len(full_tokens[i]) - len(tokens) if reader.contract.truncation_side == "left" else 0
-            starts[i] = max(0, reader.prompt_length(messages) - num_cut)
-    chosen_row, rejected_row = (compacted(TokenRow.scored(tokens), compact) for tokens in (chosen, rejected))
-    return PreferencePair(chosen_row, rejected_row, margin=row.margin or 0.0, starts=(starts[0], starts[1]))
+        for i, (messages, _) in enumerate(dialogues):
+            num_cut = len(full_rows[i]) - len(token_rows[i]) if reader.contract.truncation_side == "left" else 0
+            response_starts[i] = max(0, reader.prompt_length(messages) - num_cut)
+    chosen, rejected = (compacted(TokenRow.scored(tokens), compact) for tokens in token_rows)
+    return PreferencePair(chosen, rejected, margin=row.margin or 0.0, starts=(response_starts[0], response_starts[1]))
 
 
 @dataclass(frozen=True)
 class SavedRewardModel:
-    """A reward model that training starts from, as its files describe it."""
+    """A reward model that training starts from, as its files describe it.
+
+    Attributes:
+        stored: its ``reward_model.json``, if it has one.
+        value_head: the separate score head of a model from TRL, OpenRLHF or a similar tool.
+    """
 
     model: ModelConfig
     stored: RewardContract | None
@@ -189,13 +204,13 @@ class SavedRewardModel:
         return self.value_head is None and self.stored is not None and self.stored.label is not None
 
     def contract(self, tokenizer: Any, num_labels: int | None, overrides: Mapping[str, Any]) -> RewardContract:
-        """Return :func:`contract_of` the model, plus a value head's bias, which a classifier's head cannot store."""
+        """Resolve the contract, and add the bias of any value head, which a classifier's head cannot store."""
         name = self.model.model_name_or_path
-        meta_model, where = self._outline(num_labels), f"{MODEL_FLAG}: {name}"
-        contract = contract_of(self.stored, meta_model, tokenizer, name=name, where=where, overrides=overrides)
+        meta_model, where = self._meta_classifier(num_labels), f"{MODEL_FLAG}: {name}"
+        contract = resolve_contract(self.stored, meta_model, tokenizer, name=name, where=where, overrides=overrides)
         return replace(contract, bias=contract.bias + self.value_head.bias.item()) if self.value_head else contract
 
-    def _outline(self, num_labels: int | None) -> Any:
+    def _meta_classifier(self, num_labels: int | None) -> Any:
         """Build the classifier without weights; ``num_labels`` None: as many outputs as its config.json has."""
         auto_class, trust = AutoModelForSequenceClassification, self.model.trust_remote_code
         config = load_merged_config(self.model.model_name_or_path, auto_class, trust_remote_code=trust)
@@ -216,5 +231,6 @@ def _has_classifier(name: str) -> bool:
     """Whether a model or adapter has a trained classifier. This runs no code of the model, and needs no config.json."""
     if is_adapter(name):
         return adapter_task(name) == "SEQ_CLS"
-    config = text_files.read_json_object(file, MODEL_FLAG) if (file := hub.file_in(name, "config.json")) else {}
+    file = hub.file_in(name, "config.json")
+    config = text_files.read_json_object(file, MODEL_FLAG) if file else {}
     return is_classifier(SimpleNamespace(**{"architectures": None, **config}))

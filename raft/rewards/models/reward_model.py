@@ -6,9 +6,7 @@ The model's *contract* (``reward_model.json``) says how inputs are formatted and
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property, partial
-from itertools import compress
-from operator import not_
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -56,12 +54,12 @@ from raft.models.shared_base import SharedBase, load_on_shared_base
 from raft.rewards.batches import map_batches
 from raft.rewards.models.contract import FILE, ContractTokenizer, RewardContract, read_as_complete
 from raft.rewards.models.contract_resolution import (
-    contract_of,
     describe_contract,
+    load_reward_tokenizer,
     pair_separator_id,
     refuse_untrusted_code,
     require_classifier,
-    tokenizer_of,
+    resolve_contract,
 )
 from raft.rewards.models.self_test import self_test
 from raft.rewards.source import Candidate, RewardSource, Scale
@@ -108,9 +106,11 @@ class RewardModel(RewardSource):
         self.model, self.tokenizer, self.contract, self.batch_size = model, tokenizer, contract, batch_size
         self.flag = flag
         # A classifier of sentiment or toxicity has several labels, or reads one plain text.
-        self.judges_relevance = contract.template != "raw" and not _has_several_labels(model)
+        has_several_labels = not has_custom_forward(model.classifier) and model.classifier.config.num_labels > 1
+        self.judges_relevance = contract.template != "raw" and not has_several_labels
         self.reader = ContractTokenizer(tokenizer, contract)
-        self._has_warned, self._failed = False, set[int]()  # _failed: the batch sizes that ran out of memory
+        self._has_warned = False
+        self._oom_batch_sizes: set[int] = set()
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> list[float]:
         """Score candidates on all ranks together: see :class:`raft.rewards.source.RewardSource`."""
@@ -162,7 +162,10 @@ class RewardModel(RewardSource):
 
     def _score_batch(self, rows: Sequence[Sequence[int]]) -> list[float]:
         return halve_on_oom(
-            lambda part: self.score_rows(rows[part.start : part.stop]), len(rows), what="texts", failed=self._failed
+            lambda part: self.score_rows(rows[part.start : part.stop]),
+            len(rows),
+            what="texts",
+            failed=self._oom_batch_sizes,
         )
 
     @cached_property
@@ -176,19 +179,17 @@ class RewardModel(RewardSource):
         device = next(self.model.parameters()).device
         if len(rows) > 1 and has_custom_forward(self.model.classifier):  # its code may not expect our padding
             return [score for row in rows for score in self.score_rows([row])]
-        long_flags = [crosses_rope_switch(self.model.classifier.config, len(row)) for row in rows]
-        if any(long_flags) and not all(long_flags):  # LongRoPE rotates all rows by the factors of the longest one
-            long_scores = iter(self.score_rows([*compress(rows, long_flags)]))
-            short_scores = iter(self.score_rows([*compress(rows, map(not_, long_flags))]))
-            return [next(long_scores if is_long else short_scores) for is_long in long_flags]
+        long_indices = [i for i, row in enumerate(rows) if crosses_rope_switch(self.model.classifier.config, len(row))]
+        if 0 < len(long_indices) < len(rows):  # LongRoPE rotates all rows by the factors of the longest one
+            parts = [long_indices, [i for i in range(len(rows)) if i not in long_indices]]
+            return flatten_units(parts, [self.score_rows([rows[i] for i in part]) for part in parts])
         if len(rows) > 1 and scores_packed_rows(self.model.classifier):  # a single row runs unpacked, for the self-test
             batch = collate_packed([TokenRow.scored(row) for row in rows]).to(device)
             return (self.contract.sign * row_scores(self.model, batch)).tolist()
         # With a score head the mask decides where the score is read, and positions must start at 0.
-        is_left = self.contract.padding_side == "left" and not has_score_head(self.model.classifier)
-        input_ids, mask = (pad_left if is_left else pad_right)(
-            [list(row) for row in rows], self.tokenizer.pad_token_id or 0
-        )
+        pads_left = self.contract.padding_side == "left" and not has_score_head(self.model.classifier)
+        pad = pad_left if pads_left else pad_right
+        input_ids, mask = pad([list(row) for row in rows], self.tokenizer.pad_token_id or 0)
         try:
             scores = self.model(input_ids=input_ids.to(device), attention_mask=mask.to(device))
         except Exception as error:
@@ -227,8 +228,10 @@ class RewardModel(RewardSource):
         message = (
             f"{self.flag}: {len(overlong)} of {len(rows)} texts have more than {limit} tokens: truncated {side_text}"
         )
-        if side == "left" and (count := sum(self.reader.loses_prompt(row, item.messages) for row, item in overlong)):
-            message += f"; {count} lose the entire prompt and the start of the response"
+        if side == "left":
+            num_without_prompt = sum(self.reader.loses_prompt(row, candidate.messages) for row, candidate in overlong)
+            if num_without_prompt:
+                message += f"; {num_without_prompt} lose the entire prompt and the start of the response"
         return warn_once(message)
 
 
@@ -263,34 +266,42 @@ def load_reward_model(
         UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
     """
     handwritten = _handwritten_fields(contract_file, path)
-    read = read_as_complete if handwritten is None else partial(RewardContract.read, is_partial=True)
-    contract = read(Path(contract_file)) if contract_file else RewardContract.load(path)
+    if not contract_file:
+        contract = RewardContract.load(path)
+    elif handwritten is None:
+        contract = read_as_complete(Path(contract_file))
+    else:
+        contract = RewardContract.read(Path(contract_file), is_partial=True)
     config = ModelConfig(model_name_or_path=path, trust_remote_code=trust_remote_code)
-    fingerprint = contract.base_model_fingerprint if contract else None
-    classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=fingerprint)
-    tokenizer = tokenizer_of(config, contract, base=base, flag=flag)
+    base_fingerprint = contract.base_model_fingerprint if contract else None
+    classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=base_fingerprint)
+    tokenizer = load_reward_tokenizer(config, contract, base=base, flag=flag)
     is_bf16 = resolve_dtype(dtype) == "bf16"
     load_options: dict[str, Any] = {"flag": flag, "on_disk": is_bf16}
     if find_value_head(path, flag):
         classifier = load_classifier(config, base=base, **load_options)
     elif is_adapter(path):
-        classifier = classifier or load_merged_adapter(config, adapter_base(path, base=base), contract, **load_options)
+        classifier = classifier or _load_merged_adapter(config, adapter_base(path, base=base), contract, **load_options)
     else:
-        classifier = load_full_classifier(config, **load_options)
+        classifier = _load_full_classifier(config, **load_options)
     where = flag if " " in flag else f"{flag}: {path}"  # "--reward PATH" already names the model
     if has_custom_forward(classifier):
-        tie_warning = " It does so in bf16, so close scores tie; --reward_dtype fp32 avoids that." * is_bf16
+        tie_warning = " It does so in bf16, so close scores tie; --reward_dtype fp32 avoids that." if is_bf16 else ""
         warn_once(f"{where} computes its scores with its own code, one text at a time.{tie_warning}")
+    overrides = dict(overrides or {})
     if contract and handwritten is not None:  # the other fields are assumed, as without the file
         tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
-        overrides, contract = {name: getattr(contract, name) for name in handwritten} | dict(overrides or {}), None
-    has_assumed_limit = contract is None and "max_length" not in (overrides or {})
+        overrides = {name: getattr(contract, name) for name in handwritten} | overrides
+        contract = None
+    is_assumed = contract is None
     contract = resolve_contract(
-        contract, classifier, tokenizer, name=path, label=label, overrides=overrides or {}, where=where
+        contract, classifier, tokenizer, name=path, where=where, overrides=overrides, label=label
     )
+    if is_assumed:
+        _warn_of_assumed_contract(path, contract, classifier, tokenizer)
     separator = pair_separator_id(contract, classifier, tokenizer, where=where)
     model = RewardModel(prepare(classifier, dtype, contract, separator), tokenizer, contract, batch_size, flag)
-    model.has_assumed_limit = has_assumed_limit
+    model.has_assumed_limit = is_assumed and "max_length" not in overrides
     if handwritten is None:
         model.contract_file = Path(contract_file) if contract_file else hub.file_in(path, FILE)
     if test:
@@ -307,7 +318,15 @@ def _handwritten_fields(contract_file: str | None, model: str) -> list[str] | No
     return None if "rendered_example" in fields else fields
 
 
-def load_merged_adapter(
+def _warn_of_assumed_contract(name: str, contract: RewardContract, classifier: Any, tokenizer: Tokenizer) -> None:
+    warning = f"{name} has no reward_model.json; assuming {describe_contract(contract, tokenizer)}"
+    labels = classifier.config.id2label
+    if len(labels) > 1:
+        warning += f": {'more' if contract.sign > 0 else 'less'} of {labels[contract.label]} counts as better"
+    warn_once(warning, in_trials=True)
+
+
+def _load_merged_adapter(
     config: ModelConfig, base: str, contract: RewardContract | None, *, flag: str, on_disk: bool = False
 ) -> Any:
     """Merge a LoRA adapter into its base model in fp32; raise UserError for a missing score head or a wrong base."""
@@ -326,7 +345,7 @@ def load_merged_adapter(
     return merge(load_adapter(model, adapter), adapter)
 
 
-def load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = False) -> Any:
+def _load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = False) -> Any:
     """Load a sequence classifier in fp32; raise UserError unless its file has all weights in the right shape."""
     name = config.model_name_or_path
     model_config = load_config(name, flag=flag, trust_remote_code=config.trust_remote_code)
@@ -345,35 +364,20 @@ def load_full_classifier(config: ModelConfig, *, flag: str, on_disk: bool = Fals
         heads = [key for key in missing if "score" in key or "classifi" in key]
         missing_text = f"its score head ({heads[0]})" if heads else f"{len(missing)} of its weights ({missing[0]}, ...)"
         unused = sorted(report["unexpected_keys"])
-        hint = f" Its file has {unused[0]} instead, the head of another kind of model." if unused else ""
-        hint += " Call it as its card says, in a function for --reward FILE.py:FUNCTION." * bool(unused)
+        hint = ""
+        if unused:
+            hint = (
+                f" Its file has {unused[0]} instead, the head of another kind of model. Call it as its card says, in a "
+                "function for --reward FILE.py:FUNCTION."
+            )
         raise UserError(f"{flag}: {name} lacks {missing_text}, which would be random.{hint}")
-    for key, in_file, in_model in sorted(report["mismatched_keys"]):
+    if report["mismatched_keys"]:
+        key, in_file, in_model = min(report["mismatched_keys"])
         raise UserError(
             f"{flag}: {name} does not match its config.json: {key} has shape {tuple(in_file)}, expected "
             f"{tuple(in_model)}."
         )
     return classifier
-
-
-def resolve_contract(
-    contract: RewardContract | None,
-    classifier: Any,
-    tokenizer: Tokenizer,
-    *,
-    name: str,
-    label: int | str | None,
-    overrides: Mapping[str, str],
-    where: str,
-) -> RewardContract:
-    """Complete a contract with overrides and the output's index, and check it; without one, print what is assumed."""
-    resolved = contract_of(contract, classifier, tokenizer, name=name, where=where, overrides=overrides, label=label)
-    if contract is None:
-        warning = f"{name} has no reward_model.json; assuming {describe_contract(resolved, tokenizer)}"
-        if len(labels := classifier.config.id2label) > 1:
-            warning += f": {'more' if resolved.sign > 0 else 'less'} of {labels[resolved.label]} counts as better"
-        warn_once(warning, in_trials=True)
-    return resolved
 
 
 def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: int | None) -> ScoringModel:
@@ -387,7 +391,3 @@ def prepare(classifier: Any, dtype: Dtype, contract: RewardContract, separator: 
     classifier.eval().requires_grad_(False)
     model = ScoringModel(classifier, contract.label, contract.function_to_apply, separator, bias=contract.bias)
     return model.to(distributed.device())
-
-
-def _has_several_labels(model: ScoringModel) -> bool:
-    return not has_custom_forward(model.classifier) and model.classifier.config.num_labels > 1

@@ -41,18 +41,19 @@ STORED_TOLERANCES = {"fp32": 0.05, "bf16": 0.5}
 ROUNDING = {"fp32": 1e-5, "bf16": 2**-7}
 """Lower bound on both tolerances, relative to max(1, largest score), since rounding does not shrink with the std."""
 
-TERMS_FACTOR = 8
+TERM_NORM_FACTOR = 8
 """A score is a sum of weight * activation terms, which may cancel while their rounding errors do not. Its rounding
 error is therefore estimated as that of a number this many times the norm of the terms."""
 
 MAX_ROUNDING = 4
 """Cap on that rounding error in bf16, in standard deviations of scores. Else corrupt weights would excuse any score."""
 _HEAD_TOLERANCE = 0.02  # relative to the norm of the stored weights; bf16 changes each by less than 0.008
+_NUM_STORED_WEIGHTS = 16
 NUM_CONSIDERED = 24  # the shortest held-out pairs that may become stored examples
 PAIRS_PER_BATCH = 4
 
 
-class Tested(Protocol):
+class TestedModel(Protocol):
     """The part of a reward model that the self-test uses."""
 
     model: Any
@@ -65,7 +66,7 @@ class Tested(Protocol):
         ...
 
 
-def self_test(model: Tested, *, name: str, flag: str) -> None:
+def self_test(model: TestedModel, *, name: str, flag: str) -> None:
     """Raise UserError with the first problem and its remedy, if a reward model's scores are invalid."""
     try:
         check_texts(model)
@@ -88,7 +89,7 @@ class _Failure(Exception):
     """A problem and its remedy."""
 
 
-def check_texts(model: Tested) -> None:
+def check_texts(model: TestedModel) -> None:
     """Check that texts are rendered as in training, with at most one BOS, and EOS where the score is read."""
     contract, reader, tokenizer = model.contract, model.reader, model.tokenizer
     text, tokens = reader.text(*HELLO), reader.encode_full(*HELLO)
@@ -124,21 +125,21 @@ def check_texts(model: Tested) -> None:
         )
 
 
-def check_scores(model: Tested) -> float:
+def check_scores(model: TestedModel) -> float:
     """Check that scores are finite, differ between texts, and depend on EOS but not on the batch.
 
     Returns:
         The magnitude to use in rounding tolerances: a number this large rounds as much as the score head's sum.
     """
     dtype = _dtype_of(model)
-    texts = [
-        (pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)
-    ] or PROBES
-    rows = [model.reader.encode(messages, response) for messages, response in texts]
+    examples = [(pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)]
+    rows = [model.reader.encode(messages, response) for messages, response in examples or PROBES]
     batched, head = _scores_and_head(model, rows)
-    magnitude = min(TERMS_FACTOR * head.terms, MAX_ROUNDING * (model.contract.score_std or 0.0) / ROUNDING["bf16"])
+    max_magnitude = MAX_ROUNDING * (model.contract.score_std or 0.0) / ROUNDING["bf16"]
+    magnitude = min(TERM_NORM_FACTOR * head.term_norm, max_magnitude)
     if not all(map(math.isfinite, batched)):
         raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
+    # Without a recorded std, these few scores estimate it. The floor applies if they are close by chance.
     std = model.contract.score_std or max(float(np.std(batched)), 0.1 * max(map(abs, batched)))
     # Rounding can make two similar examples equal, but not the probes too.
     if _are_equal(batched) and _are_equal(model.score_rows([model.reader.encode(*probe) for probe in PROBES])):
@@ -157,10 +158,10 @@ def check_scores(model: Tested) -> float:
     return magnitude
 
 
-def _scores_and_head(model: Tested, rows: Sequence[Sequence[int]]) -> tuple[list[float], Head]:
+def _scores_and_head(model: TestedModel, rows: Sequence[Sequence[int]]) -> tuple[list[float], HeadMeasurement]:
     """Score rows, and measure the head if ``raft reward`` trained it, since a fitted head can have large terms."""
     if not (model.contract.score_std or model.contract.head_weights):
-        return model.score_rows(rows), Head()
+        return model.score_rows(rows), HeadMeasurement()
     with measure_head(model.model) as head:
         return model.score_rows(rows), head
 
@@ -176,7 +177,7 @@ def _check_head(stored: Sequence[float], weights: Sequence[float]) -> None:
         )
 
 
-def _dtype_of(model: Tested) -> str:
+def _dtype_of(model: TestedModel) -> str:
     return "bf16" if model.model.dtype == torch.bfloat16 else "fp32"
 
 
@@ -189,7 +190,7 @@ def _rounding_error(dtype: str, scores: Sequence[float]) -> float:
     return ROUNDING[dtype] * max(1.0, *map(abs, scores))
 
 
-def check_score_token(model: Tested, rows: Sequence[list[int]], scores: Sequence[float], std: float) -> None:
+def check_score_token(model: TestedModel, rows: Sequence[list[int]], scores: Sequence[float], std: float) -> None:
     """Check that scores read at EOS change if EOS is removed."""
     if model.contract.score_token != "eos":
         return
@@ -201,12 +202,14 @@ def check_score_token(model: Tested, rows: Sequence[list[int]], scores: Sequence
         )
 
 
-def check_examples(contract: RewardContract, scores: Sequence[float], std: float, dtype: str, size: float = 0) -> None:
-    """Check that stored pairs keep their scores and ranking. ``size`` is the magnitude from ``check_scores``."""
+def check_examples(
+    contract: RewardContract, scores: Sequence[float], std: float, dtype: str, magnitude: float = 0
+) -> None:
+    """Check that stored pairs keep their scores and ranking. See :func:`check_scores` for ``magnitude``."""
     coarsest = "bf16" if "bf16" in (dtype, contract.body_dtype) else "fp32"
     for number, pair in enumerate(contract.examples):
         chosen, rejected = scores[2 * number : 2 * number + 2]
-        rounding = _rounding_error(coarsest, [pair.chosen_score, pair.rejected_score, size])
+        rounding = _rounding_error(coarsest, [pair.chosen_score, pair.rejected_score, magnitude])
         tolerance = max(STORED_TOLERANCES[coarsest] * std, rounding)
         difference = max(abs(chosen - pair.chosen_score), abs(rejected - pair.rejected_score))
         is_reversed = pair.chosen_score - pair.rejected_score > 2 * rounding and not chosen > rejected
@@ -236,8 +239,10 @@ def choose_examples(
     Returns:
         Up to ``count`` pairs, from the 24 shortest.
     """
+    if not count:
+        return ()
     untruncated = [pair for pair in pairs if pair.row and not any(pair.row.branches) and _length(pair) < max_length]
-    shortest = sorted(untruncated, key=_length)[: NUM_CONSIDERED if count else 0]
+    shortest = sorted(untruncated, key=_length)[:NUM_CONSIDERED]
     examples: list[ScoredPair] = []
     for start in range(0, len(shortest), PAIRS_PER_BATCH):
         batch = shortest[start : start + PAIRS_PER_BATCH]
@@ -256,40 +261,38 @@ def _length(pair: PreferencePair) -> int:
     return max(len(side.tokens) for side in pair.rows)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Inspect the score head in a forward hook. Only then is it gathered under ZeRO-3, and is it the adapter's own head.
-
-_NUM_STORED_WEIGHTS = 16
-
-
 @dataclass
-class Head:
+class HeadMeasurement:
     """Measurements of a score head. The defaults remain if the head is not a single linear layer.
 
     Attributes:
         weights: a few evenly spaced weights.
-        terms: the typical norm of the products (weight * activation) whose sum is a score.
+        term_norm: the typical norm of the products (weight * activation) whose sum is a score.
     """
 
     weights: tuple[float, ...] = ()
-    terms: float = 0.0
+    term_norm: float = 0.0
 
 
 def sample_head_weights(layer: Any) -> tuple[float, ...]:
     """Return the sample of a head's weights that a contract stores. The layer must not be sharded."""
     weights = layer.weight.detach().float().flatten()
-    return tuple(weights[:: -(-len(weights) // _NUM_STORED_WEIGHTS)].tolist())
+    stride = math.ceil(len(weights) / _NUM_STORED_WEIGHTS)
+    return tuple(weights[::stride].tolist())
 
 
 @contextmanager
-def measure_head(model: Any) -> Iterator[Head]:
-    """Measure the head in the forward passes within this context."""
-    head = Head()
+def measure_head(model: Any) -> Iterator[HeadMeasurement]:
+    """Measure the score head in the forward passes within this context.
+
+    Only during a forward pass is the head gathered under ZeRO-3, and is an adapter's own head the one in use.
+    """
+    head = HeadMeasurement()
 
     def measure(layer: Any, inputs: tuple[torch.Tensor, ...], _: Any) -> None:
         head.weights = sample_head_weights(layer)
         terms = inputs[0].detach().float()[..., None, :] * layer.weight.detach().float()
-        head.terms = max(head.terms, float(terms.norm(dim=-1).nanmedian()))
+        head.term_norm = max(head.term_norm, float(terms.norm(dim=-1).nanmedian()))
 
     with ExitStack() as hooks:
         for layer in model.modules():
