@@ -13,11 +13,11 @@ from hypothesis import strategies as st
 import raft
 from benchmarks.checks.fuzz_data import naming, quietly
 from benchmarks.checks.fuzz_target import Target
-from raft.data.chat.call_reading import read_calls
-from raft.data.chat.sampled_calls import called_in_text, is_malformed
+from raft.data.chat.call_reading import CallSyntax, learn_syntax, read_calls
+from raft.data.chat.sampled_responses import called_in_text, is_malformed
 from raft.data.chat.thoughts import read
 from raft.data.chat.tool_calls import Call, split_calls, with_calls
-from raft.data.chat.tool_syntax import CallSyntax, learn_syntax, read_markup
+from raft.data.chat.tool_formats import read_tagged_calls
 
 SIZE, SECONDS = 100_000, 1.0  # of a loop, and the CPU time that a reader may take for it
 KINDS = {"x": {"type": "string"}, "y": {"type": "array"}}
@@ -72,7 +72,7 @@ def read_loop(plan: Any, directory: Path | None = None) -> None:
         read(text)
     with _in_time("reading the toolkit's own tags"):
         is_malformed(*split_calls(text))
-        read_markup(text, TOOLS)
+        read_tagged_calls(text, TOOLS)
     with _in_time("reading calls"):
         called_in_text(text, TOOLS)
     for syntax in _syntaxes():

@@ -34,8 +34,8 @@ from raft.core.resources import named
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
+from raft.data.chat.jinja_template import SETTINGS_KEY
 from raft.data.chat.markup import end_tokens
-from raft.data.chat.template_settings import SETTINGS_KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of, with_tools
 from raft.data.files.in_memory import PREFIX as IN_MEMORY

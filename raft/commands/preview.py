@@ -28,7 +28,7 @@ from raft.core.argument import argument
 from raft.core.config import ModelConfig, Template, require, template_settings_argument
 from raft.core.errors import UserError
 from raft.core.terminal import note, visible
-from raft.data.chat.template_settings import set_defaults
+from raft.data.chat.jinja_template import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.rows import Row, Tally

@@ -23,7 +23,7 @@ from raft.commands.scored_rows import with_free_names
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
-from raft.data.chat.sampled_calls import Called
+from raft.data.chat.sampled_responses import Called
 from raft.data.chat.tool_calls import calls_in, structured, uses_tools, with_calls
 from raft.data.messages import assistant
 from raft.data.other_columns import as_text
@@ -105,7 +105,7 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
 
 def _without_stored_calls(row: Row) -> Row:
     """Drop the stored tool calls of a sample without tokens. The user may have edited its text, so that is parsed."""
-    if row.response_tokens or "sample_id" not in row.extra or not Called.of_stored(row.extra):
+    if row.response_tokens or "sample_id" not in row.extra or not Called.from_stored_sample(row.extra):
         return row
     return replace(row, extra={name: value for name, value in row.extra.items() if name != "episode"})
 

@@ -8,10 +8,9 @@ from typing import Any, TypeGuard
 
 from raft.core.errors import UserError
 from raft.data.cells import CANDIDATES, DIALOGUES, Reads, role_of, speaker, with_structures
-from raft.data.chat.json_schema import resolved
+from raft.data.chat.json_schema import properties_of, resolved
 from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
 from raft.data.chat.tool_calls import decoded_schema, objects_in
-from raft.data.chat.tool_syntax import properties_of
 from raft.data.expected_calls import without_added_nulls
 from raft.data.messages import (
     FLAG_COLUMNS,

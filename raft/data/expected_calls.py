@@ -14,12 +14,12 @@ from raft.core.text_files import MAX_DEPTH
 from raft.data.chat.json_schema import (
     InvalidSchemaError,
     ResolvedSchema,
-    fault_under,
+    map_subschemas,
+    parse_argument,
     resolved,
-    typed,
-    with_inner_mapped,
+    validation_fault,
 )
-from raft.data.chat.tool_calls import OPENER, Call, Schema, split_calls
+from raft.data.chat.tool_calls import CALL_OPENER, Call, Schema, split_calls
 from raft.data.messages import check_encodable, raise_field_error
 from raft.data.nested_values import parse_nested
 
@@ -56,7 +56,7 @@ def expected_in(cell: Any, tools: Collection[str]) -> list[Expected] | None:
     """Read a call, a list of calls, or an answer with calls, also as text. Return None for any other value."""
     value = parse_nested(cell)
     if isinstance(value, str):
-        return of_calls(split_calls(value)[1]) or None if OPENER.search(value) else None
+        return of_calls(split_calls(value)[1]) or None if CALL_OPENER.search(value) else None
     expected: list[Expected] = []
     for item in map(parse_nested, value if isinstance(value, list) else [value]):
         if not isinstance(item, dict):
@@ -178,7 +178,7 @@ def _validation_error(arguments: dict[str, Any], schema: Schema, name: str) -> s
     except ValueError:
         return "JSON has no NaN or Infinity"
     try:
-        return fault_under(schema, arguments)
+        return validation_fault(schema, arguments)
     except InvalidSchemaError as error:
         raise InvalidSchemaError(f"{name}: {error}") from error
 
@@ -254,13 +254,13 @@ def with_json_types(schema: Any) -> Any:
     """Translate the names of types at any depth of a schema."""
     if not isinstance(schema, dict):
         return schema
-    converted = with_inner_mapped(schema, with_json_types)
+    converted = map_subschemas(schema, with_json_types)
     if isinstance(schema.get("type"), list):
         converted["type"] = [*dict.fromkeys(_TYPES.get(str(name).lower(), str(name)) for name in schema["type"])]
     elif isinstance(schema.get("type"), str) and schema["type"] not in _JSON_TYPES:
         translated = _annotation_to_schema(schema["type"])
         if default := _DEFAULT.search(schema["type"]):
-            translated["default"] = typed(default[1].strip(" '\""), translated)
+            translated["default"] = parse_argument(default[1].strip(" '\""), translated)
         converted = translated | {key: value for key, value in converted.items() if key != "type"}
     return converted
 

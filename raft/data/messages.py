@@ -12,7 +12,7 @@ from typing import Any, NoReturn, TypeGuard
 
 from raft.core.errors import UserError
 from raft.core.text_files import MAX_DEPTH, type_name
-from raft.data.chat.template_settings import SETTINGS_KEY, parse_settings
+from raft.data.chat.jinja_template import SETTINGS_KEY, parse_settings
 from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, objects_in, with_calls, with_tools
 
 Message = dict[str, str]  # {"role": "system" | "user" | "assistant", "content": str}

@@ -10,7 +10,7 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.data import tool_rows as calls
 from raft.data.cells import CANDIDATES, DIALOGUES, NO_READERS, Cells, Readers, Role, messages_in, role_of
-from raft.data.chat.tool_calls import OPENER, Schema, schemas_of
+from raft.data.chat.tool_calls import CALL_OPENER, Schema, schemas_of
 from raft.data.databases import schema_of
 from raft.data.dialects import standardized
 from raft.data.expected_calls import CALLS_COLUMN as EXPECTED_CALLS
@@ -250,7 +250,7 @@ class RowReader:
             return self._with_reply(row, "response", reference, source)
         name = next((name for name in filled if plain_name(str(name)) in RESPONSE_COLUMNS), None)
         extends_reply = reference.expected and plain_name(reference.column) == "tool_calls"
-        if name and extends_reply and isinstance(row[name], str) and not OPENER.search(row[name]):
+        if name and extends_reply and isinstance(row[name], str) and not CALL_OPENER.search(row[name]):
             return row | {name: reference.reply(row[name])}
         return row
 

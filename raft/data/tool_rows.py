@@ -16,11 +16,11 @@ from itertools import pairwise
 from typing import Any
 
 from raft.data.cells import CANDIDATES, DIALOGUES, role_of
-from raft.data.chat.call_reading import calls_in_text, fitted, read_calls
+from raft.data.chat.call_reading import calls_in_text, read_calls, repaired
 from raft.data.chat.json_schema import InvalidSchemaError, resolved
-from raft.data.chat.sampled_calls import Called
+from raft.data.chat.sampled_responses import Called
 from raft.data.chat.tool_calls import (
-    OPENER,
+    CALL_OPENER,
     UNREADABLE,
     Call,
     Schema,
@@ -421,7 +421,7 @@ def calls_of(message: Message, tools: Sequence[Schema]) -> list[Call]:
 
 def _calls_in_prose(text: str, tools: Sequence[Schema], *, has_others: bool) -> Called | None:
     """Find calls in an answer's text. If it ``has_others``, require call markup, since the text may quote a call."""
-    return None if has_others and not OPENER.search(text) else _parse_leniently(text, tools)
+    return None if has_others and not CALL_OPENER.search(text) else _parse_leniently(text, tools)
 
 
 def _parse_leniently(text: str, tools: Sequence[Schema]) -> Called | None:
@@ -448,10 +448,10 @@ def with_mended_calls(row: Row, tools: Sequence[Schema]) -> Row:
 
 def _repair_calls(content: str, tools: Sequence[Schema]) -> str:
     text, tagged_calls = split_calls(content)
-    calls = [fitted(call, tools) for call in tagged_calls]
+    calls = [repaired(call, tools) for call in tagged_calls]
     # Convert only a text that ends with its calls, because parsing drops any words after them.
     if not tagged_calls and text.rstrip().endswith(_ENDS_OF_CALLS) and (called := _parse_leniently(text, tools)):
-        is_example = split_calls(called.text)[0].rpartition("</think>")[2].strip() and not OPENER.search(text)
+        is_example = split_calls(called.text)[0].rpartition("</think>")[2].strip() and not CALL_OPENER.search(text)
         return content if is_example or any(call.name == UNREADABLE for call in called.calls) else called.text
     return content if calls == tagged_calls else with_calls(text, calls)
 
@@ -469,7 +469,7 @@ def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> s
     answers = [
         turn for i, turn in enumerate(turns) if i >= start and turn["role"] == "assistant" and i not in row.no_loss
     ]
-    if row.response_tokens and (called := Called.of_stored(row.extra)):
+    if row.response_tokens and (called := Called.from_stored_sample(row.extra)):
         answers = [assistant(called.text)]
     expects_calls = answers and not is_sampled(row) and _stored_calls(row, tools)
     if expects_calls and not any(calls_of(turn, tools) for turn in turns if turn["role"] == "assistant"):

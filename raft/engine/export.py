@@ -23,9 +23,9 @@ from raft.core.model_identity import EXACT
 from raft.core.optional_work import failing_together
 from raft.core.text_files import entries
 from raft.data.chat.markup import end_tokens, stop_strings, writes_tags
-from raft.data.chat.served_tools import HERMES, TAGS, TOOL_FORM
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
+from raft.data.chat.tool_formats import HERMES, TAGS, TOOL_FORM
 from raft.data.messages import Message
 from raft.engine.checkpoint import host_copy
 from raft.engine.engine import Engine

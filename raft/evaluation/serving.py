@@ -10,7 +10,7 @@ from typing import Any
 import numpy as np
 
 from raft.core.distributed import from_rank_0
-from raft.data.chat.template_settings import SETTINGS_KEY, settings_of
+from raft.data.chat.jinja_template import SETTINGS_KEY, settings_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.messages import Message
 from raft.functional.statistics import mean_interval, plausible_range, ratio_interval, wilson_interval

@@ -15,11 +15,11 @@ from pathlib import Path
 from typing import Any, get_type_hints
 
 from raft.core.errors import UserError, brief
+from raft.data.chat.jinja_template import SETTINGS_KEY, set_defaults, settings_of
 from raft.data.chat.markup import markup_of, record_sampling, stop_strings
-from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM, with_preamble, with_served_fields
-from raft.data.chat.template_settings import SETTINGS_KEY, set_defaults, settings_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import uses_tools
+from raft.data.chat.tool_formats import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM, with_preamble, with_served_fields
 from raft.data.messages import PREFILL, Message, user
 from raft.data.reading import PromptTemplate, parse_template
 from raft.data.rows import Row

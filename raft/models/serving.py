@@ -15,10 +15,9 @@ from raft.core.errors import UserError
 from raft.core.text_files import entries
 from raft.data.chat.markup import SYSTEM, markup_of, stop_strings
 from raft.data.chat.probes import PROBE
-from raft.data.chat.served_tools import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thought_layout import opened_by
-from raft.data.chat.thoughts import THINK, split_thoughts
+from raft.data.chat.thoughts import THINK, opened_by, split_thoughts
+from raft.data.chat.tool_formats import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM
 from raft.models.adapter_settings import UPDATE_KEY, bits_for_other_programs, non_plain_setting, read_record
 from raft.models.config_json import LENGTH, ORIGINAL, context_in, recorded_positions, scaling_of, text_part
 from raft.models.saved_task import USUAL_CONTEXT, ModelTask

@@ -19,9 +19,9 @@ from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
-from raft.data.chat.markup import SAMPLING, end_tokens, own_tokens, spelled_in
-from raft.data.chat.served_tools import TOOL_FORM
-from raft.data.chat.template_settings import set_defaults
+from raft.data.chat.jinja_template import set_defaults
+from raft.data.chat.markup import SAMPLING, end_tokens, task_tokens, tokens_used_in
+from raft.data.chat.tool_formats import TOOL_FORM
 from raft.data.rows import Row
 from raft.models import tokenizer as tokenizer_files
 from raft.models.adapter_settings import (
@@ -355,9 +355,9 @@ def special_in_messages(
     """List the user's special tokens whose text occurs in the rows. With the raw template, the list is empty."""
     if model.template == "raw":
         return []
-    user_tokens, added = own_tokens(tokenizer, named), tokenizer.added_tokens_decoder
+    user_tokens, added = task_tokens(tokenizer, named), tokenizer.added_tokens_decoder
     special = {text for text, token in user_tokens.items() if added[token].special} - {*PAD_TOKENS, *TURN_TOKENS}
-    if not (occurring := spelled_in(rows, special, named)):
+    if not (occurring := tokens_used_in(rows, special, named)):
         return []
     reserved = [*_reserved_token_ids(model.model_name_or_path)]
     return sorted(text for text in occurring if user_tokens[text] not in reserved)

@@ -11,7 +11,7 @@ from typing import Any
 from raft.core import text_files
 from raft.core.text_files import entries
 from raft.data.chat.markup import STOP_STRINGS, SYSTEM
-from raft.data.chat.served_tools import TOOL_FORM
+from raft.data.chat.tool_formats import TOOL_FORM
 from raft.data.rows import CHOICE_COLUMNS, plain_name
 from raft.models import serving
 from raft.models.adapter_settings import bits_for_other_programs

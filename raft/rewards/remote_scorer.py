@@ -30,7 +30,7 @@ from raft.core import text_files
 from raft.core.errors import UserError
 from raft.core.http_client import MAX_REPLY_BYTES, HttpClient, RemoteSettings
 from raft.core.terminal import visible
-from raft.data.chat.sampled_calls import Called
+from raft.data.chat.sampled_responses import Called
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import encode_scored
 from raft.rewards.batches import score_in_batches

@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard
 
 from raft.core.errors import UserError, did_you_mean
-from raft.data.chat.sampled_calls import Called, called_in_text
+from raft.data.chat.sampled_responses import Called, called_in_text
 from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read, split_thoughts
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.messages import PREFILL, Message

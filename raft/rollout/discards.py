@@ -17,7 +17,7 @@ from statistics import fmean
 import numpy as np
 
 from raft.core.terminal import visible, warn_once
-from raft.data.chat.sampled_calls import is_malformed
+from raft.data.chat.sampled_responses import is_malformed
 from raft.data.chat.tool_calls import split_calls, uses_tools
 from raft.functional.advantages import Floats
 from raft.functional.selection import Rewards
@@ -268,7 +268,7 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 
 def has_malformed_call(sample: Sample) -> bool:
-    """Whether a sample has a tool call that its text cannot reproduce: see ``raft.data.chat.sampled_calls``."""
+    """Whether a sample has a tool call that its text cannot reproduce: see ``raft.data.chat.sampled_responses``."""
     if not (sample.episode or sample._called) and uses_tools(sample.prompt.messages):  # calls not parsed yet
         return is_malformed(*split_calls(sample.response))
     return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)

@@ -15,7 +15,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 
 from raft.data.chat.markup import stop_strings
-from raft.data.chat.sampled_text import sampled_texts
+from raft.data.chat.sampled_responses import sampled_texts
 
 FinishReason = Literal["eos", "stop", "length"]
 Step = Mapping[int, float]

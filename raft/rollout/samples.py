@@ -16,7 +16,7 @@ from typing import Any
 from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.data.cells import WholeFloat
-from raft.data.chat.sampled_calls import Called
+from raft.data.chat.sampled_responses import Called
 from raft.data.chat.thoughts import Reading, read
 from raft.data.chat.tool_calls import Call, calls_in, structured, transcript, uses_tools, with_calls
 from raft.data.expected_calls import CALLS_COLUMN as EXPECTED_CALLS
@@ -329,7 +329,7 @@ class Sample:
         if names := get("whole_floats"):
             columns = {name: WholeFloat(cell) if name in names else cell for name, cell in columns.items()}
         prompt = Prompt(str(get("prompt_id", "")), stored.messages(), [], columns, get("prompt_tail"), where)
-        called = Called.of_stored(row)
+        called = Called.from_stored_sample(row)
         return cls(
             sample_id=get("sample_id", 0),
             prompt_index=get("prompt_index", 0),

@@ -12,8 +12,8 @@ import pytest
 from transformers import AutoTokenizer
 
 from raft.cli.main import main
+from raft.data.chat.jinja_template import with_defaults
 from raft.data.chat.markup import record_sampling
-from raft.data.chat.template_settings import with_defaults
 from raft.models.serving import layout_of, write_modelfile
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import skip_curves

@@ -9,9 +9,9 @@ from transformers import AutoTokenizer
 from raft.core.errors import UserError
 from raft.data.chat.call_reading import calls_in_text, read_calls
 from raft.data.chat.markup import end_tokens
-from raft.data.chat.served_tools import TAGS, TOOL_FORM
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import UNREADABLE, Call, split_calls, with_calls, with_tools
+from raft.data.chat.tool_formats import TAGS, TOOL_FORM
 from raft.data.formats import parse_row
 from raft.data.loading import load_rows
 from raft.data.tokens.encoding import encode_rows

@@ -2,7 +2,7 @@
 
 import pytest
 
-from raft.data.chat.sampled_text import answer_text
+from raft.data.chat.sampled_responses import answer_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.encoding import encode_scored
 from raft.rewards.models.contract import ContractTokenizer, RewardContract

@@ -1,7 +1,7 @@
 """A tokenizer's markup is worked out once, and again when the tokenizer or the format changes."""
 
 from raft.data.chat.markup import end_tokens, markup_of
-from raft.data.chat.sampled_text import sampled_texts
+from raft.data.chat.sampled_responses import sampled_texts
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.chat.tool_calls import with_tools

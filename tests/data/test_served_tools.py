@@ -10,11 +10,11 @@ from transformers import AutoTokenizer
 
 from raft.cli.main import main
 from raft.core.config import ModelConfig
-from raft.data.chat.sampled_calls import called_in_tokens
-from raft.data.chat.served_tools import HERMES, TOOL_FORM, with_preamble
+from raft.data.chat.sampled_responses import called_in_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.chat.tool_calls import Call
+from raft.data.chat.tool_formats import HERMES, TOOL_FORM, with_preamble
 from raft.data.formats import parse_row
 from raft.data.tokens.encoding import encode_rows
 from raft.models.saved_task import record_task

@@ -3,7 +3,7 @@
 import pytest
 from transformers import AutoTokenizer
 
-from raft.data.chat.sampled_calls import with_sorted_turns
+from raft.data.chat.sampled_responses import with_sorted_turns
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.formats import parse_row
 from tests.thinkers import thinker

@@ -126,7 +126,7 @@ def calls_of(template, text):
 def test_a_model_must_write_the_form_of_its_template(tiny_model, form):
     written, right, wrong = FORMS[form]
     template = template_that_writes(tiny_model, written)
-    assert template.tool_turns.syntax
+    assert template.layout.call_syntax
     calls = partial(calls_of, template)
     assert [text for text in ANSWERS if calls(text)] == []
     assert [text for text in right if calls(text) != [TIDE]] == []

@@ -291,7 +291,9 @@ def test_answers_have_the_same_text_as_in_the_chat_template(
     template = ConversationTemplate(tokenizer)
     messages = turns("Hello", "I am fine.", "Bread?", "Bake it.")
     tokens, trained = template.encode(messages)
-    assert [tokenizer.decode(run) for run in runs(tokens, trained)] == [template.header + text for text in answers]
+    assert [tokenizer.decode(run) for run in runs(tokens, trained)] == [
+        template.layout.answer.header + text for text in answers
+    ]
     whole = tokenizer.apply_chat_template(messages, tokenize=False)
     assert whole.removesuffix("\n") == tokenizer.decode(tokens)
     prompt = template.encode_prompt(messages[:-1])

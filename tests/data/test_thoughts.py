@@ -6,8 +6,8 @@ import pytest
 
 from raft.core.errors import UserError
 from raft.data.chat.call_reading import read_calls
+from raft.data.chat.jinja_template import with_defaults
 from raft.data.chat.markup import end_tokens
-from raft.data.chat.template_settings import with_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import Reading, read
 from raft.data.formats import parse_row

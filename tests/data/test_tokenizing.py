@@ -10,8 +10,7 @@ from hypothesis import strategies as st
 from tokenizers import AddedToken, Tokenizer, decoders, models, normalizers, pre_tokenizers, trainers
 from transformers import PreTrainedTokenizerBase, PreTrainedTokenizerFast
 
-from raft.data.chat.remarks import MERGED, SPELLS_MARKUP
-from raft.data.chat.templates import ConversationTemplate, joined
+from raft.data.chat.templates import MERGED, SPELLS_MARKUP, ConversationTemplate, joined
 from raft.data.chat.tokenizing import TextEncoder
 from raft.data.rows import Row
 from raft.data.tokens.encoding import encode_rows, encode_scored

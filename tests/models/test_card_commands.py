@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raft.data.chat.served_tools import HERMES, TOOL_FORM
-from raft.data.chat.template_settings import set_defaults
+from raft.data.chat.jinja_template import set_defaults
+from raft.data.chat.tool_formats import HERMES, TOOL_FORM
 from raft.models.saved_task import TASK, record_task
 from raft.models.tokenizer import export_tokenizer
 from raft.models.usage import usage_card, with_model_name

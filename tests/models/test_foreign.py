@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from raft.cli.main import main
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
-from raft.data.chat.sampled_text import answer_text
+from raft.data.chat.sampled_responses import answer_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.models.auto import load_causal_lm
 from raft.models.critic import load_critic

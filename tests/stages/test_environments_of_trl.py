@@ -13,7 +13,7 @@ import pytest
 
 import raft
 from raft.core.errors import UserError
-from raft.data.chat.served_tools import as_served
+from raft.data.chat.tool_formats import as_served
 from raft.rewards.functions.loading import register
 from raft.rollout.episodes.agent import Agent, check_calls
 from raft.rollout.episodes.config import ActingConfig

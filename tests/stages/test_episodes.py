@@ -281,10 +281,12 @@ def test_a_reminder_after_the_conversation_and_the_id_of_an_earlier_call_are_not
     ).replace("{% if add_gen", f"{reminder}{END}{{% if add_gen")
     from raft.data.chat.tool_calls import Call, with_calls, with_tools
 
-    turns, asked = (
-        ConversationTemplate(tokenizer).tool_turns,
+    layout, asked = (
+        ConversationTemplate(tokenizer).layout,
         with_tools([{"role": "user", "content": "Q"}], [{"name": "calc"}]),
     )
     answer = {"role": "assistant", "content": with_calls("", [Call(**CALL)])}
-    assert (own := turns.calling(asked, answer["content"])) == SYNTAXES["json"][1] + END
-    assert turns.following([*asked, answer], [{"role": "tool", "content": "6"}], own).startswith("<|im_start|>tool:6")
+    assert (own := layout.markup.call_writer.write(asked, answer["content"])) == SYNTAXES["json"][1] + END
+    assert layout.between_turns([*asked, answer], [{"role": "tool", "content": "6"}], own).startswith(
+        "<|im_start|>tool:6"
+    )

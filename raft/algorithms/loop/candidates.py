@@ -20,9 +20,9 @@ from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings
 from raft.core.origins import given_settings
 from raft.core.terminal import warn_once
-from raft.data.chat.sampled_calls import MALFORMED
+from raft.data.chat.sampled_responses import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thoughts import THINK, THOUGHT, Reading, open_thoughts, read, split_thoughts, with_thoughts
+from raft.data.chat.thoughts import END_THINK, THINK, Reading, open_thoughts, read, split_thoughts, with_thoughts
 from raft.data.chat.tool_calls import with_calls
 from raft.data.files.raw_rows import iter_values
 from raft.data.messages import PREFILL, Message, parse_messages, user
@@ -112,7 +112,7 @@ def _with_adapted_thoughts(sample: Sample, prompt: Prompt) -> Sample:
 
     lacks_thoughts = not has_prefill and split_thoughts(sample.response) is None
     if lacks_thoughts and open_thoughts(prompt.tail):  # the template closes the thoughts before such an answer
-        return replace(sample, as_sampled=THINK + THOUGHT + sample.response)
+        return replace(sample, as_sampled=THINK + END_THINK + sample.response)
     return replace(sample, as_sampled=None)
 
 

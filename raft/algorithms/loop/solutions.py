@@ -6,8 +6,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from raft.core.errors import UserError
+from raft.data.chat.jinja_template import SETTINGS_KEY
 from raft.data.chat.probes import PROBE
-from raft.data.chat.template_settings import SETTINGS_KEY
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.thoughts import read, with_thoughts
 from raft.data.chat.tool_calls import schemas_of, with_calls

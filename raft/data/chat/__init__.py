@@ -1,33 +1,28 @@
 """Convert conversations to one model's text and tokens, and back. Start at ``templates.ConversationTemplate``.
 
+A *chat template* is the Jinja program with which a tokenizer writes messages as text. Templates differ in many details,
+and this package never looks them up by model name. It renders small test conversations (*probes*), and so learns the
+text that a template puts around the contents (its *markup*).
+
 From messages to tokens:
-    templates           the class that the rest of the toolkit uses
-    layouts             renders prompts and answers for each kind of template
-    chat_layout         the layout for chat templates, including the text before an answer
+    templates           the class that the rest of the toolkit uses, and its warnings
+    layouts             renders a conversation, and splits the text into context and responses
     tokenizing          text to token IDs, without control tokens from the contents
-    remarks             warnings about what a template drops or changes
 
 A tokenizer's chat template:
     markup              cached facts about the template, such as the tokens that end a turn
-    probes              the sample conversations that reveal those facts
-    chat_renderer       prepares messages for the template, and has the templates for models without one
-    jinja_template      calls the template
-    served_tools        the tools and settings that the template gets
+    probes              the test conversations that reveal those facts
+    chat_renderer       prepares messages and calls for the template
+    jinja_template      calls the template, with its settings and a fixed time
 
-From sampled tokens to text:
-    sampled_text        decodes a response
-    sampled_calls       finds the calls that a client would get, and sorts their arguments
-
-Thoughts (a model's reasoning, as between ``<think>`` tags):
-    thoughts            parses thoughts in the markup of any model
-    thought_layout      writes thoughts in the markup of one model
+From tokens to text:
+    sampled_responses   decodes a response, and parses its calls as a server would
+    thoughts            separates a model's reasoning from its answer, in the markup of any model
 
 Tools:
-    tool_calls          calls and schemas in messages, independent of any model
-    json_schema         resolves and validates the schemas
-    tool_turns          parses a sampled turn of an episode, and encodes the text up to the next turn
-    tool_syntax         learns the syntax of a template's calls, and has the tags that some models have learned
-    call_writing        writes calls as a chat template does
-    call_reading        finds calls in a text, in any common form
-    strict_calls        checks that a model has written those calls as its template does
+    tool_calls          calls and tools in messages, independent of any model
+    json_schema         resolves and validates the tools' schemas
+    tool_formats        writes tools as servers do, also for a template without tool support
+    call_reading        finds the calls that a model meant, in any common format
+    strict_calls        checks that a model has written those calls exactly as its template does
 """

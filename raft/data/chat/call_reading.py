@@ -1,151 +1,200 @@
-"""Parse tool calls leniently, in any common format, because models often deviate from their template's format."""
+"""Find the tool calls that a model meant, in any common format, because models often deviate from their template's.
+
+:func:`read_calls` tries one lenient reader for each family of formats, for example::
+
+    {"name": "calc", "arguments": {"x": 1}}                 _read_json
+    [TOOL_CALLS]calc[ARGS]{"x": 1}                          _read_named_json
+    <function=calc><parameter=x>1</parameter></function>    _read_xml
+    <|tool_call>call:calc{x:1}<tool_call|>                  _read_gemma
+    [calc(x=1)]                                             _read_pythonic
+
+A chat template may have yet another syntax. :func:`learn_syntax` derives a reader from the way in which the template
+writes a made-up *probe* tool. ``raft.data.chat.strict_calls`` then decides whether a server would accept the calls.
+
+A model may loop, so every reader must run in linear time. No pattern has two parts that can match the same long text,
+and a search for a closing tag also accepts the end of the text. ``benchmarks/checks/fuzz.py`` tests the running time.
+"""
 
 import ast
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import islice, pairwise
-from typing import Any
+from dataclasses import dataclass
+from itertools import batched, islice, pairwise
+from typing import Any, NamedTuple
 
-from raft.data.chat.json_schema import READS_PYTHON, as_declared, typed
+from raft.data.chat.json_schema import (
+    PARSE_ERRORS,
+    ResolvedSchema,
+    cast_to_declared_type,
+    parse_argument,
+    properties_of,
+)
 from raft.data.chat.thoughts import Split, is_mention, split_thoughts
-from raft.data.chat.tool_calls import OPENER, RECIPIENT, UNREADABLE, Call, Schema, as_arguments
-from raft.data.chat.tool_syntax import CallSyntax, common_end, properties_of
+from raft.data.chat.tokenizing import any_of, common_end, common_start
+from raft.data.chat.tool_calls import CALL_OPENER, RECIPIENT, UNREADABLE, Call, Schema, as_arguments
 
 MAX_OPENERS = 500  # a turn with more is a model in a loop
-_TRAILING_MARKUP = re.compile(r"(?:<[^<>\s]{1,40}>|\[TOOL_CALLS\]|```\w*|\]<\]minimax\[>\[|[\[\s]+)\Z")
+MAX_OBJECTS = 1000  # JSON objects to try per turn
+_MAX_PASSES = 10  # limits re-parsing, when looking for a call within other JSON or for the end of a Python list
+
+# The probe tool's name, keys and values are strings that no template contains.
+PROBE_NAME, PROBE_KEYS = "zq_name", ("qa_first", "zb_second")
+_PROBE_TEXTS, _PROBE_NUMBERS = ("ZQ one", "ZQ two"), (70707, 80808)
+PROBE_TOOL: Schema = {
+    "name": PROBE_NAME,
+    "description": "ZQ does",
+    "parameters": {
+        "type": "object",
+        "properties": {key: {"type": "string", "description": "A value"} for key in PROBE_KEYS},
+        "required": [*PROBE_KEYS],
+    },
+}
+READS_PYTHON = re.compile(r"name\(|<param name=")
+"""Detects the call formats whose parsers accept Python constants such as ``None``: pythonic and MiniCPM's.
+
+Apply the pattern to a rendered probe call, whose tool name ends with ``name``.
+"""
+
+_NAME = r"([\w.-]+)(?![\w.-])"  # a tool's name
+# A call's closing tag followed by more text, or its last brace followed by a word.
 _AFTER_CALL = re.compile(
     r"(?i)(?:</[^<>]{0,40}(?:call|function)[^<>]{0,40}>|call\|>|call_end\|>|\}\]?(?=\s+[a-z]))\s*[^\s<\]]"
 )
+# Text that may stand between a turn's words and its first call: the header of a harmony message, and other markup.
 _CHANNEL = re.compile(r"(?:<\|end\|>)?(?:<\|(?:start|begin)\|>assistant)?(?:<\|channel\|>\w+)?\s*\Z")
+_TRAILING_MARKUP = re.compile(r"(?:<[^<>\s]{1,40}>|\[TOOL_CALLS\]|```\w*|\]<\]minimax\[>\[|[\[\s]+)\Z")
 
 
-def read_calls(text: str, schemas: Sequence[Schema], own: CallSyntax | None) -> tuple[str, list[Call]]:
-    """Split a turn, after its thoughts, into its text and its calls. ``own`` is the syntax of the model's template.
+class _Located(NamedTuple):
+    """A call, and the index in the text at which it starts."""
+
+    start: int
+    call: Call
+
+
+_Tools = Mapping[str, Schema]  # by name
+
+
+def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) -> tuple[str, list[Call]]:
+    """Split a turn, after its thoughts, into its words and its calls. ``syntax`` is that of the model's template.
 
     Something that is marked as a call but cannot be read becomes a call named ``UNREADABLE``.
     """
-    for pattern in (OPENER, *([re.compile(own.head)] if own else [])):
-        if len(openers := [*islice(pattern.finditer(text), MAX_OPENERS + 1)]) > MAX_OPENERS:
+    for pattern in [CALL_OPENER, re.compile(syntax.head)] if syntax else [CALL_OPENER]:
+        openers = [*islice(pattern.finditer(text), MAX_OPENERS + 1)]
+        if len(openers) > MAX_OPENERS:
             return text[: openers[0].start()], [Call(UNREADABLE, text[openers[0].start() :])]
-    by_name = {schema["name"]: schema for schema in schemas}
-    candidates = [located for reader in READERS if (located := [*reader(text, by_name)])]
-    located = min(candidates, key=lambda calls: calls[0][0], default=[])  # earliest wins: arguments may look like calls
-    words, calls = own.read(text, schemas) if own else (text, [])
-    if located and not (calls and text.find(calls[0].name, len(words)) < located[0][0]):
-        words, calls = text[: located[0][0]], [fitted(call, schemas) for _, call in located]
-        if own and "{" in own.opening and not OPENER.search(words):
-            words = words.removesuffix(common_end(words, own.opening.partition("{")[0]))
+
+    # The reader with the earliest call wins, because the arguments of a call may look like a call in another format.
+    tools = {schema["name"]: schema for schema in schemas}
+    readings = [[*reader(text, tools)] for reader in _READERS]
+    located = min(filter(None, readings), key=lambda reading: reading[0].start, default=[])
+    words, calls = syntax.read(text, schemas) if syntax else (text, [])
+    if calls and located and text.find(calls[0].name, len(words)) < located[0].start:
+        located = []
+
+    if located:
+        words = text[: located[0].start]
+        if syntax and "{" in syntax.opening and not CALL_OPENER.search(words):  # remove the markup before the JSON
+            words = words.removesuffix(common_end(words, syntax.opening.partition("{")[0]))
+        calls = [repaired(call, schemas) for _, call in located]
         calls += [Call(UNREADABLE, part) for part in _unparsed_parts(text, located)]
-    elif not calls and (opener := _first_opener(text) or _template_opener(text, own)):
+    elif not calls:
+        opener = _first_opener(text) or _first_template_opener(text, syntax)
+        if not opener:
+            return text, []
         words, calls = text[: opener.start()], [Call(UNREADABLE, text[opener.start() :])]
-    return (_without_trailing_markup(words), calls) if calls else (text, [])
+    return _without_trailing_markup(words), calls
 
 
-def calls_in_text(text: str, schemas: Sequence[Schema]) -> tuple[str, str, str, list[Call]]:
-    """Split a turn into (thoughts with their tags, the rest, the rest's text without calls, the rest's calls)."""
+class TurnParts(NamedTuple):
+    """A turn's text, split into ``thoughts`` with their tags and the ``rest``, which has ``words`` and ``calls``."""
+
+    thoughts: str
+    rest: str
+    words: str
+    calls: list[Call]
+
+
+def calls_in_text(text: str, schemas: Sequence[Schema]) -> TurnParts:
+    """Split the full text of a turn, from a model whose template is unknown."""
     split = split_thoughts(text)
-    rest = text if split is None else before_calls(split, schemas).rest or ""
-    return text[: len(text) - len(rest)], rest, *read_calls(rest, schemas, None)
+    rest = text if split is None else end_thoughts_at_calls(split, schemas).rest or ""
+    return TurnParts(text[: len(text) - len(rest)], rest, *read_calls(rest, schemas, None))
 
 
-def before_calls(split: Split, schemas: Sequence[Schema]) -> Split:
-    """End unclosed thoughts before the turn's final calls, as Qwen3.5 writes them.
+def end_thoughts_at_calls(split: Split, schemas: Sequence[Schema]) -> Split:
+    """End unclosed thoughts before the turn's final calls, because Qwen3.5 omits the closing tag there.
 
     A call that is followed by more words is only a draft, and stays part of the thoughts.
     """
-    drafts = [*_AFTER_CALL.finditer(split.thoughts)]
-    start = drafts[-1].end() if drafts else 0
-    if split.rest is None and (opener := _first_opener(split.thoughts[start:])):
-        thoughts, rest = split.thoughts[: start + opener.start()], split.thoughts[start + opener.start() :]
-        if read_calls(rest, schemas, None)[1][0].name != UNREADABLE:
-            return Split(thoughts, rest, split.tags)
-    return split
+    if split.rest is not None:
+        return split
+    after_drafts = max((draft.end() for draft in _AFTER_CALL.finditer(split.thoughts)), default=0)
+    opener = _first_opener(split.thoughts[after_drafts:])
+    if not opener:
+        return split
+    end = after_drafts + opener.start()
+    _, calls = read_calls(split.thoughts[end:], schemas, None)
+    return split if calls[0].name == UNREADABLE else Split(split.thoughts[:end], split.thoughts[end:], split.tags)
 
 
-def fitted(call: Call, schemas: Sequence[Schema]) -> Call:
+def repaired(call: Call, schemas: Sequence[Schema]) -> Call:
     """Unwrap arguments from an undeclared key such as ``input``, and cast strings to their declared types."""
-    declared, args = properties_of(schemas, call.name), call.arguments
-    if isinstance(args, str):
+    declared, arguments = properties_of(schemas, call.name), call.arguments
+    if isinstance(arguments, str):
         return call
-    if len(args) == 1 and (key := next(iter(args))) in {"arguments", "input", "properties"} - declared.keys():
-        inner = as_arguments(args[key])
-        args = inner if isinstance(inner, dict) and inner.keys() <= declared.keys() else args
-    return Call(call.name, {key: as_declared(value, declared.get(key, {})) for key, value in args.items()})
+    wrapper_keys = {"arguments", "input", "properties"} - declared.keys()
+    if len(arguments) == 1 and arguments.keys() <= wrapper_keys:
+        inner = as_arguments(*arguments.values())
+        if isinstance(inner, dict) and inner.keys() <= declared.keys():
+            arguments = inner
+    return Call(
+        call.name, {key: cast_to_declared_type(value, declared.get(key, {})) for key, value in arguments.items()}
+    )
 
 
-def _unparsed_parts(text: str, located: Sequence[tuple[int, Call]]) -> list[str]:
+def _unparsed_parts(text: str, located: Sequence[_Located]) -> list[str]:
     """List the parts that start with the same markup as the first call, but in which no call was found."""
-    mark = next((match[0] for match in reversed([*OPENER.finditer(text)]) if match.start() <= located[0][0]), None)
-    if not mark or any(mark in str(call.arguments) for _, call in located):
+    openers = [match[0] for match in CALL_OPENER.finditer(text) if match.start() <= located[0].start]
+    if not openers or any(openers[-1] in str(call.arguments) for _, call in located):
         return []
-    starts = [match.start() for match in re.finditer(re.escape(mark), text) if not is_mention(match)]
+    opener = openers[-1]
+    starts = [match.start() for match in re.finditer(re.escape(opener), text) if not is_mention(match)]
     return [
         text[start:end]
         for start, end in pairwise([*starts, len(text)])
-        if text[start + len(mark) : end].strip() and not any(start <= position < end for position, _ in located)
+        if text[start + len(opener) : end].strip() and not any(start <= position < end for position, _ in located)
     ]
 
 
-def _first_opener(text: str) -> re.Match[str] | None:
-    return next((match for match in OPENER.finditer(text) if not is_mention(match)), None)
+def _first_opener(text: str, pattern: re.Pattern[str] = CALL_OPENER) -> re.Match[str] | None:
+    """Find the first markup that announces a call, and is not just mentioned in a sentence."""
+    return next((match for match in pattern.finditer(text) if not is_mention(match)), None)
 
 
-def _template_opener(text: str, syntax: CallSyntax | None) -> re.Match[str] | None:
-    """Find the last tag that the template writes before a call's name."""
-    tags = re.findall(r"<[^<>/]+>|\[\w+\]", syntax.opening.rpartition("<|message_sep|>")[2]) if syntax else []
-    marks = [tag for tag in tags if re.search("tool|call|use|action|invoke", tag, re.IGNORECASE)]
-    return next((hit for hit in re.finditer(re.escape(marks[0]), text) if not is_mention(hit)), None) if marks else None
+def _first_template_opener(text: str, syntax: CallSyntax | None) -> re.Match[str] | None:
+    """Find the tag with which this template announces a call, such as ``<tool_use>``."""
+    if syntax is None:
+        return None
+    for tag in re.findall(r"<[^<>/]+>|\[\w+\]", syntax.opening.rpartition("<|message_sep|>")[2]):
+        if re.search("tool|call|use|action|invoke", tag, re.IGNORECASE):
+            return _first_opener(text, re.compile(re.escape(tag)))
+    return None
 
 
 def _without_trailing_markup(words: str) -> str:
-    words = (words[: opener.start()] if (opener := _first_opener(words)) else words).rstrip()
+    """Remove the markup that introduces the calls from the words before them. Only their end is searched."""
+    if opener := _first_opener(words):
+        words = words[: opener.start()]
+    words = words.rstrip()
     words = words[:-120] + _CHANNEL.sub("", words[-120:])
     end = len(words)
     while (markup := _TRAILING_MARKUP.search(words, max(0, end - 60), end)) and not markup[0].startswith("</"):
         end = markup.start()
     return words[:end]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The forms in which models write tool calls: one lenient reader for each.
-#
-# A model may loop, so every reader must run in linear time. No pattern has two parts that can match the same long text,
-# and a search for a closing tag also accepts the end of the text. ``benchmarks/checks/fuzz.py`` tests the running time.
-
-Found = Iterator[tuple[int, Call]]  # (start index in the text, call)
-Schemas = Mapping[str, Schema]  # by name
-_PARSE_ERRORS = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
-MAX_OBJECTS = 1000  # JSON objects to try per turn
-_MAX_PASSES = 10  # limits re-parsing, when looking for a call within other JSON or for the end of a Python list
-_NAME = r"([\w.-]+)(?![\w.-])"
-_MARK = re.compile(rf"(</[^<>]{{0,20}}call[^<>]{{0,20}}>)|{OPENER.pattern}", re.IGNORECASE)
-_DECODER = json.JSONDecoder(strict=False)  # models write line breaks into strings
-
-
-def _read_json(text: str, schemas: Schemas) -> Found:
-    """Read calls such as ``{"name": ..., "arguments": ...}``. Keys may be in any order, and others are ignored.
-
-    If the turn has call markup, an object outside that markup is plain text, not a call.
-    """
-    located, marks_open = list[tuple[int, Call, bool]](), list[bool]()  # True for each opening tag, else False
-    consumed, opener, budget = 0, OPENER.search(text), _MAX_PASSES * len(text)
-    starts = (brace.start() for brace in re.finditer(r'\{\s*"', text) if brace.start() >= consumed)
-    for start in islice(starts, MAX_OBJECTS):
-        try:
-            value, end = _DECODER.raw_decode(text, start)
-            call = _call_in(value, schemas, is_announced=bool(opener and opener.start() < start))
-        except _PARSE_ERRORS as error:
-            call, end = None, getattr(error, "pos", len(text))
-        if call:
-            marks_open += [not mark[1] for mark in _MARK.finditer(text, consumed, start)]
-            located.append((start, call, any(marks_open[-1:])))
-            consumed = end
-        elif (budget := budget - (end - start)) < 0:
-            break
-    has_markup = any(marks_open) or OPENER.search(text, consumed)
-    return ((start, call) for start, call, is_inside in located if is_inside or not has_markup)
 
 
 def _with_bodies(heads: Iterable[re.Match[str]], text: str) -> Iterator[tuple[re.Match[str], str]]:
@@ -155,163 +204,328 @@ def _with_bodies(heads: Iterable[re.Match[str]], text: str) -> Iterator[tuple[re
             yield head, text[head.end() : following.start() if following else None]
 
 
-def _call_in(value: dict[str, Any], schemas: Schemas, *, is_announced: bool) -> Call | None:
-    inner = value["function"] if isinstance(value.get("function"), dict) else value
-    name = next((inner[key] for key in ("name", "tool_name", "function") if isinstance(inner.get(key), str)), None)
-    key = next((key for key in ("arguments", "parameters", "args", "input") if key in inner), None)
-    # A call needs two of three signs: call markup before it, an offered tool's name, and a key for the arguments.
-    if name and (key if is_announced != (name in schemas) else is_announced):
-        return Call(name, as_arguments(inner[key] or {}) if key else {})
-    if is_announced and len(value) == 1 and (only_key := next(iter(value))) in schemas:  # Apertus
-        return Call(only_key, as_arguments(value[only_key]))
+_CALL_TAG = re.compile(rf"(?P<closing></[^<>]{{0,20}}call[^<>]{{0,20}}>)|{CALL_OPENER.pattern}", re.IGNORECASE)
+_DECODER = json.JSONDecoder(strict=False)  # models write line breaks into strings
+
+
+def _read_json(text: str, tools: _Tools) -> Iterator[_Located]:
+    """Read calls such as ``{"name": ..., "arguments": ...}``. Keys may be in any order, and others are ignored.
+
+    If the turn has call markup, an object outside that markup is plain text, not a call.
+    """
+    all_calls, calls_in_markup = list[_Located](), list[_Located]()
+    first_opener = CALL_OPENER.search(text)
+    is_in_markup = has_markup = False
+    consumed, chars_to_parse = 0, _MAX_PASSES * len(text)
+    starts = (brace.start() for brace in re.finditer(r'\{\s*"', text) if brace.start() >= consumed)
+    for start in islice(starts, MAX_OBJECTS):
+        try:
+            value, end = _DECODER.raw_decode(text, start)
+            call = _as_call(value, tools, is_announced=bool(first_opener and first_opener.start() < start))
+        except PARSE_ERRORS as error:
+            call, end = None, getattr(error, "pos", len(text))
+        if call is None:
+            chars_to_parse -= end - start
+            if chars_to_parse < 0:
+                break
+            continue
+        for tag in _CALL_TAG.finditer(text, consumed, start):
+            is_in_markup = not tag["closing"]
+            has_markup = has_markup or is_in_markup
+        all_calls.append(_Located(start, call))
+        if is_in_markup:
+            calls_in_markup.append(_Located(start, call))
+        consumed = end
+    yield from calls_in_markup if has_markup or CALL_OPENER.search(text, consumed) else all_calls
+
+
+def _as_call(value: dict[str, Any], tools: _Tools, *, is_announced: bool) -> Call | None:
+    """Convert a JSON object to a call; None for other JSON. ``is_announced``: call markup stands before the object."""
+    fields = value["function"] if isinstance(value.get("function"), dict) else value
+    name = next((fields[key] for key in ("name", "tool_name", "function") if isinstance(fields.get(key), str)), None)
+    arguments_key = next((key for key in ("arguments", "parameters", "args", "input") if key in fields), None)
+    signs_of_a_call = [is_announced, name in tools, arguments_key is not None]
+    if name and signs_of_a_call.count(True) >= 2:
+        return Call(name, as_arguments(fields[arguments_key] or {}) if arguments_key else {})
+    if is_announced and len(value) == 1 and value.keys() <= tools.keys():  # Apertus writes {"calc": {"x": 1}}
+        [(name, arguments)] = value.items()
+        return Call(name, as_arguments(arguments))
     return None
 
 
-_NAMED = re.compile(
-    rf"(?:{RECIPIENT}|\[TOOL_CALLS\]\s*(?![^{{]{{0,120}}\[\s*\{{\s*\"(?:name|arguments)\")|<\|tool_call_begin\|>\s*(?:functions\.)?|<function="
-    r"|<\uff5ctool\u2581call\u2581begin\uff5c>\s*(?:function<\uff5ctool\u2581sep\uff5c>)?)"
-    + _NAME
-    + r"([^{]{0,120})(?=\{)"
+_BEFORE_NAME = (
+    RECIPIENT,  # gpt-oss
+    r"\[TOOL_CALLS\]\s*(?![^{]{0,120}\[\s*\{\s*\"(?:name|arguments)\")",  # Mistral, unless a JSON list follows
+    r"<\|tool_call_begin\|>\s*(?:functions\.)?",  # Kimi
+    r"<function=",  # Functionary
+    r"<\uff5ctool\u2581call\u2581begin\uff5c>\s*(?:function<\uff5ctool\u2581sep\uff5c>)?",  # DeepSeek
 )
+_NAME_BEFORE_JSON = re.compile(rf"(?:{'|'.join(_BEFORE_NAME)}){_NAME}([^{{]{{0,120}})(?=\{{)")
 
 
-def _read_named_json(text: str, schemas: Schemas) -> Found:
-    """Read a name in markup, then an ID or a channel, then JSON arguments: harmony, Mistral, Kimi, DeepSeek."""
+def _read_named_json(text: str, tools: _Tools) -> Iterator[_Located]:
+    """Read a name in markup, then an ID or a channel, then JSON arguments."""
     consumed = 0
-    for head, body in _with_bodies(_NAMED.finditer(text), text):
-        if (
-            head.start() >= consumed
-            and "<param" not in head[2]
-            and not OPENER.search(head[2].replace("_argument_", " "))
-        ):
-            arguments: dict[str, Any] | str = re.split(r"<[|\uff5c/]|\[TOOL_CALLS\]", body)[0]
-            with suppress(*_PARSE_ERRORS):
-                arguments, consumed = _DECODER.raw_decode(text, head.end())
-            yield head.start(), Call(head[1], arguments)
+    for head, body in _with_bodies(_NAME_BEFORE_JSON.finditer(text), text):
+        name, before_json = head.groups()
+        # Kimi's <|tool_call_argument_begin|> only looks like the opener of another call.
+        is_other_json = "<param" in before_json or CALL_OPENER.search(before_json.replace("_argument_", " "))
+        if head.start() < consumed or is_other_json:
+            continue
+        try:
+            arguments, consumed = _DECODER.raw_decode(text, head.end())
+        except PARSE_ERRORS:  # keep the invalid JSON as text, up to the next markup
+            arguments = re.split(r"<[|\uff5c/]|\[TOOL_CALLS\]", body)[0]
+        yield _Located(head.start(), Call(name, arguments))
 
 
-_PREFIX = r"(?:[\w\uff5c]+[:\uff5c] ?)?"
+_PREFIX = r"(?:[\w\uff5c]+[:\uff5c] ?)?"  # a tag's namespace, such as "minimax:"
 _FUNCTION = re.compile(
-    rf"<function={_NAME}>|<{_PREFIX}(?:invoke|function)\s+name=[\"']?{_NAME}[\"']?\s*>"
-    rf"|<tool_call(?::\w+)?>\s*{_NAME}\s*(?=<(?:arg_key|tool_sep|/tool_call))"
+    rf"<function={_NAME}>"  # Qwen3-Coder, Seed
+    rf"|<{_PREFIX}(?:invoke|function)\s+name=[\"']?{_NAME}[\"']?\s*>"  # MiniMax, DeepSeek V3.2, MiniCPM
+    rf"|<tool_call(?::\w+)?>\s*{_NAME}\s*(?=<(?:arg_key|tool_sep|/tool_call))"  # GLM, Hunyuan
 )
-_PARAMETER = re.compile(
-    rf"<parameter=\s*([^<>\s]+)\s*>|<{_PREFIX}param(?:eter)?\s+name=[\"']?([^\"'<>]+)(?:[\"']([^<>]*))?>"
-    r"|<arg_key(?::\w+)?>([^<>]+)</arg_key(?::\w+)?>\s*<arg_value(?::\w+)?>"
+_PARAMETER = re.compile(  # the same three families
+    r"<parameter=\s*(?P<qwen_key>[^<>\s]+)\s*>"
+    rf"|<{_PREFIX}param(?:eter)?\s+name=[\"']?(?P<named_key>[^\"'<>]+)(?:[\"'](?P<attributes>[^<>]*))?>"
+    r"|<arg_key(?::\w+)?>(?P<glm_key>[^<>]+)</arg_key(?::\w+)?>\s*<arg_value(?::\w+)?>"
 )
 _VALUE_END = re.compile(rf"</{_PREFIX}(?:param|parameter|arg_value(?::\w+)?)>")
 _FUNCTION_END = re.compile(rf"</{_PREFIX}(?:function|invoke|tool_call(?::\w+)?)>")
 
 
-def _tags(pattern: re.Pattern[str], text: str) -> list[re.Match[str]]:
-    """Find the tags in the form of the first one; those in other forms, or within CDATA, are part of a value."""
+def _read_xml(text: str, tools: _Tools) -> Iterator[_Located]:
+    """Read calls that have one tag for the function, and one for each argument."""
+    for head, raw_body in _with_bodies(_find_tags(_FUNCTION, text), text):
+        name = head[head.lastindex or 0]
+        body = raw_body.replace("]<]minimax[>[", "")  # MiniMax M3 writes this token before every tag
+        if body.lstrip().startswith("{"):
+            continue  # its arguments are JSON
+        declared = properties_of(tools.values(), name)
+        parameters = _with_bodies(_find_tags(_PARAMETER, body), body)
+        arguments: dict[str, Any] | str = dict(_xml_argument(tag, value, declared) for tag, value in parameters)
+        inner = _FUNCTION_END.split(body)[0].strip()
+        if not arguments and inner and not inner.startswith("<tool_sep"):  # elements named after the arguments
+            arguments = as_arguments(parse_argument(inner, {"type": "object", "properties": declared}))
+        yield _Located(head.start(), Call(name, arguments))
+
+
+def _xml_argument(tag: re.Match[str], text: str, declared: Mapping[str, ResolvedSchema]) -> tuple[str, Any]:
+    """Parse one key and value, from a match of ``_PARAMETER`` and the text between that tag and the next."""
+    key = tag["qwen_key"] or tag["named_key"] or tag["glm_key"].strip()
+    closings = [*_VALUE_END.finditer(text)][-1:] or _find_tags(_FUNCTION_END, text)[:1]
+    if closings:
+        text = text[: closings[0].start()]
+    if tag["qwen_key"]:  # only this family puts the value on a line of its own
+        text = text.removeprefix("\n").removesuffix("\n")
+    if text == "None" and READS_PYTHON.search(tag[0]) and key in declared and "null" in declared[key].types:
+        text = "null"
+    is_string = 'string="true"' in (tag["attributes"] or "")
+    return key, parse_argument(text, {"type": "string"} if is_string else declared.get(key, {}))
+
+
+def _find_tags(pattern: re.Pattern[str], text: str) -> list[re.Match[str]]:
+    """Find the tags of the same family as the first one. Other tags, and those within CDATA, are part of a value."""
     masked = re.sub(r"(?s)<!\[CDATA\[.*?(\]\]>|\Z)", lambda part: " " * len(part[0]) if part[1] else part[0], text)
     tags = [*pattern.finditer(masked)]
     return [tag for tag in tags if tag.lastindex == tags[0].lastindex]
 
 
-def _read_tagged(text: str, schemas: Schemas) -> Found:
-    """Read one tag per function and one per argument: Qwen3-Coder, GLM, MiniMax, Seed, DeepSeek V3.2."""
-    for head, raw_body in _with_bodies(_tags(_FUNCTION, text), text):
-        name, body = head[head.lastindex or 0], raw_body.replace("]<]minimax[>[", "")
-        if body.lstrip().startswith("{"):
-            continue  # its arguments are JSON
-        declared, keys = properties_of([*schemas.values()], name), _tags(_PARAMETER, body)
-        arguments = {}
-        for key, value in _with_bodies(keys, body):
-            closings = [*_VALUE_END.finditer(value)][-1:] or _tags(_FUNCTION_END, value)[:1]
-            raw = value[: closings[0].start()] if closings else value
-            raw = raw.removeprefix("\n").removesuffix("\n") if key[1] else raw  # only this form adds line breaks
-            arg, is_text = key[1] or key[2] or key[4].strip(), 'string="true"' in (key[3] or "")
-            if raw == "None" and READS_PYTHON.search(key[0]) and arg in declared and "null" in declared[arg].types:
-                raw = "null"
-            arguments[arg] = typed(raw, {"type": "string"} if is_text else declared.get(arg, {}))
-        inner = _FUNCTION_END.split(body)[0].strip()
-        if not keys and inner and not inner.startswith("<tool_sep"):  # elements named after the arguments
-            yield head.start(), Call(name, as_arguments(typed(inner, {"type": "object", "properties": declared})))
-        else:
-            yield head.start(), Call(name, arguments)
-
-
-_BRACED = re.compile(
-    r'(?s)(<\|"\|>|<escape>)(.*?)\1|"(?:[^"\\]|\\.)*"?|(?<=[{,])\s*([^\s:,{}\[\]<"]+)\s*:|(?<=:)([^,{}\[\]<"]+)'
+_GEMMA_CALL = re.compile(rf"(?:<\|tool_call>|<start_function_call>)\s*(?:call)?:{_NAME}\s*(?=\{{)")
+_GEMMA_PART = re.compile(
+    r'(?s)(?P<quote><\|"\|>|<escape>)(?P<string>.*?)(?P=quote)'
+    r'|"(?:[^"\\]|\\.)*"?'  # a JSON string
+    r'|(?<=[{,])\s*(?P<key>[^\s:,{}\[\]<"]+)\s*:'
+    r'|(?<=:)(?P<bare_value>[^,{}\[\]<"]+)'
 )
 
 
-def _read_braced(text: str, schemas: Schemas) -> Found:
-    """Read Gemma's ``call:name{key:value}``, in which a special token is the quotation mark."""
+def _read_gemma(text: str, tools: _Tools) -> Iterator[_Located]:
+    """Read Gemma's ``call:name{key:value}``, in which keys are bare, and a special token is the quotation mark."""
+    for head, body in _with_bodies(_GEMMA_CALL.finditer(text), text):
+        name, raw_arguments = head[1], re.split(r"<tool_call\|>|<end_function_call>", body)[0]
+        arguments = as_arguments(_GEMMA_PART.sub(_gemma_part_as_json, raw_arguments))
+        if isinstance(arguments, str):
+            yield _Located(head.start(), Call(name, raw_arguments))
+            continue
+        for key, schema in properties_of(tools.values(), name).items():
+            if schema.types - {"null"} == {"string"} and isinstance(arguments.get(key), int | float):
+                arguments[key] = json.dumps(arguments[key])
+        yield _Located(head.start(), Call(name, arguments))
 
-    def as_json(part: re.Match[str]) -> str:
-        if part[4] and part.string.startswith((",", "}"), part.end()):
-            return json.dumps(typed(part[4].strip(), {}))
-        return json.dumps(part[2]) if part[1] else f"{json.dumps(part[3])}:" if part[3] else part[0]
 
-    heads = re.finditer(rf"(?:<\|tool_call>|<start_function_call>)\s*(?:call)?:{_NAME}\s*(?=\{{)", text)
-    for head, body in _with_bodies(heads, text):
-        raw_arguments = re.split(r"<tool_call\|>|<end_function_call>", body)[0]
-        arguments: Any = as_arguments(_BRACED.sub(as_json, raw_arguments))
-        for key, schema in properties_of([*schemas.values()], head[1]).items() if isinstance(arguments, dict) else ():
-            if schema.types - {"null"} == {"string"} and isinstance(value := arguments.get(key), int | float):
-                arguments[key] = json.dumps(value)
-        yield head.start(), Call(head[1], arguments if isinstance(arguments, dict) else raw_arguments)
+def _gemma_part_as_json(part: re.Match[str]) -> str:
+    if part["quote"]:
+        return json.dumps(part["string"])
+    if part["key"]:
+        return f"{json.dumps(part['key'])}:"
+    if part["bare_value"] and part.string.startswith((",", "}"), part.end()):
+        return json.dumps(parse_argument(part["bare_value"].strip(), {}))
+    return part[0]
+
+
+_PYTHON_LIST = re.compile(rf"(?:\A|<\|(?:tool_call_start|python_start|python_tag)\|>)\s*(?=\[\s*{_NAME}\()")
+_PYTHON_LIST_END = re.compile(r"\)\s*(?:,\s*)?\]")
+
+
+def _read_pythonic(text: str, tools: _Tools) -> Iterator[_Located]:
+    """Read ``[name(key=value), ...]`` at the start of a turn or after a token (LFM2, Llama); only constant values."""
+    for head, body in _with_bodies(_PYTHON_LIST.finditer(text), text):
+        is_announced = bool(head[0].strip())
+        if is_announced or head[1] in tools:
+            for call in _python_calls(body, tools) or [Call(UNREADABLE, head[0] + body)]:
+                yield _Located(head.start(), call)
+
+
+def _python_calls(text: str, tools: _Tools) -> list[Call]:
+    """Parse the list of calls with which a text starts. A string may contain ``)]``, so several ends are tried."""
+    ends = [match.end() for match in _PYTHON_LIST_END.finditer(text.partition("<|tool_call_end|>")[0])]
+    for end in ends[:-1][:_MAX_PASSES] + ends[-1:]:
+        with suppress(*PARSE_ERRORS, AttributeError):
+            call_list: Any = _JsonConstants().visit(ast.parse(text[:end], mode="eval")).body
+            return [_python_call(node, tools) for node in call_list.elts]
+    return _unescaped_calls(text[: ends[-1]], tools) if ends else []
 
 
 class _JsonConstants(ast.NodeTransformer):
+    """A pass over Python's syntax tree that accepts JSON's ``true``, ``false`` and ``null`` as constants."""
+
     def visit_Name(self, node: ast.Name) -> ast.AST:
         words = {"true": True, "false": False, "null": None}
         return ast.Constant(words[node.id]) if node.id in words else node
 
 
-def _read_pythonic(text: str, schemas: Schemas) -> Found:
-    """Read ``[name(key=value), ...]`` at the start of a turn or after a token (LFM2, Llama); only constant values."""
-    heads = re.finditer(rf"(?:\A|<\|(?:tool_call_start|python_start|python_tag)\|>)\s*(?=\[\s*{_NAME}\()", text)
-    for head, body in _with_bodies(heads, text):
-        if not (head[0].strip() or head[1] in schemas):
-            continue
-        ends = [match.end() for match in re.finditer(r"\)\s*(?:,\s*)?\]", body.partition("<|tool_call_end|>")[0])]
-        for end in ends[:-1][:_MAX_PASSES] + ends[-1:]:
-            with suppress(*_PARSE_ERRORS, AttributeError):
-                call_list: Any = _JsonConstants().visit(ast.parse(body[:end], mode="eval")).body
-                calls = [_python_call(node, schemas) for node in call_list.elts]
-                yield from ((head.start(), call) for call in calls)
-                break
-        else:
-            calls = _unescaped_calls(body[: ends[-1]], schemas) if ends else []
-            yield from ((head.start(), call) for call in calls or [Call(UNREADABLE, head[0] + body)])
-
-
-def _unescaped_calls(call_list: str, schemas: Schemas) -> list[Call]:
-    """Split calls at the names that the schemas have: LFM2.5 does not escape quotation marks and line breaks."""
-    before, *parts = re.split(rf"(?:\A\[|\),)\s*({_any_of(schemas)})\(", call_list.rpartition(")")[0])
-    calls = []
-    for name, raw_arguments in zip(parts[::2], parts[1::2], strict=True):
-        properties = properties_of([*schemas.values()], name)
-        unnamed, *pairs = re.split(rf"(?:\A|,)\s*({_any_of(properties)})=", raw_arguments)
-        values = {key: text.strip() for key, text in zip(pairs[::2], pairs[1::2], strict=True)}
-        if before or unnamed.strip() or not all(values.values()):
-            return []
-        quoted = {key: text[1:-1] for key, text in values.items() if re.fullmatch(r"(?s)(['\"]).*\1", text)}
-        calls.append(Call(name, {key: typed(text, {}) for key, text in values.items()} | quoted))
-    return calls
-
-
-def _any_of(names: Iterable[str]) -> str:
-    return "|".join(map(re.escape, names)) or "(?!)"
-
-
-def _python_call(node: ast.Call, schemas: Schemas) -> Call:
+def _python_call(node: ast.Call, tools: _Tools) -> Call:
     name = ast.unparse(node.func)
-    arguments = [*zip(properties_of([*schemas.values()], name), node.args, strict=False)]
+    arguments = [*zip(properties_of(tools.values(), name), node.args, strict=False)]  # the positional ones
     if len(arguments) < len(node.args):
         raise ValueError("too many arguments")
     arguments += [(str(keyword.arg), keyword.value) for keyword in node.keywords]
     return Call(name, json.loads(json.dumps({key: ast.literal_eval(value) for key, value in arguments})))
 
 
-READERS: tuple[Callable[[str, Schemas], Found], ...] = (
-    _read_tagged,
-    _read_named_json,
-    _read_braced,
-    _read_pythonic,
-    _read_json,
-)
+def _unescaped_calls(call_list: str, tools: _Tools) -> list[Call]:
+    """Split invalid Python at the names of tools and arguments. LFM2.5 does not escape quotes and line breaks."""
+    before, *parts = re.split(rf"(?:\A\[|\),)\s*({any_of(tools)})\(", call_list.rpartition(")")[0])
+    calls = []
+    for name, raw_arguments in batched(parts, 2, strict=True):
+        unnamed, *pairs = re.split(rf"(?:\A|,)\s*({any_of(properties_of(tools.values(), name))})=", raw_arguments)
+        values = {key: text.strip() for key, text in batched(pairs, 2, strict=True)}
+        if before or unnamed.strip() or not all(values.values()):
+            return []
+        quoted = {key: text[1:-1] for key, text in values.items() if re.fullmatch(r"(?s)(['\"]).*\1", text)}
+        calls.append(Call(name, {key: parse_argument(text, {}) for key, text in values.items()} | quoted))
+    return calls
+
+
+_READERS = (_read_xml, _read_named_json, _read_gemma, _read_pythonic, _read_json)
+
+
+@dataclass(frozen=True)
+class CallSyntax:
+    """A reader for the calls of one chat template, from :func:`learn_syntax`.
+
+    Attributes:
+        opening: the text before the first call's name, such as ``<tool_call>{"name": "``.
+        head: a regular expression for the start of a call. Its group is the tool's name.
+        argument: a regular expression whose groups are a key and its value; None if the arguments are a JSON object.
+    """
+
+    opening: str
+    head: str
+    argument: str | None
+
+    @property
+    def needs_types(self) -> bool:
+        """Whether a parser needs the schema to find the type of a value. JSON and Python-style calls show the type."""
+        return self.argument is not None and not self.opening.endswith("[")
+
+    def read(self, text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
+        """Split an answer, with its control tokens, into its words and its calls."""
+        heads = list(re.finditer(self.head, text))
+        if not heads:
+            return text, []
+        calls = []
+        json_end = 0
+        for head, body in _with_bodies(heads, text):
+            name, end = head[1], head.end() + len(body)
+            if self.argument:
+                declared = properties_of(schemas, name)
+                # The pattern looks ahead for the end of the last value, which may overlap the next call's head.
+                matches = re.findall(self.argument, text[head.end() : end + 4], re.DOTALL)
+                calls.append(
+                    Call(name, {key: parse_argument("".join(value), declared.get(key, {})) for key, *value in matches})
+                )
+            elif head.start(1) >= json_end:  # else it lies within the arguments of the last call
+                start = max(text.find("{", head.end()), head.end())
+                with suppress(ValueError, RecursionError):
+                    json_end = end = json.JSONDecoder().raw_decode(text, start)[1]
+                calls.append(Call(name, as_arguments(text[start:end])))
+        before, opening = text[: heads[0].start(1)], self.opening.replace(PROBE_NAME, heads[0][1])
+        return before.removesuffix(common_end(before, opening)).strip(), calls
+
+
+def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
+    """Derive a reader from the text around the name, keys and values of probe calls; None if it fails on a new call.
+
+    Args:
+        write: renders calls as the template does; raises ValueError if the template rejects them.
+    """
+    text_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_TEXTS, strict=True)))
+    number_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_NUMBERS, strict=True)))
+    with_texts, with_numbers = write([text_call]), write([number_call])
+    opening, _, name_to_key = with_texts.partition(PROBE_KEYS[0])[0].rpartition(PROBE_NAME)
+
+    openings = {opening}  # a second call may have another one, such as a comma
+    with suppress(ValueError):  # some templates allow only one call
+        after_first_call = write([text_call, number_call]).partition(_PROBE_TEXTS[1])[2]
+        before_second_name = after_first_call.rpartition(PROBE_KEYS[0])[0].rpartition(PROBE_NAME)[0]
+        openings.add(before_second_name.rpartition("}")[2] or opening)
+    before_name = "|".join(sorted(map(_opening_pattern, openings)))
+
+    without_arguments = write([Call(PROBE_NAME, {})]).rpartition(PROBE_NAME)[2]
+    if re.search(rf'"{PROBE_KEYS[0]}":\s*"{_PROBE_TEXTS[0]}"', with_texts):  # the arguments are JSON
+        after_name, argument = _loose_pattern(name_to_key.partition("{")[0]) + "[{]", None
+    else:
+        after_name = _loose_pattern(common_start([name_to_key, without_arguments]))
+        argument = _argument_pattern(with_texts, with_numbers)
+    syntax = CallSyntax(opening, rf"(?:{before_name})([\w.-]{{1,128}})(?={after_name})", argument)
+
+    test = Call(PROBE_NAME, {PROBE_KEYS[0]: "2 * (3 + 4), please", "zz": 5})
+    return syntax if syntax.read(write([test]), [PROBE_TOOL])[1] == [test] else None
+
+
+def _opening_pattern(opening: str) -> str:
+    """Build a regex for the last characters before a call's name. An empty opening is the start of the turn."""
+    ending = opening[-2:] if len(opening) < 5 else opening.rpartition(PROBE_NAME)[2][-14:]
+    return _loose_pattern(ending) or r"\A"
+
+
+def _argument_pattern(with_texts: str, with_numbers: str) -> str:
+    """Build a regex for a key and its value, from two rendered probe calls: one with strings, one with numbers."""
+    value_patterns = []
+    for call, values in ((with_texts, _PROBE_TEXTS), (with_numbers, _PROBE_NUMBERS)):
+        first_value, last_value = map(str, values)
+        key_to_value = call.partition(PROBE_KEYS[0])[2].partition(first_value)[0]
+        value_to_key = call.partition(first_value)[2].partition(PROBE_KEYS[1])[0]
+        value_start = re.escape(key_to_value)
+        if values is _PROBE_NUMBERS:  # some templates name the value's type
+            value_start = re.sub("number|integer", r"\\w+", value_start)
+        next_key = rf"{re.escape(value_to_key)}[\w-]+{re.escape(key_to_value[:1])}"
+        last_value_end = _value_end_pattern(value_to_key, call.partition(last_value)[2])
+        value_patterns.append(rf"{value_start}(.*?)(?={next_key}|{last_value_end}|\Z)")
+    before_keys = [with_texts.partition(key)[0].rpartition(PROBE_NAME)[2] for key in PROBE_KEYS]
+    key_start = _loose_pattern(common_end(*before_keys).lstrip()[-10:])
+    return rf"{key_start}([\w-]{{1,128}})(?:{'|'.join(value_patterns)})"
+
+
+def _value_end_pattern(separator: str, ending: str) -> str:
+    """Build a regex for the end of a value, from the text between two arguments and the text after the last."""
+    shared = common_start([separator, ending])
+    is_closing_tag = len(shared) > 4  # a shorter text, such as a quotation mark, could be part of a value
+    return re.escape(shared.rstrip("<\n ") if is_closing_tag else ending[: len(shared) + 1]) or r"\Z"
+
+
+def _loose_pattern(text: str) -> str:
+    """Build a regex for a text in which white space and numbers may vary. The bounds keep a search linear."""
+    return r"\s{0,16}".join(re.sub(r"\d+", r"\\d{1,9}", re.escape(word)) for word in re.split(r"\s+", text))

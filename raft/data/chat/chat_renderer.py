@@ -1,18 +1,48 @@
-"""Render messages with a tokenizer's chat template, and define the built-in templates for models without one."""
+"""Render messages with a tokenizer's chat template, after the changes that this template needs.
 
+:class:`ChatRenderer` renders a conversation. It escapes control tokens in the contents, moves thoughts to the field
+that the template reads, and merges a system message that the template would reject.
+
+:class:`CallWriter` renders only what a model writes in a turn with tool calls. With Qwen's template, that is::
+
+    <tool_call>\\n{"name": "calc", "arguments": {"expression": "2 * 3"}}\\n</tool_call><|im_end|>
+
+Its ``find_`` methods render test calls (see ``raft.data.chat.probes``) to learn how the template marks and ends calls.
+"""
+
+import json
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cached_property
 from typing import Any
 
-from raft.core.config import Template
 from raft.core.errors import UserError
+from raft.data.chat.call_reading import PROBE_NAME, PROBE_TOOL, READS_PYTHON, CallSyntax, learn_syntax
 from raft.data.chat.jinja_template import apply_template
-from raft.data.chat.served_tools import as_served, without_preamble
-from raft.data.chat.thought_layout import ThoughtLayout
-from raft.data.chat.tokenizing import TextEncoder
-from raft.data.chat.tool_calls import Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
-from raft.data.messages import Message
+from raft.data.chat.probes import (
+    END_OF_THOUGHTS,
+    MARKER,
+    PROBE,
+    QUESTION_WITH_TOOLS,
+    AnswerFormat,
+    ThoughtFormat,
+    find_lead,
+    probe_calls,
+)
+from raft.data.chat.thoughts import split_thoughts, with_thoughts
+from raft.data.chat.tokenizing import TextEncoder, common_end, common_start
+from raft.data.chat.tool_calls import CALL_OPENER, Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
+from raft.data.chat.tool_formats import as_served
+from raft.data.messages import Message, assistant, user
+
+_PLACEHOLDER_BASE = 70707_80808_00000_00000  # the first of the numbers that a template prints in place of values
+_OTHER_CALL_TAGS = ("<|END_ACTION|>", "<\uff5ctool\u2581sep\uff5c>")  # of Command R7B and DeepSeek
+_MAX_TURN_ENDING_CHARS = 100  # a longer text after every conversation is instructions, and no part of a turn
+_PROBE_CALL = probe_calls(MARKER)
+_PROBE_RESULT = {"role": "tool", "content": PROBE}
 
 
 @dataclass(frozen=True)
@@ -20,17 +50,17 @@ class ChatRenderer:
     """A tokenizer's chat template, with the changes that messages need for it.
 
     Attributes:
-        texts: escapes the control tokens in message contents, so that they are encoded as plain text.
+        texts: escapes (*protects*) the control tokens in message contents, so that they are encoded as plain text.
         thoughts: moves thoughts into the template's fields; None: they are ordinary text.
         merges_system: whether the system message joins the first user message.
         calls_as_text, time: see ``apply_template``.
-        call_tags: the control tokens that stay tokens in the text of an answer.
+        call_tags: the control tokens that stay tokens in the text of an answer, such as ``<tool_call>``.
         serves_tools: whether the template gets only the fields of a tool that a server would pass.
     """
 
     tokenizer: Any
     texts: TextEncoder
-    thoughts: ThoughtLayout | None
+    thoughts: ThoughtFormat | None
     merges_system: bool
     calls_as_text: bool
     time: datetime | None
@@ -63,14 +93,16 @@ class ChatRenderer:
         has_tools = uses_tools(messages)
         if self.merges_system:
             messages = _with_system_merged(messages)
+        if self.serves_tools:
+            messages = [*map(_with_served_tools, messages)]
         prepared = []
-        for message in map(_with_served_tools, messages) if self.serves_tools else messages:
-            if self.thoughts and has_tools and message["role"] == "assistant":
+        for message in messages:
+            if message["role"] != "assistant":
+                content = self.texts.protect(message["content"])
+            elif self.thoughts and has_tools:
                 content = self._protect_around_calls(message["content"])
             else:
-                content = self.texts.protect(
-                    message["content"], self.call_tags if message["role"] == "assistant" else ()
-                )
+                content = self.texts.protect(message["content"], self.call_tags)
             protected = message | {"content": content}
             prepared.append(self.thoughts.in_fields(protected) if self.thoughts else protected)
         return prepared
@@ -117,40 +149,175 @@ def _with_system_merged(messages: Sequence[Message]) -> Sequence[Message]:
     return [{**system, **first_user, "content": f"{system['content']}\n\n{first_user['content']}"}, *others]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The templates for models without a chat template, written in Jinja so that exports work in other programs.
+@dataclass(frozen=True)
+class CallWriter:
+    """The writer of turns with calls, for one chat template.
 
-BOS = "{{ bos_token }}"
-MARKUP_TEMPLATE = (
-    "{% for message in messages %}{% set text = message['content'] %}"
-    "{% if message['role'] == 'system' %}{{ text + '\\n' }}"
-    "{% elif message['role'] == 'user' %}{{ '###Human: ' + text + '\\n' }}"
-    "{% else %}{{ '###Assistant:' + ('' if text[:1] in (' ', '\\n') else ' ') + text + eos_token + '\\n' }}{% endif %}"
-    "{% endfor %}{% if add_generation_prompt %}{{ '###Assistant:' }}{% endif %}"
-)
-"""``--template human_assistant`` as a chat template."""
-LMFLOW_TEMPLATE = (
-    "{% for m in messages %}{{ {'user': '###Human: ', 'assistant': '###Assistant: '}.get(m.role, '') + m.content }}"
-    "{% endfor %}{% if add_generation_prompt %}###Assistant:{% endif %}"
-)
-"""``--template lmflow`` makes this the tokenizer's chat template: nothing stands between turns."""
-RAW_TEMPLATE = (
-    "{% for message in messages %}{{ message['content'] }}"
-    "{% if message['role'] == 'assistant' %}{{ eos_token }}{% endif %}{% endfor %}"
-)
-AS_CHAT_TEMPLATES: dict[Template, str] = {"human_assistant": MARKUP_TEMPLATE, "raw": RAW_TEMPLATE}
-
-
-def automatic_template(tokenizer: Any) -> Template:
-    """Resolve ``--template auto``: chat if the tokenizer has a chat template, else human_assistant.
-
-    A model that was trained with a built-in template is exported with its Jinja version. That version resolves to the
-    built-in template again, because ``chat`` could tokenise the same text differently from training.
+    Attributes:
+        answer: the template's format of an answer.
+        end: the text that ends an answer, without white space around it.
+        end_may_close_thoughts: whether ``end`` can also close the thoughts before a turn's calls.
+        end_of_calls: the text that takes the place of ``end`` after calls; None: ``end`` itself.
+        has_json_values: see :class:`raft.data.chat.tokenizing.Rendering`.
     """
-    if not tokenizer.chat_template:
-        return "human_assistant"
-    source = str(without_preamble(tokenizer.chat_template)).removeprefix(BOS)
-    for name, text in AS_CHAT_TEMPLATES.items():
-        if source == text:
-            return name
-    return "chat"
+
+    renderer: ChatRenderer
+    answer: AnswerFormat
+    end: str
+    end_may_close_thoughts: bool
+    end_of_calls: str | None = None
+    has_json_values: bool = False
+
+    def write(self, messages: Sequence[Message], content: str) -> str:
+        """Render an answer with calls, from the generation prompt after ``messages`` to its end token."""
+        text = self._render_with_json_values(messages, content).rstrip()
+        ending = self.end if self.end_of_calls is None else self.end_of_calls
+        if self.end in text and not self._has_calls_after_end(text, content):
+            return text[: text.rindex(self.end)] + ending
+        if self.answer.end is not None and text.endswith(tuple(self.renderer.texts.control_tokens)):
+            return text  # a turn with calls has an end token of its own
+        return text + ending
+
+    def _has_calls_after_end(self, text: str, content: str) -> bool:
+        """Whether the last end token in a rendered turn only ends its thoughts."""
+        after_end = text.rpartition(self.end)[2] if self.end and self.end_may_close_thoughts else ""
+        return any(call.name in after_end for call in split_calls(content)[1])
+
+    def _render_with_json_values(self, messages: Sequence[Message], content: str) -> str:
+        """Render an answer with JSON for the values that the template would print as Python, such as ``None``.
+
+        The template gets a unique number in place of each such value, and the JSON then replaces that number.
+        """
+        json_by_placeholder: dict[int, str] = {}
+
+        def mask(value: Any) -> Any:
+            if not isinstance(value, str | int | float) and type(value) in self._python_printed_types:
+                placeholder = _PLACEHOLDER_BASE + len(json_by_placeholder)
+                json_by_placeholder[placeholder] = self.renderer.texts.protect(json.dumps(value, ensure_ascii=False))
+                return placeholder
+            return [*map(mask, value)] if isinstance(value, list) else mask_dict_values(value)
+
+        def mask_dict_values(value: Any) -> Any:
+            return {key: mask(item) for key, item in value.items()} if isinstance(value, dict) else value
+
+        words, calls = split_calls(content)
+        calls = [Call(call.name, mask_dict_values(call.arguments)) for call in calls]
+        text = self._render_turn(messages, with_calls(words, calls) if json_by_placeholder else content)
+        for placeholder, json_text in json_by_placeholder.items():
+            text = text.replace(str(placeholder), json_text)
+        return text
+
+    @cached_property
+    def _python_printed_types(self) -> set[type]:
+        """The types whose values the template prints as Python, although the parsers of its calls expect JSON."""
+        values = {"a": None, "b": [MARKER], "c": {MARKER: 1}}
+        with suppress(UserError):
+            text = self._render_turn(QUESTION_WITH_TOOLS, with_calls("", [Call(PROBE_NAME, values)]))
+            if self.has_json_values and not READS_PYTHON.search(text):
+                return {type(value) for value in values.values() if repr(value) in text.partition(PROBE_NAME)[2]}
+        return set()
+
+    def _render_turn(self, messages: Sequence[Message], content: str) -> str:
+        """Render all that follows the generation prompt."""
+
+        def render(answer: Message) -> str:
+            return self.renderer.render([*messages, answer])
+
+        prompt = self.renderer.render(messages, add_generation_prompt=True) + self.answer.header
+        full_text = render(assistant(content))
+        if full_text.endswith(prompt[-60:]):
+            raise UserError("the chat template opens another turn after every call")
+        ending = common_end(full_text, self.renderer.render(messages))
+        if len(ending) > _MAX_TURN_ENDING_CHARS:
+            full_text = full_text.removesuffix(ending)
+        if full_text.startswith(prompt):
+            return full_text[len(prompt) :]
+
+        # The template drops the thoughts that its prompt opens. The calls then start at the first tag or character in
+        # which this text differs from that of a plain answer.
+        plain_text = render(assistant(PROBE))
+        calls_start = len(re.sub(r"<[^<>]*\Z", "", common_start([plain_text, full_text])))
+        only_before_answers = plain_text[calls_start:].rpartition(PROBE)[0]
+        return find_lead(render, prompt).removesuffix(only_before_answers) + full_text[calls_start:]
+
+    def write_bare_calls(self, calls: list[Call], stops: Sequence[str]) -> str:
+        """Render calls without the markup of a turn's thoughts and words, and without the token that ends it."""
+        text = self._write_after_thoughts(calls)
+        with suppress(ValueError):  # some templates allow either words or calls
+            before_words, _, after_words = self._write_after_thoughts(calls, words=PROBE).partition(PROBE)
+            has_words_first = calls[0].name in after_words
+            text = common_end(text, after_words) if has_words_first else common_start([text, before_words])
+        if split := split_thoughts(text):
+            text = split.rest or text
+        last_call = max(text.rfind(call.name) for call in calls)
+        ends = [text.index(end, last_call) for end in (*stops, self.end) if end and end in text[last_call:]]
+        return text[: min(ends, default=len(text))]
+
+    def _write_after_thoughts(self, calls: list[Call], words: str = "") -> str:
+        """Render an answer to the probe question, without its thoughts. Raise UserError if the template rejects it."""
+        turn = self.write(QUESTION_WITH_TOOLS, with_calls(words, calls))
+        return END_OF_THOUGHTS.split(turn)[-1].lstrip()
+
+    def find_syntax(self) -> CallSyntax | None:
+        """Learn the syntax of calls; None unless the template renders tools, calls and results."""
+        with suppress(ValueError):
+            text = self._render_call_and_result()
+            if all(part in text for part in (PROBE_TOOL["description"], MARKER, PROBE)):
+                return learn_syntax(self._write_after_thoughts)
+        return None
+
+    def writes_second_call(self) -> bool:
+        """Whether the template writes every call of a turn; gpt-oss's writes only the first."""
+        try:
+            return MARKER in self.renderer.render([*QUESTION_WITH_TOOLS, assistant(probe_calls(PROBE, MARKER))])
+        except UserError:  # rows with several calls are rejected, with a message of their own
+            return True
+
+    def find_result_header(self) -> int | None:
+        """Find the special token that directly follows a call. It ends the turn if the template has no end token."""
+        _, before_result = self._between_argument_and_result()
+        turn = self.write(QUESTION_WITH_TOOLS, _PROBE_CALL)
+        for token_id, token in self.renderer.tokenizer.added_tokens_decoder.items():
+            if token.special and before_result.lstrip().startswith(token.content) and token.content not in turn:
+                return int(token_id)
+        return None
+
+    def find_end_of_calls(self, stops: Sequence[str]) -> str:
+        """Find the text that the model writes after its calls, up to the first token at which sampling stops."""
+        if self.answer.end is not None and self.end in stops:
+            return self.end
+        rest_of_call, before_result = self._between_argument_and_result()
+        if rest_of_call.endswith(tuple(stops)):
+            return ""
+        if stop_ends := [before_result.index(stop) + len(stop) for stop in stops if stop in before_result]:
+            return before_result[: min(stop_ends)]
+        if self.answer.end is None:
+            return self.end
+        # The template's end token also occurs within turns, so only EOS can stop the model.
+        eos: str = self.renderer.tokenizer.eos_token or ""
+        after_end = self.renderer.render([*QUESTION_WITH_TOOLS, assistant(_PROBE_CALL)]).rpartition(self.end)[2]
+        return self.end + after_end.rstrip().removesuffix(eos) + eos
+
+    def find_call_tags(self) -> set[str]:
+        """Find the control tokens that the template writes only in a turn with calls, such as ``<tool_call>``."""
+        turn = self.write(QUESTION_WITH_TOOLS, _PROBE_CALL)
+        chat = [*QUESTION_WITH_TOOLS, assistant(PROBE), user("Why?"), assistant(with_thoughts("Hm", MARKER))]
+        between_answers = self.renderer.render(chat).partition(PROBE)[2].rpartition(MARKER)[0]
+        _, before_result = self._between_argument_and_result()
+        other_markup = between_answers + before_result + self.end
+        return {token for token in self.renderer.texts.control_tokens if token in turn and token not in other_markup}
+
+    def _between_argument_and_result(self) -> tuple[str, str]:
+        """Split the text between a call's last argument and its result into the rest of the call, and what follows."""
+        rest_of_call = self.write(QUESTION_WITH_TOOLS, _PROBE_CALL).rpartition(MARKER)[2].removesuffix(self.end)
+        text = self._render_call_and_result().rpartition(MARKER)[2].partition(PROBE)[0]
+        return rest_of_call, text[len(rest_of_call) :] if text.startswith(rest_of_call) else ""
+
+    def _render_call_and_result(self) -> str:
+        messages = [*QUESTION_WITH_TOOLS, assistant(_PROBE_CALL), _PROBE_RESULT]
+        return self.renderer.render(messages, add_generation_prompt=True)
+
+
+def is_known_call_tag(token: str) -> bool:
+    """Whether a token's name says that it opens, divides or closes a call."""
+    return token in _OTHER_CALL_TAGS or bool(CALL_OPENER.fullmatch(token.replace("/", "")))

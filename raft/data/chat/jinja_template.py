@@ -1,19 +1,35 @@
-"""Call a tokenizer's chat template, with the tools and settings that a conversation carries."""
+"""Call a tokenizer's chat template, with a conversation's tools and settings, and with a fixed time.
+
+*Settings* are variables of the template, such as ``enable_thinking``. They come from ``--chat_template_kwargs``, or
+from a column of that name. They are prepended to the template's source as defaults, so they also apply to an exported
+model in every other program.
+
+Some templates write today's date with ``strftime_now``. They get the time of the run's first start, so that a resumed
+run renders the same text.
+"""
 
 import json
-from collections.abc import Iterator, Sequence
+import math
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from datetime import datetime, tzinfo
 from functools import cache
 from typing import Any
 
+from raft.core import text_files
+from raft.core.errors import UserError, brief
 from raft.core.internals.fast_tokenizing import rendered
 from raft.core.internals.of_transformers import set_template_clock
-from raft.data.chat.template_settings import SETTINGS_KEY, settings_of, warn_of_unused, with_defaults
-from raft.data.chat.tool_calls import schemas_of, structured, uses_tools
+from raft.core.terminal import warn_once
+from raft.data.chat.tool_calls import as_functions, schemas_of, structured, uses_tools
 
-HERMES = "<tool_call>\n{}\n</tool_call>"
+SETTINGS_KEY = "chat_template_kwargs"
+"""The name of the flag, the column, and the key that holds the column as JSON in a conversation's first message."""
+
+_fixed_run_time: datetime | None = None
+_time_override: ContextVar[datetime | None] = ContextVar("time override", default=None)
 
 
 def apply_template(
@@ -24,15 +40,16 @@ def apply_template(
     time: datetime | None = None,
     calls_as_text: bool = False,
 ) -> str:
-    """Render messages with the tokenizer's chat template, which sees ``time``, by default the run's.
+    """Render messages with the tokenizer's chat template.
 
     Args:
-        calls_as_text: put calls into the content, in the form of Hermes, for a template that asks for that form.
+        time: the time that the template sees; None: :func:`run_time`.
+        calls_as_text: put calls into the content as ``<tool_call>`` tags, for a template that ignores ``tool_calls``.
     """
     turns: list[dict[str, Any]] = [*messages]
     tools = None
     if uses_tools(messages):
-        tools = [{"type": "function", "function": schema} for schema in schemas_of(messages)] or None
+        tools = as_functions(schemas_of(messages)) or None
         turns = structured(messages)
         if calls_as_text:
             turns = [_with_calls_as_text(turn) for turn in turns]
@@ -40,11 +57,11 @@ def apply_template(
     arguments: dict[str, Any] = {"tokenize": False, "add_generation_prompt": add_generation_prompt}
     if settings := settings_of(messages):
         template = tokenizer.get_chat_template(tools=tools)
-        warn_of_unused(settings, template, f"column {SETTINGS_KEY}")
+        _warn_of_unused(settings, template, f"column {SETTINGS_KEY}")
         arguments["chat_template"] = with_defaults(template, settings)
 
-    with seen_by_templates(time):
-        if not (tools or settings) and (text := rendered(tokenizer, turns, add_generation_prompt)):
+    with _template_time(time):
+        if not (tools or settings) and (text := rendered(tokenizer, turns, add_generation_prompt)):  # the fast path
             return text
         try:
             return tokenizer.apply_chat_template(turns, tools=tools, **arguments)
@@ -57,19 +74,81 @@ def _with_calls_as_text(turn: dict[str, Any]) -> dict[str, Any]:
     turn = dict(turn)
     lines = [turn["content"]] if turn["content"] else []
     for call in turn.pop("tool_calls", []):
-        lines.append(HERMES.format(json.dumps(call["function"], ensure_ascii=False)))
+        lines.append(f"<tool_call>\n{json.dumps(call['function'], ensure_ascii=False)}\n</tool_call>")
     return turn | {"content": "\n".join(lines)}
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The time that chat templates see: the run's first start, so that a resumed run renders the same text.
-#
-# Templates call ``strftime_now``, which transformers defines by ``datetime.now()``. It cannot be overridden through
-# ``apply_chat_template``, because transformers converts every argument that is not plain data to text.
+def map_templates(chat_template: Any, change: Callable[[Any], Any]) -> Any:
+    """Change a tokenizer's ``chat_template``, which is one template or a dict of named templates."""
+    if isinstance(chat_template, dict):
+        return {name: change(source) for name, source in chat_template.items()}
+    return change(chat_template)
 
 
-class _Clock:
-    fixed: datetime | None = None
+def parse_settings(value: object, where: str) -> dict[str, Any]:
+    """Read settings from an object or its JSON text. Nulls, which tables add for missing keys, are dropped."""
+    settings = text_files.parse_json(value, where) if isinstance(value, str) else value
+    if not isinstance(settings, dict) or not all(re.fullmatch(r"[A-Za-z_]\w*", str(key), re.ASCII) for key in settings):
+        raise UserError(f'{where}: got {brief(value)}, expected an object such as {{"enable_thinking": false}}.')
+    return {key: item for key, item in settings.items() if item is not None}
+
+
+def settings_of(messages: Sequence[Mapping[str, str]]) -> dict[str, Any]:
+    """Return the settings that a conversation carries."""
+    for message in messages:
+        if SETTINGS_KEY in message:
+            return parse_settings(message[SETTINGS_KEY], SETTINGS_KEY)
+    return {}
+
+
+def with_defaults(template: str, settings: Mapping[str, Any]) -> str:
+    """Prepend a Jinja default to a template for each setting that the template uses."""
+    defaults = "".join(
+        f"{{% if {key} is not defined or {key} is none %}}{{% set {key} = {_jinja_literal(value)} %}}{{% endif %}}"
+        for key, value in settings.items()
+        if _uses_variable(template, key)
+    )
+    if defaults and template.startswith("\n"):  # Jinja drops the first line break after a block
+        defaults += "\n"
+    return defaults + template
+
+
+def set_defaults(tokenizer: Any, text: str, *, warns: bool = True) -> None:
+    """Prepend the settings in ``text``, the flag's JSON, to a tokenizer's templates. Warn of unused settings."""
+    settings, original = parse_settings(text, f"--{SETTINGS_KEY}"), tokenizer.chat_template
+    templates = original if isinstance(original, dict) else {"": original or ""}
+    if warns:
+        _warn_of_unused(settings, " ".join(templates.values()), f"--{SETTINGS_KEY}")
+    changed = {name: with_defaults(template, settings) for name, template in templates.items()}
+    tokenizer.chat_template = changed if isinstance(original, dict) else changed[""] or None
+
+
+def _warn_of_unused(settings: Mapping[str, Any], template: str, where: str) -> None:
+    """Warn once if a template never reads some of the settings."""
+    if unused := [key for key in settings if not _uses_variable(template, key)]:
+        warn_once(f"{where}: the model's chat template does not use {', '.join(unused)}")
+
+
+def _uses_variable(template: str, key: str) -> bool:
+    return bool(re.search(rf"\b{key}\b", template))
+
+
+def _jinja_literal(value: Any) -> str:
+    """Write a JSON value as a constant of Jinja."""
+    if isinstance(value, dict):
+        return (
+            "{" + ", ".join(f"{_jinja_literal(str(key))}: {_jinja_literal(item)}" for key, item in value.items()) + "}"
+        )
+    if isinstance(value, list):
+        return f"[{', '.join(map(_jinja_literal, value))}]"
+    if value is None or (isinstance(value, float) and not math.isfinite(value)):
+        return "none"
+    return json.dumps(value, ensure_ascii=False, default=str)
+
+
+def run_time() -> datetime:
+    """Return the time that chat templates see. It stays constant within a process."""
+    return _fixed_run_time or _process_start()
 
 
 @cache
@@ -77,21 +156,17 @@ def _process_start() -> datetime:
     return datetime.now().replace(microsecond=0)
 
 
-def run_time() -> datetime:
-    """The time that ``strftime_now`` formats; constant within a process."""
-    return _Clock.fixed or _process_start()
-
-
 def fix_run_time(iso: str | None) -> None:
     """Set the run's time, as ``datetime.isoformat`` writes it; None restores the start of this process."""
-    _Clock.fixed = datetime.fromisoformat(iso) if iso else None
+    global _fixed_run_time
+    _fixed_run_time = datetime.fromisoformat(iso) if iso else None
 
 
-_time_override: ContextVar[datetime | None] = ContextVar("time override", default=None)
+class _TemplateClock(datetime):
+    """A replacement for ``datetime`` in the module of transformers that defines ``strftime_now``.
 
-
-class _TemplateTime(datetime):
-    """Replaces ``datetime`` in the transformers module that renders chat templates."""
+    That function cannot be overridden by an argument, because transformers converts all but plain data to text.
+    """
 
     @classmethod
     def now(cls, tz: tzinfo | None = None) -> Any:
@@ -99,11 +174,8 @@ class _TemplateTime(datetime):
 
 
 @contextmanager
-def seen_by_templates(time: datetime | None = None) -> Iterator[None]:
-    """Let chat templates in this thread see ``time``, by default :func:`run_time`, within this context."""
-    set_template_clock(_TemplateTime)
-    token = _time_override.set(time)
-    try:
+def _template_time(time: datetime | None) -> Iterator[None]:
+    """Let chat templates in this thread see ``time``, or :func:`run_time` for None, within this context."""
+    set_template_clock(_TemplateClock)
+    with _time_override.set(time):
         yield
-    finally:
-        _time_override.reset(token)

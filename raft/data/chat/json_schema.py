@@ -1,7 +1,9 @@
-"""JSON Schemas of tools: resolve their references, validate a value, and give an argument its declared type.
+"""Apply the JSON Schemas of tools: look through their references, validate a value, and parse an argument's text.
 
-``ResolvedSchema`` follows ``$ref``, ``anyOf``, ``oneOf`` and ``allOf``, with which Pydantic writes most types.
-References are followed lazily, so a schema may be recursive. Invalid parts of a schema are ignored.
+Pydantic writes most types with ``$ref``, ``anyOf``, ``oneOf`` and ``allOf``. For example, ``limit: int | None`` becomes
+``{"anyOf": [{"type": "integer"}, {"type": "null"}]}``. :class:`ResolvedSchema` looks through all of these, so its
+``types`` are ``{"integer", "null"}``. It follows references lazily, so a schema may be recursive. It ignores invalid
+parts of a schema.
 """
 
 import ast
@@ -28,7 +30,17 @@ TYPE_NAMES = {
     dict: "object",
     type(None): "null",
 }
-_Part = Mapping[str, Any]
+_NON_STRING_TYPES = {*TYPE_NAMES.values()} - {"string"}
+PARSE_ERRORS = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
+"""The errors that parsing a model's text as JSON or Python can raise."""
+_XML_OPENING_TAG = re.compile(r"\s*<([\w.-]+)>")
+_REFERENCES = ("$ref", "$dynamicRef", "$recursiveRef")
+_PATTERN_SECONDS = 1.0  # a pattern such as (a+)+ can backtrack for hours
+
+_Part = Mapping[str, Any]  # a schema as written, without following its references
+_Keyword = Callable[[Any, Any, Any, Any], Iterable[Any]]  # jsonschema's (validator, setting, value, schema) -> errors
+_reference_faults: ContextVar[dict[Hashable, str | None]] = ContextVar("reference faults")
+"""The result of each ``$ref`` for each value in the current validation: "" if valid, and None while it is checked."""
 
 
 class _Declarations(list[Any]):
@@ -49,10 +61,12 @@ class ResolvedSchema(dict[str, Any]):
     @cached_property
     def types(self) -> set[str]:
         """The JSON types that a value may have. Empty or ``{"null"}`` if the schema, or a union member, has no type."""
-        types = {
-            name for part in self._parts for name in _types_of(part) if name == "null" or not self._allows_any_type
-        }
-        return types | ({"null"} if types and any(part.get("nullable") for part in self._parts) else set())
+        types = {name for part in self._parts for name in _types_of(part)}
+        if types and self._allows_any_type:
+            types &= {"null"}
+        if types and any(part.get("nullable") for part in self._parts):
+            types.add("null")
+        return types
 
     @cached_property
     def constants(self) -> list[Any]:
@@ -66,7 +80,7 @@ class ResolvedSchema(dict[str, Any]):
         for part in self._parts:
             for name, inner in _field(part, "properties", dict).items():
                 declarations.setdefault(name, []).append(inner)
-        return {name: self._any_of(schemas) for name, schemas in declarations.items()}
+        return {name: self._combined(schemas) for name, schemas in declarations.items()}
 
     @cached_property
     def required(self) -> list[str]:
@@ -99,29 +113,62 @@ class ResolvedSchema(dict[str, Any]):
         """Reduce each union to the member that best fits ``value``, judged by the value's outermost level."""
         if not any(map(_union_members, self._parts)):
             return self
+
+        def best_member(members: list[Any]) -> list[Any]:
+            return [max(members, key=lambda member: ResolvedSchema(member, self._root)._fit(value))]
+
         narrowed = ResolvedSchema(self, self._root)
-        narrowed._parts = [*self._walk([value])]
+        narrowed._parts = [*self._walk(best_member)]
         return narrowed
 
     @cached_property
     def _parts(self) -> list[_Part]:
-        return [*self._walk([])]
+        """This schema, and all schemas that it includes by references and unions."""
+        return [*self._walk(list)]
+
+    def _walk(self, choose_members: Callable[[list[Any]], list[Any]]) -> Iterator[_Part]:
+        """Yield this schema and each included one, once. ``choose_members`` picks the members of a union to follow."""
+        stack, seen = list[Any]([self]), set[int]()
+        while stack:
+            part = stack.pop()
+            if isinstance(part, dict) and id(part) not in seen:
+                seen.add(id(part))
+                yield part
+                members = _union_members(part)
+                stack += reversed(self._required_parts(part) + (choose_members(members) if members else []))
+
+    def _required_parts(self, part: _Part) -> list[Any]:
+        """List the schemas that a value must also match: the target of ``$ref`` (or None), and those of ``allOf``."""
+        return [self._target(part.get("$ref")), *_field(part, "allOf", list)]
+
+    def _target(self, reference: Any) -> Any:
+        """Follow a JSON pointer such as ``#/$defs/Point``; None if it leads nowhere, or to another document."""
+        if not isinstance(reference, str) or reference.partition("/")[0] != "#":
+            return None
+        target = self._root
+        for step in reference.split("/")[1:]:
+            if isinstance(target, list):
+                target = {str(i): item for i, item in enumerate(target)}
+            name = unquote(step).replace("~1", "/").replace("~0", "~")
+            target = target.get(name) if isinstance(target, dict) else None
+        return target
 
     @cached_property
     def _allows_any_type(self) -> bool:
-        """Whether a value may have any type."""
+        """Whether a value may have any type, as for ``{}`` or for a union with such a member."""
         results: dict[int, bool] = {}
 
         def allows_any(part: Any) -> bool:
             if not isinstance(part, dict):
                 return part is not False
             if id(part) not in results:
-                results[id(part)] = False
-                choices, combine = _union_members(part), all if isinstance(part.get("anyOf"), _Declarations) else any
+                results[id(part)] = False  # ends the recursion of a schema that refers to itself
+                members = _union_members(part)
+                combine = all if isinstance(part.get("anyOf"), _Declarations) else any
                 results[id(part)] = (
                     not _types_of(part)
-                    and all(map(allows_any, [self._target(part.get("$ref")), *_field(part, "allOf", list)]))
-                    and (not choices or combine(map(allows_any, choices)))
+                    and all(map(allows_any, self._required_parts(part)))
+                    and (not members or combine(map(allows_any, members)))
                 )
             return results[id(part)]
 
@@ -130,7 +177,7 @@ class ResolvedSchema(dict[str, Any]):
     @cached_property
     def _other_keys(self) -> ResolvedSchema:
         patterns = (inner for part in self._parts for inner in _field(part, "patternProperties", dict).values())
-        return self._any_of([*patterns, *(part.get("additionalProperties") for part in self._parts)])
+        return self._combined([*patterns, *(part.get("additionalProperties") for part in self._parts)])
 
     @cached_property
     def _first_items(self) -> list[ResolvedSchema]:
@@ -139,40 +186,19 @@ class ResolvedSchema(dict[str, Any]):
 
     @cached_property
     def _other_items(self) -> ResolvedSchema:
-        return self._any_of([part.get("items") for part in self._parts])
+        return self._combined([part.get("items") for part in self._parts])
 
-    def _any_of(self, schemas: list[Any]) -> ResolvedSchema:
+    def _combined(self, schemas: list[Any]) -> ResolvedSchema:
+        """Combine the schemas that the parts declare for the same key or item."""
         schemas = [schema for schema in schemas if isinstance(schema, dict)]
-        combined = {"anyOf": _Declarations(schemas)} if schemas[1:] else next(iter(schemas), {})
-        return combined if isinstance(combined, ResolvedSchema) else ResolvedSchema(combined, self._root)
-
-    def _walk(self, values: list[Any]) -> Iterator[_Part]:
-        """Yield this schema and each reachable one, once. Given a value, follow only the best member of each union."""
-        stack, seen = list[Any]([self]), set[int]()
-        while stack:
-            part = stack.pop()
-            if isinstance(part, dict) and id(part) not in seen:
-                seen.add(id(part))
-                yield part
-                choices = _union_members(part)
-                if values and choices:
-                    choices = [max(choices, key=lambda choice: ResolvedSchema(choice, self._root)._fit(values[0]))]
-                stack += reversed([self._target(part.get("$ref")), *_field(part, "allOf", list), *choices])
-
-    def _target(self, reference: Any) -> Any:
-        if not isinstance(reference, str) or reference.partition("/")[0] != "#":
-            return None
-        target = self._root
-        for step in reference.split("/")[1:]:
-            target = {str(i): item for i, item in enumerate(target)} if isinstance(target, list) else target
-            name = unquote(step).replace("~1", "/").replace("~0", "~")
-            target = target.get(name) if isinstance(target, dict) else None
-        return target
+        if len(schemas) > 1:
+            return ResolvedSchema({"anyOf": _Declarations(schemas)}, self._root)
+        schema = schemas[0] if schemas else {}
+        return schema if isinstance(schema, ResolvedSchema) else ResolvedSchema(schema, self._root)
 
     def _fit(self, value: Any) -> tuple[bool, ...]:
-        """Rank this choice for a value: by its type, then by tags such as ``"op": "and"``, then by its keys."""
-        name = TYPE_NAMES.get(type(value))
-        has_type = self._allows_any_type or name in self.types or (name == "integer" and "number" in self.types)
+        """Rank this union member for a value: by its type, then by tags such as ``"op": "and"``, then by its keys."""
+        has_type = self._allows_any_type or _has_type(value, self.types)
         if not isinstance(value, dict):
             return has_type, not self.constants or value in self.constants
         tags = ((value[key], inner) for key, inner in self.properties.items() if key in value and inner.constants)
@@ -186,7 +212,20 @@ def resolved(schema: Any) -> ResolvedSchema:
     return schema if isinstance(schema, ResolvedSchema) else ResolvedSchema(schema)
 
 
-def with_inner_mapped(schema: _Part, convert: Callable[[Any], Any]) -> dict[str, Any]:
+def properties_of(tools: Iterable[Mapping[str, Any]], name: str) -> dict[str, ResolvedSchema]:
+    """Return the schema of each argument of the tool ``name``. Its parameters may list them directly, as in xLAM."""
+    schema = parameters_of(tools, name)
+    if schema.properties or schema.keyword("properties") is not None:
+        return schema.properties
+    return {key: resolved(value) for key, value in schema.items() if isinstance(value, dict)}
+
+
+def parameters_of(tools: Iterable[Mapping[str, Any]], name: str) -> ResolvedSchema:
+    """Return the ``parameters`` of the tool ``name``; an empty schema if there is no such tool."""
+    return resolved(next((tool.get("parameters") for tool in tools if tool["name"] == name), None))
+
+
+def map_subschemas(schema: _Part, convert: Callable[[Any], Any]) -> dict[str, Any]:
     """Convert each schema that stands directly within a schema."""
     converted = dict(schema)
     for name, inner in schema.items():
@@ -198,7 +237,9 @@ def with_inner_mapped(schema: _Part, convert: Callable[[Any], Any]) -> dict[str,
 
 
 def _field(part: _Part, name: str, kind: type) -> Any:
-    return value if isinstance(value := part.get(name), kind) else kind()
+    """Return a keyword's value if it has the expected type, and otherwise an empty value of that type."""
+    value = part.get(name)
+    return value if isinstance(value, kind) else kind()
 
 
 def _union_members(part: _Part) -> list[Any]:
@@ -215,22 +256,79 @@ def _types_of(part: _Part) -> list[str]:
     return [TYPE_NAMES.get(type(value), "string") for value in _constants_of(part)]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Validate a value against a JSON Schema, in time linear in the size of the value.
-#
-# Plain jsonschema checks a value once per path through the schema, which is exponential for a recursive union.
+def _has_type(value: Any, types: set[str]) -> bool:
+    name = TYPE_NAMES.get(type(value))
+    return name in types or (name == "integer" and "number" in types)
 
-_REFERENCES = ("$ref", "$dynamicRef", "$recursiveRef")
-_PATTERN_SECONDS = 1.0  # a pattern such as (a+)+ can backtrack for hours
-_Keyword = Callable[[Any, Any, Any, Any], Iterable[Any]]  # takes validator, its own value, instance and schema
-_reference_faults: ContextVar[dict[Hashable, str | None]] = ContextVar("known")  # None while being checked
+
+def parse_argument(text: str, schema: Mapping[str, Any], _depth: int = 0) -> Any:
+    """Parse an argument that a model wrote as text, such as the 3 of ``<parameter=limit>3</parameter>``.
+
+    The text may be JSON, a Python literal or nested XML elements. It stays text if the schema requires a string.
+    """
+    if cdata := re.fullmatch(r"(?s)\s*<!\[CDATA\[(.*)\]\]>\s*", text):
+        text = cdata[1]
+    schema = resolved(schema)
+    types = schema.types
+    if types == {"string"} or ("string" in types and is_only_python(text)):
+        return text
+    for parse in (json.loads, ast.literal_eval):
+        with suppress(*PARSE_ERRORS):
+            value = json.loads(json.dumps(parse(text.strip())))  # turns tuples into lists, and rejects sets
+            is_other_allowed_type = not isinstance(value, str) and _has_type(value, types)
+            return value if "string" not in types or is_other_allowed_type else text
+    if types - {"null"} == {"integer"} and re.fullmatch(r"\s*-?\d{1,99}\s*", text):  # with leading zeros
+        return int(text)
+    if types - {"null"} in ({"array"}, {"object"}) and not text.strip():
+        return [] if "array" in types else {}
+    if types & {"array", "object"} and _depth < MAX_DEPTH and (elements := _xml_elements(text)):
+        if "array" in types:
+            return [parse_argument(inner, schema.at_index(i), _depth + 1) for i, (_, inner) in enumerate(elements)]
+        schema = schema.narrowed(dict(elements))
+        return {key: parse_argument(inner, schema.at_key(key), _depth + 1) for key, inner in elements}
+    return text
+
+
+def is_only_python(text: str) -> bool:
+    """Whether a text is a Python literal but not JSON, such as ``None`` or ``['a']``, which parsers leave as a string.
+
+    Numbers, ``True`` and ``False`` do not count, because servers' parsers do read them.
+    """
+    with suppress(*PARSE_ERRORS):
+        json.loads(text)
+        return False
+    with suppress(*PARSE_ERRORS):
+        return not isinstance(ast.literal_eval(text.strip()), int | float)
+    return False
+
+
+def cast_to_declared_type(value: Any, schema: Mapping[str, Any]) -> Any:
+    """Parse a string if the schema does not allow strings, such as "3" for an integer. Other values are unchanged."""
+    types = resolved(schema).types - {"null"}
+    return parse_argument(value, schema) if isinstance(value, str) and types and types <= _NON_STRING_TYPES else value
+
+
+def _xml_elements(text: str) -> list[tuple[str, str]]:
+    """Split ``<a>1</a><b>2</b>`` into names and contents; [] if the text has anything else."""
+    elements, text, start = [], text.strip(), 0
+    while opened := _XML_OPENING_TAG.match(text, start):
+        depth = 0
+        for tag in re.compile(rf"<(/?){re.escape(opened[1])}>").finditer(text, opened.start(1) - 1):
+            depth += -1 if tag[1] else 1
+            if not depth:
+                elements.append((opened[1], text[opened.end() : tag.start()]))
+                start = tag.end()
+                break
+        else:
+            return []
+    return elements if start == len(text) else []
 
 
 class InvalidSchemaError(ValueError):
     """A schema cannot be applied."""
 
 
-def fault_under(schema: Mapping[str, Any], value: Any, *, checks_formats: bool = False) -> str:
+def validation_fault(schema: Mapping[str, Any], value: Any, *, checks_formats: bool = False) -> str:
     """Describe a fault of a value; "" if it is valid. Raise InvalidSchemaError for a fault of the schema."""
     from jsonschema import Draft202012Validator
     from jsonschema.exceptions import best_match
@@ -257,11 +355,15 @@ def fault_under(schema: Mapping[str, Any], value: Any, *, checks_formats: bool =
 
 @cache
 def _linear_time_validator(draft: Any) -> Any:
-    """Extend a draft's validator with memoised references, and with regex searches that time out."""
+    """Extend a draft's validator, so that neither a schema nor a model's value can make the validation take hours.
+
+    Plain jsonschema checks a value once per path through the schema, which is exponential for a recursive union. Its
+    regex searches have no timeout, and it can compare all pairs of items for ``uniqueItems``.
+    """
     from jsonschema.validators import extend
 
-    keywords = dict(draft.VALIDATORS) | {"pattern": _pattern, "uniqueItems": _unique_items}
-    keywords["patternProperties"] = _pattern_properties
+    keywords = dict(draft.VALIDATORS) | {"pattern": _check_pattern, "uniqueItems": _check_unique_items}
+    keywords["patternProperties"] = _check_pattern_properties
     keywords["additionalProperties"] = _for_other_keys(keywords["additionalProperties"])
     keywords |= {name: _memoized(keywords[name]) for name in _REFERENCES if name in keywords}
     return extend(draft, {name: _unless_harmless(name, keyword) for name, keyword in keywords.items()})
@@ -285,20 +387,20 @@ def _memoized(follow: _Keyword) -> _Keyword:
 
 
 def _unless_harmless(name: str, keyword: _Keyword) -> _Keyword:
-    def check(validator: Any, limit: Any, value: Any, schema: Any) -> Iterable[Any]:
-        return () if _is_harmless(name, limit, value, schema) else keyword(validator, limit, value, schema)
+    def check(validator: Any, setting: Any, value: Any, schema: Any) -> Iterable[Any]:
+        return () if _is_harmless(name, setting, value, schema) else keyword(validator, setting, value, schema)
 
     return check
 
 
-def _is_harmless(name: str, limit: Any, value: Any, schema: Any) -> bool:
+def _is_harmless(name: str, setting: Any, value: Any, schema: Any) -> bool:
     """Whether a keyword could fail only from rounding, or from the way in which OpenAPI 3.0 writes schemas."""
     if value is None:
         return bool(schema.get("nullable"))
-    if name == "multipleOf" and isinstance(limit, float) and isinstance(value, int | float) and abs(value) < 1e100:
-        return math.isclose(value / limit, round(value / limit), rel_tol=1e-14)
-    if name in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(limit, bool):
-        return not limit or value != schema.get(name.removeprefix("exclusive").lower())
+    if name == "multipleOf" and isinstance(setting, float) and isinstance(value, int | float) and abs(value) < 1e100:
+        return math.isclose(value / setting, round(value / setting), rel_tol=1e-14)
+    if name in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(setting, bool):  # a flag on minimum or maximum
+        return not setting or value != schema.get(name.removeprefix("exclusive").lower())
     return False
 
 
@@ -312,12 +414,12 @@ def _matches(pattern: str, text: str) -> bool | None:
         return None
 
 
-def _pattern(validator: Any, pattern: Any, value: Any, schema: Any) -> Iterator[Any]:
+def _check_pattern(validator: Any, pattern: Any, value: Any, schema: Any) -> Iterator[Any]:
     if isinstance(value, str) and not (matches := _matches(pattern, value)):
         yield _mismatch(pattern, value, is_slow=matches is None)
 
 
-def _pattern_properties(validator: Any, schemas: Any, value: Any, schema: Any) -> Iterator[Any]:
+def _check_pattern_properties(validator: Any, schemas: Any, value: Any, schema: Any) -> Iterator[Any]:
     for pattern, key in product(schemas, value if isinstance(value, dict) else ()):
         if matches := _matches(pattern, key):
             yield from validator.descend(value[key], schemas[pattern], path=key, schema_path=pattern)
@@ -329,13 +431,13 @@ def _pattern_properties(validator: Any, schemas: Any, value: Any, schema: Any) -
 def _for_other_keys(keyword: _Keyword) -> _Keyword:
     """Hide ``patternProperties`` and the keys that match them from ``keyword``, whose ``re`` search has no timeout."""
 
-    def check(validator: Any, limit: Any, value: Any, schema: Any) -> Iterable[Any]:
+    def check(validator: Any, setting: Any, value: Any, schema: Any) -> Iterable[Any]:
         if isinstance(value, dict) and (patterns := schema.get("patternProperties")):
             value = {
                 key: item for key, item in value.items() if not any(_matches(pattern, key) for pattern in patterns)
             }
             schema = {name: part for name, part in schema.items() if name != "patternProperties"}
-        return keyword(validator, limit, value, schema)
+        return keyword(validator, setting, value, schema)
 
     return check
 
@@ -346,7 +448,7 @@ def _mismatch(pattern: str, text: str, *, is_slow: bool) -> Any:
     return ValidationError(f"{brief(text)} {'takes too long to' if is_slow else 'does not'} match {pattern!r}")
 
 
-def _unique_items(validator: Any, must_be_unique: Any, value: Any, schema: Any) -> Iterator[Any]:
+def _check_unique_items(validator: Any, must_be_unique: Any, value: Any, schema: Any) -> Iterator[Any]:
     from jsonschema.exceptions import ValidationError
 
     if must_be_unique and isinstance(value, list) and len({*map(_hashable, value)}) < len(value):
@@ -356,79 +458,6 @@ def _unique_items(validator: Any, must_be_unique: Any, value: Any, schema: Any) 
 def _hashable(value: Any) -> Hashable:
     if isinstance(value, dict):
         return frozenset((key, _hashable(item)) for key, item in value.items())
-    return (list, *map(_hashable, value)) if isinstance(value, list) else (isinstance(value, bool), value)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Convert an argument that a model wrote as text to the type that the tool's schema declares.
-
-_NON_STRING_TYPES = {*TYPE_NAMES.values()} - {"string"}
-READS_PYTHON = re.compile(r"name\(|<param name=")
-"""Detects the call formats whose parsers accept Python constants: pythonic and MiniCPM's.
-
-Apply the pattern to a rendered probe call, whose tool name ends with ``name``.
-"""
-_PARSE_ERRORS = (ValueError, SyntaxError, TypeError, RecursionError, MemoryError)
-_ELEMENT = re.compile(r"\s*<([\w.-]+)>")
-
-
-def typed(text: str, schema: Mapping[str, Any], _depth: int = 0) -> Any:
-    """Parse a text as JSON, a Python literal or nested XML elements. Keep the text if the schema requires a string."""
-    if cdata := re.fullmatch(r"(?s)\s*<!\[CDATA\[(.*)\]\]>\s*", text):
-        text = cdata[1]
-    schema = resolved(schema)
-    types = schema.types
-    if types == {"string"} or ("string" in types and is_only_python(text)):
-        return text
-    for parse in (json.loads, ast.literal_eval):
-        with suppress(*_PARSE_ERRORS):
-            value = json.loads(json.dumps(parse(text.strip())))
-            kind = None if isinstance(value, str) else TYPE_NAMES[type(value)]
-            return (
-                value if "string" not in types or kind in types or (kind == "integer" and "number" in types) else text
-            )
-    if types - {"null"} == {"integer"} and re.fullmatch(r"\s*-?\d{1,99}\s*", text):  # with leading zeros
-        return int(text)
-    if types - {"null"} in ({"array"}, {"object"}) and not text.strip():
-        return [] if "array" in types else {}
-    if types & {"array", "object"} and _depth < MAX_DEPTH and (elements := _elements(text)):
-        if "array" in types:
-            return [typed(inner, schema.at_index(i), _depth + 1) for i, (_, inner) in enumerate(elements)]
-        schema = schema.narrowed(dict(elements))
-        return {key: typed(inner, schema.at_key(key), _depth + 1) for key, inner in elements}
-    return text
-
-
-def is_only_python(text: str) -> bool:
-    """Whether a text is a Python literal but not JSON, such as ``None`` or ``['a']``, which parsers leave as a string.
-
-    Numbers, ``True`` and ``False`` do not count, because servers' parsers do read them.
-    """
-    with suppress(*_PARSE_ERRORS):
-        json.loads(text)
-        return False
-    with suppress(*_PARSE_ERRORS):
-        return not isinstance(ast.literal_eval(text.strip()), int | float)
-    return False
-
-
-def as_declared(value: Any, schema: Mapping[str, Any]) -> Any:
-    """Parse a string if the schema does not allow strings, such as "3" for an integer. Other values are unchanged."""
-    types = resolved(schema).types - {"null"}
-    return typed(value, schema) if isinstance(value, str) and types and types <= _NON_STRING_TYPES else value
-
-
-def _elements(text: str) -> list[tuple[str, str]]:
-    """Split ``<a>1</a><b>2</b>`` into names and contents; [] if the text has anything else."""
-    elements, text, start = [], text.strip(), 0
-    while opened := _ELEMENT.match(text, start):
-        depth = 0
-        for tag in re.compile(rf"<(/?){re.escape(opened[1])}>").finditer(text, opened.start(1) - 1):
-            depth += -1 if tag[1] else 1
-            if not depth:
-                elements.append((opened[1], text[opened.end() : tag.start()]))
-                start = tag.end()
-                break
-        else:
-            return []
-    return elements if start == len(text) else []
+    if isinstance(value, list):
+        return (list, *map(_hashable, value))
+    return isinstance(value, bool), value  # in JSON, true differs from 1

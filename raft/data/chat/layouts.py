@@ -1,32 +1,80 @@
-"""Render a conversation in each kind of template, and split its text into context and response segments."""
+"""Render a conversation as text, and split that text into context and the responses that have a loss.
+
+A *layout* does this for one value of ``--template``. The question "Hi" with the answer "Hello" becomes two *segments*::
+
+    layout                  context                                                   response
+    RawLayout               Hi                                                         Hello</s>
+    HumanAssistantLayout    ###Human: Hi\\n###Assistant:                                Hello</s>
+    ChatLayout              <|im_start|>user\\nHi<|im_end|>\\n<|im_start|>assistant\\n   Hello<|im_end|>
+
+The context is exactly the prompt that sampling uses, and the response is all that the model must write after it. That
+includes the *lead*: text that a chat template puts before the answer, such as a channel or empty thoughts.
+
+Many chat templates rewrite an answer once another turn follows, for example by dropping its thoughts. The model never
+writes that text, so a rewritten answer is context. Contents are *protected*: see ``raft.data.chat.tokenizing``.
+"""
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
-from itertools import product
+from itertools import pairwise, product
+from typing import NamedTuple
 
 from raft.core.errors import UserError
+from raft.data.chat.call_reading import PROBE_KEYS, CallSyntax
 from raft.data.chat.chat_renderer import num_before_user
 from raft.data.chat.markup import Markup, writes_tags
-from raft.data.chat.probes import PROBE, QUESTION, AnswerTurn
-from raft.data.chat.served_tools import as_plain_messages, in_served_order
-from raft.data.chat.thought_layout import with_opening
-from raft.data.chat.thoughts import THINK, with_thoughts
-from raft.data.chat.tokenizing import TextEncoder
-from raft.data.chat.tool_calls import schemas_of, uses_tools
-from raft.data.chat.tool_syntax import CallSyntax, in_markup
+from raft.data.chat.probes import END_OF_THOUGHTS, MARKER, PROBE, QUESTION, AnswerFormat, RenderAnswer, find_lead
+from raft.data.chat.thoughts import (
+    END_THINK,
+    THINK,
+    closing_of,
+    leading_thoughts,
+    open_thoughts,
+    opened_by,
+    opens_thoughts,
+    unopened_thoughts,
+    with_thoughts,
+)
+from raft.data.chat.tokenizing import TextEncoder, common_start
+from raft.data.chat.tool_calls import Call, schemas_of, split_calls, uses_tools, with_calls, with_tools
+from raft.data.chat.tool_formats import as_plain_messages, as_tagged_messages, in_served_order
 from raft.data.messages import PREFILL, Message, assistant
 
-MARKUP = {"system": "{}\n", "user": "###Human: {}\n", "assistant": "###Assistant:{}\n"}
-"""The turns of ``--template human_assistant``."""
+_HUMAN_ASSISTANT_TURNS = {"system": "{}\n", "user": "###Human: {}\n", "assistant": "###Assistant:{}\n"}
 GLUED = r"[^\s>\]][0-9A-Za-z\u00c0-\u0dff]"
 """Matches the last character of a raw prompt plus the first of its response, if they need a space between them.
 
 That is so if the prompt does not end with white space or markup, and the response's script separates words by spaces.
 """
+_NEAR_CHARS = 60  # the markup that ends a turn lies within this many characters after its content
+
+
+@dataclass(frozen=True)
+class Segment:
+    """Part of a conversation's text.
+
+    Attributes:
+        text: the rendered text, in which control tokens from message contents are escaped.
+        is_response: whether it has a loss.
+        message_index: the place of an assistant turn in its conversation; None for the text between such turns.
+    """
+
+    text: str
+    is_response: bool = False
+    message_index: int | None = field(default=None, compare=False)
+
+
+class _Answer(NamedTuple):
+    """One answer of a conversation: its rendered ``prompt``, and the ``text`` that the model writes after it."""
+
+    message_index: int
+    prompt: str
+    text: str
+    has_loss: bool
 
 
 class Layout(ABC):
@@ -44,9 +92,9 @@ class Layout(ABC):
         return TextEncoder(self.tokenizer, anchors=self.markup.rendering.anchors)
 
     @property
-    def answer(self) -> AnswerTurn:
+    def answer(self) -> AnswerFormat:
         """The format of an answer."""
-        return AnswerTurn()
+        return AnswerFormat()
 
     @property
     def eos(self) -> str:
@@ -76,12 +124,12 @@ class Layout(ABC):
         """Escape the control tokens in a content as plain text, except those that mark an assistant's calls."""
         return self.texts.protect(content)
 
-    def readable(self, messages: Sequence[Message]) -> Sequence[Message]:
-        """Write tools as plain messages, unless the template has a syntax for them."""
+    def with_plain_tools(self, messages: Sequence[Message]) -> Sequence[Message]:
+        """Rewrite tools, calls and results as plain messages, unless the template has a syntax for them."""
         if not uses_tools(messages) or self.call_syntax:
             return messages
         if writes_tags(self.markup):
-            return in_markup(messages)
+            return as_tagged_messages(messages)
         return as_plain_messages(messages, has_system=self._has_system)
 
     def space_before(self, messages: Sequence[Message], response: str) -> str:
@@ -89,24 +137,24 @@ class Layout(ABC):
         return ""
 
     def render_prompt(self, messages: Sequence[Message]) -> str:
-        """Render a prompt up to where the model answers, or continues the start of an answer."""
+        """Render a prompt up to where the model writes. That is after the *prefill*, a given start of the answer."""
         if not messages or not messages[-1].get(PREFILL):
-            return self._prompt(self.readable(messages))
+            return self._prompt(self.with_plain_tools(messages))
         last = dict(messages[-1])
         prefill = last.pop(PREFILL)
         without_prefill = [*messages[:-1], last]
         prompt = self.render_prompt(without_prefill)
-        return prompt + self._start_of_answer(without_prefill, prefill, prompt)
+        return prompt + self._prefill_text(without_prefill, prefill, prompt)
 
     @abstractmethod
     def _prompt(self, messages: Sequence[Message]) -> str:
-        """Render the output of :meth:`readable` up to where the model answers."""
+        """Render the output of :meth:`with_plain_tools` up to where the model answers."""
 
-    def _start_of_answer(self, messages: Sequence[Message], start: str, prompt: str) -> str:
+    def _prefill_text(self, messages: Sequence[Message], prefill: str, prompt: str) -> str:
         """Format the start of an answer as the model writes it after ``prompt``, the rendered ``messages``."""
-        return self.response_text(self.space_before(messages, start) + start, end="")
+        return self.response_text(self.space_before(messages, prefill) + prefill, end="")
 
-    def _text_of(self, message: Message) -> str:
+    def _message_text(self, message: Message) -> str:
         """Format a message of a prompt. An answer has its EOS, as in training, so that it can have a loss too."""
         if message["role"] == "assistant":
             return self.response_text(message["content"], end=self.end)
@@ -123,34 +171,49 @@ class Layout(ABC):
 
     def _plain_answer(self, messages: Sequence[Message], prompt: str) -> str:
         """Format the last message as an answer that directly follows ``prompt``, with its end."""
-        content = self.readable(messages)[-1]["content"]
+        content = self.with_plain_tools(messages)[-1]["content"]
         return self.response_text(self._after_prompt(prompt, content), end=self.end)
 
     def scored_text(self, messages: Sequence[Message], response: str, prompt: str, end: str) -> str:
         """Format a response for a reward model: as the policy writes it after ``prompt``, then ``end``."""
         answer = assistant(self.space_before(messages, response) + response)
-        return self.response_text(self.readable([*messages, answer])[-1]["content"], end=end)
+        return self.response_text(self.with_plain_tools([*messages, answer])[-1]["content"], end=end)
 
     def segments(
         self, messages: Sequence[Message], *, last_only: bool, no_loss: Collection[int], keeps_answers: bool = False
     ) -> list[Segment]:
         """Split a conversation into context and responses; see ``ConversationTemplate.segments``."""
         first_user = num_before_user(messages)
-        answers = [i for i, message in enumerate(messages) if message["role"] == "assistant" and i >= first_user]
+        indices = [i for i, message in enumerate(messages) if message["role"] == "assistant" and i >= first_user]
+        trained = [i for i in indices if i not in no_loss]
         if last_only:
-            answers = [i for i in answers if i not in no_loss][-1:]
-        if not answers:
+            indices = trained = trained[-1:]
+        if not indices:
             return []
         messages = list(messages)
-        for i in answers:
-            if i not in no_loss:
-                messages[i] = with_opening(messages[:i], messages[i], self.render_prompt)
+        for i in trained:
+            messages[i] = add_missing_think_tag(messages[:i], messages[i], self.render_prompt)
         if self.sorts_arguments(messages):
-            messages, schemas = list(messages), schemas_of(messages)
-            for i in answers:
-                if i not in no_loss:
-                    messages[i] = messages[i] | {"content": in_served_order(messages[i]["content"], schemas)}
-        return self._split(messages, answers, no_loss, keeps_answers=keeps_answers)
+            schemas = schemas_of(messages)
+            for i in trained:
+                messages[i] = messages[i] | {"content": in_served_order(messages[i]["content"], schemas)}
+        return self._split(messages, indices, no_loss, keeps_answers=keeps_answers)
+
+    def _split(
+        self, messages: Sequence[Message], indices: Sequence[int], no_loss: Collection[int], *, keeps_answers: bool
+    ) -> list[Segment]:
+        """Make two segments for the answer at each of these indices: the context before it, and the answer."""
+        segments: list[Segment] = []
+        rendered = ""
+        for i in indices:
+            prompt = self.render_prompt(messages[:i])
+            if not prompt.startswith(rendered):  # an earlier answer was rewritten, so only the last can be trained on
+                return self.segments(messages, last_only=True, no_loss=no_loss)
+            response = self._plain_answer(messages[: i + 1], prompt)
+            segments.append(Segment(prompt[len(rendered) :]))
+            segments.append(Segment(response, is_response=i not in no_loss, message_index=i))
+            rendered = prompt + response
+        return segments
 
     @cached_property
     def rewrites_answers(self) -> bool:
@@ -164,41 +227,78 @@ class Layout(ABC):
         return False
 
     def sorts_arguments(self, messages: Sequence[Message]) -> bool:
-        """Whether the calls of a conversation are trained in the order of arguments that llama-server allows."""
+        """Whether the calls of a conversation are trained with their arguments sorted by ``with_served_order``."""
         return uses_tools(messages) and (bool(self.call_syntax) or not writes_tags(self.markup))
-
-    def _split(
-        self, messages: Sequence[Message], answers: Sequence[int], no_loss: Collection[int], *, keeps_answers: bool
-    ) -> list[Segment]:
-        """Make two segments for each message index in ``answers``: the context before the answer, and the answer."""
-        segments: list[Segment] = []
-        rendered = ""
-        for i in answers:
-            prompt = self.render_prompt(messages[:i])
-            if not prompt.startswith(rendered):
-                # The template rewrites earlier turns, such as by dropping their reasoning. The earlier answers then
-                # have a different context than in sampling, so only the last answer can be trained on.
-                return self.segments(messages, last_only=True, no_loss=no_loss)
-            response = self._plain_answer(messages[: i + 1], prompt)
-            segments.append(Segment(prompt[len(rendered) :]))
-            segments.append(Segment(response, is_response=i not in no_loss, message_index=i))
-            rendered = prompt + response
-        return segments
 
     def ends_with_eos(self, content: str) -> bool:
         """Whether a content with its own markup ends with EOS."""
         return bool(self.eos) and content.rstrip().endswith(self.eos)
+
+    def between_turns(self, messages: Sequence[Message], replies: Sequence[Message], turn: str) -> str:
+        """Render the text between a turn of the model and its next turn, even if the template rewrites history.
+
+        Args:
+            messages: the conversation up to and including the turn.
+            replies: the results of its calls, or the user's next message.
+            turn: the text that the model wrote, or the end of that text.
+        """
+        try:
+            text = self._from_end_of_turn(_with_stub_answers(messages), replies)
+        except UserError:  # Llama's template allows one call in a turn, but any number of results
+            text = self._from_end_of_turn(_with_stub_answers(messages, max_calls=1), replies)
+        sampled_end = self._final_control_token(turn)
+        if not sampled_end:
+            return text
+        # The model has ended its turn itself, so the template's end token must not follow too.
+        ends = self.texts.control_tokens if self.has_end else [sampled_end]
+        return text.removeprefix(next((token for token in ends if text.startswith(token)), ""))
+
+    def _from_end_of_turn(self, messages: Sequence[Message], replies: Sequence[Message]) -> str:
+        """Render the end token of the last message, the replies, and the next generation prompt.
+
+        The last message is replaced by one that ends in ``MARKER``, which shows where it stops in the rendered text.
+        """
+        before = messages[:-1]
+        calls = [Call(call.name, {PROBE_KEYS[0]: MARKER}) for call in split_calls(messages[-1]["content"])[1]]
+        has_calls = bool(calls and uses_tools(messages) and self.call_syntax)
+        if has_calls:
+            content = with_calls("", calls)
+            rest_of_turn = self.markup.call_writer.write(before, content).rpartition(MARKER)[2]
+        else:
+            content, rest_of_turn = MARKER, self.end
+        end = self._final_control_token(rest_of_turn)
+        closing = rest_of_turn.removesuffix(end)  # what the model writes between MARKER and the end token
+
+        text = self.render_prompt([*before, assistant(content), *replies]).rpartition(MARKER)[2]
+        num_shared = len(common_start([text, closing]))
+        text, closing = text[num_shared:], closing[num_shared:]
+
+        # Some templates write more in an earlier turn than the model does, such as the IDs of its calls.
+        if has_calls and closing.strip() and closing in text[:_NEAR_CHARS]:
+            text = text.partition(closing)[2]
+        if end and end in text[:_NEAR_CHARS]:
+            before_end = text.partition(end)[0]
+            is_end_of_reply = any(reply["content"][:9] in before_end for reply in replies)
+            if not is_end_of_reply:
+                text = text.removeprefix(before_end)
+        elif has_calls and self.markup.after_end and end == self.eos:
+            text = end + text  # the model must write an EOS that the template lacks
+        return text
+
+    def _final_control_token(self, text: str) -> str:
+        """Return the control token with which a text ends, or ""."""
+        return next((token for token in self.texts.control_tokens if text.endswith(token)), "")
 
 
 class HumanAssistantLayout(Layout):
     """``###Human: ...`` and ``###Assistant: ...``, for models without a chat template."""
 
     @property
-    def answer(self) -> AnswerTurn:
-        return AnswerTurn(before=" ")
+    def answer(self) -> AnswerFormat:
+        return AnswerFormat(before=" ")
 
     def _prompt(self, messages: Sequence[Message]) -> str:
-        turns = [MARKUP[message["role"]].format(self._text_of(message)) for message in messages]
+        turns = [_HUMAN_ASSISTANT_TURNS[message["role"]].format(self._message_text(message)) for message in messages]
         return "".join(turns) + "###Assistant:"
 
 
@@ -209,7 +309,7 @@ class RawLayout(Layout):
         return content
 
     def _prompt(self, messages: Sequence[Message]) -> str:
-        return "".join(self._text_of(message) for message in messages)
+        return "".join(self._message_text(message) for message in messages)
 
     def space_before(self, messages: Sequence[Message], response: str) -> str:
         if messages and re.fullmatch(GLUED, messages[-1]["content"][-1:] + response[:1]):
@@ -225,14 +325,14 @@ class RawLayout(Layout):
 class PlainChatLayout(Layout):
     """The tokenizer's chat template for prompts, with each answer directly after its generation prompt.
 
-    ``raft.data.chat.chat_layout.ChatLayout`` adds what the template writes between the two.
+    :class:`ChatLayout` adds the lead. Only a reward model that was trained without leads uses this class directly.
     """
 
     def _text_encoder(self) -> TextEncoder:
         return self.markup.texts
 
     @property
-    def answer(self) -> AnswerTurn:
+    def answer(self) -> AnswerFormat:
         return self.markup.answer
 
     @property
@@ -256,7 +356,7 @@ class PlainChatLayout(Layout):
 
     def render(self, messages: Sequence[Message], *, add_generation_prompt: bool = False) -> str:
         """Render messages with the chat template; raise UserError if it rejects them."""
-        return self.markup.renderer.render(self.readable(messages), add_generation_prompt=add_generation_prompt)
+        return self.markup.renderer.render(self.with_plain_tools(messages), add_generation_prompt=add_generation_prompt)
 
     def _prompt(self, messages: Sequence[Message]) -> str:
         return self.markup.renderer.render(messages, add_generation_prompt=True) + self.answer.header
@@ -272,39 +372,220 @@ class PlainChatLayout(Layout):
         return content
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The parts of a conversation's text. Each is either context or a response, which has a loss.
+class ChatLayout(PlainChatLayout):
+    """The tokenizer's chat template, for prompts and for answers with their lead, thoughts and calls."""
+
+    def _split(
+        self, messages: Sequence[Message], indices: Sequence[int], no_loss: Collection[int], *, keeps_answers: bool
+    ) -> list[Segment]:
+        prompts = {i: self.render_prompt(messages[:i]) for i in indices}
+        answers = [
+            _Answer(i, prompt, self._turn(messages[: i + 1], prompt), has_loss=i not in no_loss)
+            for i, prompt in prompts.items()
+        ]
+        segments = self._split_last_prompt(messages, answers)
+
+        trained = {*indices} - {*no_loss}
+        unchanged = {segment.message_index for segment in segments}
+        if uses_tools(messages) and not unchanged >= {*indices}:  # the calls must be trained on
+            segments = self._split_as_sampled(messages, answers)
+        elif keeps_answers and not unchanged >= trained:
+            segments = self._split_as_sampled(messages, answers[indices.index(min(trained)) :])
+        elif len(answers) > 1 and not any(segment.is_response for segment in segments):
+            segments = self.segments(messages, last_only=True, no_loss=no_loss)
+
+        *earlier, last = segments
+        if last.text.endswith(self.end):
+            last = replace(last, text=last.text + self.markup.after_end)
+        return [*earlier, last]
+
+    def _split_last_prompt(self, messages: Sequence[Message], answers: Sequence[_Answer]) -> list[Segment]:
+        """Split the text of the last prompt and its answer into segments.
+
+        An earlier answer gets its own segment only if this text has it directly after its prompt. Otherwise the
+        template has rewritten the answer, which then stays context.
+        """
+        text = answers[-1].prompt + answers[-1].text
+        header = self.answer.header  # part of the response, because other programs leave it to the model
+        segments: list[Segment] = []
+        consumed_chars = 0
+        for answer in answers:
+            forms = self._forms_in_history(messages[: answer.message_index + 1], answer)
+            form = next((form for form in forms if text.startswith(answer.prompt + form)), None)
+            if form and len(answer.prompt) >= consumed_chars:
+                segments.append(Segment(answer.prompt[consumed_chars:].removesuffix(header)))
+                segments.append(Segment(header + form, answer.has_loss, answer.message_index))
+                consumed_chars = len(answer.prompt + form)
+        return segments
+
+    def _forms_in_history(self, messages: Sequence[Message], answer: _Answer) -> list[str]:
+        """List the texts that count as the unchanged last message once other turns follow, the most complete first.
+
+        A trained answer keeps its lead and its thoughts. With tools, an answer without thoughts may lose its lead,
+        because servers send it back that way.
+        """
+        forms = [answer.text]
+        if not answer.has_loss or (uses_tools(messages) and not leading_thoughts(messages[-1]["content"])[0]):
+            forms += [self._plain_answer(messages, answer.prompt), END_OF_THOUGHTS.split(answer.text)[-1].lstrip()]
+        if _ends_with_calls(messages):  # the model must learn to stop there
+            return forms
+        return forms + [form.removesuffix(self.end) for form in forms]
+
+    def _split_as_sampled(self, messages: Sequence[Message], answers: Sequence[_Answer]) -> list[Segment]:
+        """Append each turn to the text before it, as a sampled episode does, whatever the template would rewrite."""
+        contexts = [answers[0].prompt]
+        for answer, following in pairwise(answers):
+            end = answer.message_index + 1
+            contexts.append(self.between_turns(messages[:end], messages[end : following.message_index], answer.text))
+        segments = []
+        for context, answer in zip(contexts, answers, strict=True):
+            segments += [Segment(context), Segment(answer.text, answer.has_loss, answer.message_index)]
+        return segments
+
+    def scored_text(self, messages: Sequence[Message], response: str, prompt: str, end: str) -> str:
+        conversation = [*messages, assistant(response)]
+        try:
+            turn = self._turn(conversation, prompt)
+        except UserError:  # the template rejects the calls that a model has written, so they stay text
+            return self.response_text(response, end=end)
+        if _ends_with_calls(conversation) and not turn.endswith(self.end):
+            turn = turn.removesuffix(self.markup.call_writer.end_of_calls or "")
+        return turn.removesuffix(self.end) + end
+
+    def _prefill_text(self, messages: Sequence[Message], prefill: str, prompt: str) -> str:
+        messages = self.with_plain_tools(messages)
+        thoughts = self.markup.thoughts
+        is_within_thoughts = prefill.lstrip().startswith(THINK) and END_THINK not in prefill
+        if is_within_thoughts and thoughts and thoughts.opening:  # open them in the model's own markup
+            lead, has_marker, _ = self._answer_text(messages, with_thoughts(MARKER, "."), prompt).partition(MARKER)
+            prefilled_thoughts = self.protect(prefill.lstrip().removeprefix(THINK).lstrip("\n"), "assistant")
+            return lead + prefilled_thoughts if has_marker else prefilled_thoughts
+
+        text = self._answer_text(messages, prefill, prompt)
+        if THINK in prefill or END_THINK in prefill:
+            return text
+        if opened := opened_by(prompt + text[: -len(prefill)]):  # the answer must follow the thoughts
+            return f"{closing_of(opened)}\n{text}"
+        return text
+
+    def _turn(self, messages: Sequence[Message], prompt: str) -> str:
+        """Format the last message as the model writes it after ``prompt``, with its end token."""
+        prefill = messages[-2].get(PREFILL, "") if len(messages) > 1 else ""
+        messages = self.with_plain_tools(messages)
+        before, content = messages[:-1], messages[-1]["content"]
+        if _ends_with_calls(messages):
+            turn = self._turn_with_calls(before, content, prompt)
+            prefilled = turn[: turn.find(prefill) + len(prefill)]  # the prompt may have started the first call
+            return turn.removeprefix(prefilled) if prompt.endswith(prefilled) else turn
+        if prefill:  # the prompt has the lead already
+            return self.protect(content, "assistant") + self.end
+        return self._answer_text(before, content, prompt) + self.end
+
+    def _turn_with_calls(self, messages: Sequence[Message], content: str, prompt: str) -> str:
+        if not uses_tools(messages):
+            messages = with_tools(messages, [])
+        text = self.markup.call_writer.write(messages, content)
+        if self.markup.thoughts is None:
+            return text
+        thoughts = self.protect(leading_thoughts(content)[0], "assistant")
+        if opens_thoughts(text):  # some templates write thoughts only before calls
+            return text
+        return self.markup.thoughts.before_calls(thoughts, prompt) + text
+
+    def _answer_text(self, messages: Sequence[Message], content: str, prompt: str) -> str:
+        """Format all that the model writes after ``prompt``, the rendered ``messages``, except for the end token."""
+        cache: dict[str, str] = {}  # the methods below may render the same probe answer
+
+        def render(answer: Message) -> str:
+            key = repr(answer)
+            if key not in cache:
+                try:
+                    cache[key] = self.render([*messages, answer])
+                except UserError:  # some templates render only prompts
+                    cache[key] = prompt + PROBE
+            return cache[key]
+
+        text = self._convert_thoughts(render, content, prompt)
+        if text is None:
+            text = self._take_thoughts_from_template(render, content, prompt)
+        if text is None:
+            text = self._prepend_lead(render, content, prompt)
+        return text
+
+    def _convert_thoughts(self, render: RenderAnswer, content: str, prompt: str) -> str | None:
+        """Format an answer with its leading thoughts in the model's markup; None if it has none that need rewriting."""
+        thoughts, answer = leading_thoughts(content)
+        if not thoughts or self.markup.thoughts is None:
+            return None
+        before_answer = render(assistant(content.removesuffix(answer) + PROBE)).rpartition(PROBE)[0]
+        protected = self.protect(thoughts, "assistant")
+        lead = self.markup.thoughts.lead(protected, prompt, before_answer, find_lead(render, prompt))
+        return None if lead is None else lead + self._after_lead(answer)
+
+    def _take_thoughts_from_template(self, render: RenderAnswer, content: str, prompt: str) -> str | None:
+        """Let the template lay out the thoughts in a content; None if it drops them or repeats one of their tags."""
+        closing = END_OF_THOUGHTS.search(content)
+        if not closing:
+            return None
+        thoughts = self.protect(content[: closing.start()], "assistant").replace(THINK, "").strip()
+        answer = content[closing.end() :].lstrip()
+        before_answer = render(assistant(content.removesuffix(answer) + PROBE)).rpartition(PROBE)[0]
+        if not before_answer.startswith(prompt):
+            return None
+        lead = before_answer.removeprefix(prompt)
+        opens_twice = prompt.rstrip().endswith(THINK) and THINK in lead
+        if thoughts not in lead or opens_twice or lead.count(closing[0]) != 1:
+            return None
+        return lead + self._after_lead(answer)
+
+    def _prepend_lead(self, render: RenderAnswer, content: str, prompt: str) -> str:
+        """Put the lead before a content. Thoughts in the content replace the empty thoughts of a lead."""
+        lead = find_lead(render, prompt) or self._usual_lead(render, prompt)
+        has_thoughts = END_OF_THOUGHTS.search(content) or content.lstrip().startswith(THINK)
+        if not lead.strip() or (has_thoughts and END_OF_THOUGHTS.search(lead)):
+            return self.response_text(self._after_prompt(prompt, content), end="")
+        return lead + self._after_lead(content)
+
+    def _usual_lead(self, render: RenderAnswer, prompt: str) -> str:
+        """Return the lead of a first answer if ``find_lead`` fails, because the template rewrites an earlier turn."""
+        if self.markup.thoughts is None or render(assistant(PROBE)).startswith(prompt):
+            return ""
+        lead = self.markup.answer_marker
+        return "" if prompt.rstrip().endswith(lead.rstrip()) else lead
+
+    def _after_lead(self, answer: str) -> str:
+        """Format the text that follows a lead."""
+        return self.protect(self.answer.trimmed(answer), "assistant")
 
 
-@dataclass(frozen=True)
-class Segment:
-    """Part of a conversation's text.
+def _ends_with_calls(messages: Sequence[Message]) -> bool:
+    return uses_tools(messages) and bool(split_calls(messages[-1]["content"])[1])
 
-    Attributes:
-        text: the rendered text, in which control tokens from message contents are escaped.
-        is_response: whether it has a loss.
-        message_index: the place of an assistant turn in its conversation; None for the text between such turns.
+
+def _with_stub_answers(messages: Sequence[Message], max_calls: int | None = None) -> list[Message]:
+    """Reduce each answer to the names of its calls, so that a template never sees the rest of what a model wrote."""
+    stubs = []
+    for message in messages:
+        if message["role"] == "assistant":
+            calls = [Call(call.name, {PROBE_KEYS[0]: "."}) for call in split_calls(message["content"])[1][:max_calls]]
+            message = message | {"content": with_calls("", calls) or "."}
+        stubs.append(message)
+    return stubs
+
+
+def add_missing_think_tag(
+    before: Sequence[Message], answer: Message, render: Callable[[Sequence[Message]], str]
+) -> Message:
+    """Turn ``a</think>b`` into ``<think>a</think>b``, unless the prompt has opened these thoughts.
+
+    Args:
+        render: gives the prompt of the messages ``before`` the answer.
     """
-
-    text: str
-    is_response: bool = False
-    message_index: int | None = field(default=None, compare=False)
-
-
-@dataclass(frozen=True)
-class EncodedSegment:
-    """Token IDs of a segment; ``is_separate`` if the tokenizer would merge its start with the text before it."""
-
-    tokens: list[int]
-    is_response: bool
-    is_separate: bool = False
-
-
-def joined(segments: Iterable[EncodedSegment]) -> tuple[list[int], list[bool]]:
-    """Concatenate segments into the token IDs and loss mask of a row."""
-    tokens: list[int] = []
-    loss_mask: list[bool] = []
-    for segment in segments:
-        tokens += segment.tokens
-        loss_mask += [segment.is_response] * len(segment.tokens)
-    return tokens, loss_mask
+    if not before or before[-1].get(PREFILL) or not (split := unopened_thoughts(answer["content"])):
+        return answer
+    prompt, question = render(before), before[-1]["content"]
+    if prompt.endswith(question) and open_thoughts(question):  # a raw prompt
+        return answer
+    if (opened_by(prompt), split.tags[1]) == (THINK, END_THINK):  # a layout writes any other markup from these tags
+        return answer
+    return answer | {"content": with_thoughts(split.thoughts, (split.rest or "").lstrip())}

@@ -1,6 +1,10 @@
-"""Facts about a tokenizer's chat template: how it ends turns, and how it writes answers, thoughts and calls.
+"""Cached facts about a chat template's *markup*: the text and tokens that it puts around the contents of messages.
 
-``Markup`` caches these facts. The later sections use them to find added task tokens and the tokens that stop sampling.
+For example, with Qwen3's tokenizer, ``markup_of(tokenizer).end`` is ``"<|im_end|>"``, and ``.thinking_switch.name`` is
+``"enable_thinking"``. :class:`Markup` learns each fact by rendering a test conversation (``raft.data.chat.probes``).
+
+The markup decides at which tokens sampling stops (:func:`end_tokens`). It also tells the template's tokens from those
+that were added for a task (:func:`task_tokens`).
 """
 
 import re
@@ -14,38 +18,45 @@ from typing import Any, Literal
 
 from raft.core.errors import UserError, brief
 from raft.core.terminal import note
-from raft.data.chat import probes
-from raft.data.chat.call_writing import (
-    CallWriter,
-    find_call_tags,
-    find_end_of_calls,
-    find_result_header,
-    is_known_call_tag,
-)
-from raft.data.chat.chat_renderer import ChatRenderer
+from raft.data.chat.call_reading import CallSyntax
+from raft.data.chat.chat_renderer import CallWriter, ChatRenderer, is_known_call_tag
 from raft.data.chat.jinja_template import apply_template
-from raft.data.chat.probes import AnswerTurn
-from raft.data.chat.served_tools import TAGS, TOOL_FORM, without_preamble
+from raft.data.chat.probes import (
+    AnswerFormat,
+    ThinkingSwitch,
+    ThoughtFormat,
+    find_answer_format,
+    find_answer_marker,
+    find_call_end,
+    find_text_up_to_eos,
+    find_thinking_switch,
+    find_thought_format,
+    renders_first_message,
+    stands_within_turns,
+)
 from raft.data.chat.strict_calls import CallForm
-from raft.data.chat.thinking_switch import ThinkingSwitch, find_thinking_switch
-from raft.data.chat.thought_layout import ThoughtLayout, find_thought_layout
-from raft.data.chat.tokenizing import USUAL, Rendering, TextEncoder
-from raft.data.chat.tool_syntax import CallSyntax
+from raft.data.chat.tokenizing import DEFAULT_RENDERING, Rendering, TextEncoder, any_of
+from raft.data.chat.tool_formats import TAGS, TOOL_FORM, without_preamble
 from raft.data.rows import Row
 
-CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
 SystemMessages = Literal["rendered", "merged", "dropped"]
-_SETTINGS = ("chat_template", "bos_token", "eos_token", "pad_token", "split_special_tokens")
+
+STOP_STRINGS = "stop_strings"
+SYSTEM = "training_system_message"
+SAMPLING = (STOP_STRINGS, SYSTEM)
+"""Keys in tokenizer_config.json. In generation_config.json, ``stop_strings`` would break a plain ``generate()``."""
+CALL_ENDS = ("<|eom_id|>", "<|observation|>")  # of Llama and GLM, whose templates write them only before some results
+_TOKENIZER_ATTRIBUTES = ("chat_template", "bos_token", "eos_token", "pad_token", "split_special_tokens")
 """The attributes of a tokenizer that change its markup, and that code may set after loading."""
 
 
-def markup_of(tokenizer: Any, rendering: Rendering = USUAL, time: datetime | None = None) -> Markup:
+def markup_of(tokenizer: Any, rendering: Rendering = DEFAULT_RENDERING, time: datetime | None = None) -> Markup:
     """Return the markup that a tokenizer has now. All callers share it until the tokenizer's template or tokens change.
 
     Args:
         time: seen by the chat template; None: the run's time.
     """
-    settings = tuple(str(getattr(tokenizer, name, None)) for name in _SETTINGS)
+    settings = tuple(str(getattr(tokenizer, name, None)) for name in _TOKENIZER_ATTRIBUTES)
     num_tokens = len(tokenizer) if isinstance(tokenizer, Sized) else None
     return _shared_markup(tokenizer, rendering, time, state=(settings, num_tokens))
 
@@ -67,28 +78,23 @@ class Markup:
         self._source = str(without_preamble(saved))
         self._has_preamble = self._source != str(saved)
 
-    # ---------------------------------------------------------------- an answer
-
     @cached_property
-    def answer_turn(self) -> AnswerTurn | None:
+    def probed_answer(self) -> AnswerFormat | None:
         """The format of an answer; None if there is no template, or if it rejects a plain question and answer."""
-        if not self._source:
-            return None
-        return probes.find_answer_turn(self.tokenizer)
+        return find_answer_format(self.tokenizer) if self._source else None
 
     @cached_property
-    def answer(self) -> AnswerTurn:
+    def answer(self) -> AnswerFormat:
         """The format of an answer, or one that adds nothing if the template has none."""
-        return self.answer_turn or AnswerTurn()
+        return self.probed_answer or AnswerFormat()
 
     @cached_property
     def answer_marker(self) -> str:
-        """The markup before a sampled answer, such as its channel. Thoughts in tags stay part of the answer's text."""
-        if self.answer_turn is None:
-            return ""
-        return probes.find_answer_marker(self.tokenizer, self.answer.header)
+        """The markup that a model samples before its answer, such as ``<|channel|>final<|message|>``; often "".
 
-    # ---------------------------------------------------------------- the end of a turn
+        Thoughts in tags do not count, because they stay part of the response's text.
+        """
+        return find_answer_marker(self.tokenizer, self.answer.header) if self.probed_answer else ""
 
     @cached_property
     def end(self) -> str:
@@ -99,9 +105,9 @@ class Markup:
 
     @cached_property
     def response_end(self) -> int | None:
-        """The token after an answer, if it ends the response. Some templates also write it after the thoughts."""
+        """The token after an answer; None if sampling cannot stop there, because the token also ends thoughts."""
         token = self.answer.end
-        if token is not None and probes.stands_within_turns(self.tokenizer, token):
+        if token is not None and stands_within_turns(self.tokenizer, token):
             return None
         return token
 
@@ -111,17 +117,17 @@ class Markup:
         token = self.answer.end
         if token is None or token in (self.response_end, self.tokenizer.eos_token_id):
             return ""
-        return probes.find_text_up_to_eos(self.tokenizer, token)
+        return find_text_up_to_eos(self.tokenizer, token)
 
     @cached_property
     def call_ends(self) -> tuple[int, ...]:
-        """The further tokens that end a response with calls."""
+        """The tokens, other than :attr:`end`, that end a response with calls."""
         tokens = []
         if "tool_calls" in self._source:
-            tokens.append(probes.find_call_end(self.tokenizer, self.answer.end))
+            tokens.append(find_call_end(self.tokenizer, self.answer.end))
         tokens += [self.tokenizer.get_added_vocab().get(text) for text in CALL_ENDS if text in self._source]
         if self.answer.end is None and self._has_call_tokens:
-            tokens.append(find_result_header(self._probing_writer))
+            tokens.append(self._probing_writer.find_result_header())
         return tuple(dict.fromkeys(token for token in tokens if token is not None))
 
     @cached_property
@@ -130,12 +136,10 @@ class Markup:
         tokens = (self.tokenizer.eos_token_id, self.response_end, *self.call_ends)
         return [self.tokenizer.decode([token]) for token in tokens if token is not None]
 
-    # ---------------------------------------------------------------- messages
-
     @cached_property
     def system_messages(self) -> SystemMessages:
         """The template's handling of a system message. One that it rejects is merged into the first user message."""
-        is_rendered = probes.renders_first_message(self.tokenizer, "system")
+        is_rendered = renders_first_message(self.tokenizer, "system")
         if is_rendered is None:
             return "merged"
         return "rendered" if is_rendered else "dropped"
@@ -143,14 +147,14 @@ class Markup:
     @cached_property
     def renders_greetings(self) -> bool:
         """Whether the template writes an assistant's message before the first user message."""
-        return bool(probes.renders_first_message(self.tokenizer, "assistant"))
+        return bool(renders_first_message(self.tokenizer, "assistant"))
 
     @cached_property
-    def thoughts(self) -> ThoughtLayout | None:
+    def thoughts(self) -> ThoughtFormat | None:
         """The markup of thoughts; None if thoughts in data are ordinary text."""
         if not self.rendering.has_own_thoughts:
             return None
-        return find_thought_layout(self.tokenizer)
+        return find_thought_format(self.tokenizer)
 
     @cached_property
     def thinking_switch(self) -> ThinkingSwitch | None:
@@ -166,11 +170,12 @@ class Markup:
         tags = set(filter(is_known_call_tag, self.texts.control_tokens))
         if self._has_call_tokens:
             with suppress(UserError):  # the template rejects a chat of several turns
-                tags |= find_call_tags(self._probing_writer)
+                tags |= self._probing_writer.find_call_tags()
         return replace(self._probing_renderer, call_tags=frozenset(tag for tag in tags if tag not in self.stops))
 
     @cached_property
     def _probing_renderer(self) -> ChatRenderer:
+        """The renderer without ``call_tags``, for the probes that find those tags."""
         asks_for_tags = "<tool_call>" in self._source and "tool_calls" not in self._source  # as SmolLM3's does
         return ChatRenderer(
             self.tokenizer,
@@ -182,12 +187,10 @@ class Markup:
             serves_tools=self.rendering.serves_calls,
         )
 
-    # ---------------------------------------------------------------- calls
-
     @cached_property
     def call_writer(self) -> CallWriter:
         """The writer of turns with calls."""
-        end_of_calls = find_end_of_calls(self._probing_writer, self.stops) if self._has_call_tokens else None
+        end_of_calls = self._probing_writer.find_end_of_calls(self.stops) if self._has_call_tokens else None
         return replace(
             self._probing_writer,
             renderer=self.renderer,
@@ -198,10 +201,11 @@ class Markup:
     @cached_property
     def _probing_writer(self) -> CallWriter:
         """A minimal writer for the probes whose results :attr:`call_writer` needs."""
-        return CallWriter(self._probing_renderer, self.answer, self.end, self.rendering.has_own_thoughts)
+        return CallWriter(self._probing_renderer, self.answer, self.end.strip(), self.rendering.has_own_thoughts)
 
     @cached_property
     def _has_call_tokens(self) -> bool:
+        """Whether the template has its own syntax of calls, whose tokens an answer keeps."""
         with suppress(Exception):  # a template that fails on tools in any way must still render plain chats
             return self.rendering.has_call_tokens and "tool" in self._source and self.call_syntax is not None
         return False
@@ -209,7 +213,7 @@ class Markup:
     @cached_property
     def call_syntax(self) -> CallSyntax | None:
         """The syntax of calls; None unless the template renders tools, calls and results."""
-        if self._has_preamble:  # a trained model must get the tokens that its base got
+        if self._has_preamble:  # the export added the tool support (see tool_formats), and training must not change
             return None
         return self._probing_writer.find_syntax()
 
@@ -223,8 +227,6 @@ class Markup:
     def writes_several_calls(self) -> bool:
         """Whether the template writes every call of a turn."""
         return self.call_writer.writes_second_call()
-
-    # ---------------------------------------------------------------- control tokens
 
     @cached_property
     def texts(self) -> TextEncoder:
@@ -240,68 +242,13 @@ class Markup:
     def _special_tokens(self) -> re.Pattern[str]:
         texts = [token.content for token in self.tokenizer.added_tokens_decoder.values() if token.special]
         longest_first = sorted(texts, key=len, reverse=True)
-        return re.compile("|".join(map(re.escape, longest_first)) or "(?!)")
+        return re.compile(any_of(longest_first))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Distinguish the tokens that were added to a tokenizer for a task from the chat template's control tokens.
-
-_PROBE_ROLE_SEQUENCES = ("user assistant user", "system user", "user assistant tool")
-
-
-def own_tokens(tokenizer: Any, named: Collection[str] = ()) -> dict[str, int]:
-    """Find the tokens beyond the trained vocabulary, and the ``named`` ones, except for markup. Returns their IDs."""
-    vocab_size, added = tokenizer.vocab_size, tokenizer.get_added_vocab()
-    candidates = {
-        text: token for text, token in added.items() if (token >= vocab_size and text.strip()) or text in named
-    }
-    if not candidates:
-        return {}
-    special_tokens = [text for text in tokenizer.special_tokens_map.values() if isinstance(text, str)]
-    markup_text = "\n".join([*special_tokens, *CALL_ENDS, *_written_by_template(tokenizer)])
-    return {
-        text: token for text, token in candidates.items() if text not in markup_text and not is_known_call_tag(text)
-    }
-
-
-def _written_by_template(tokenizer: Any) -> Iterator[str]:
-    """Yield the template's source and sample outputs, because a template may build a token from a role's name."""
-    if tokenizer.chat_template:
-        yield str(tokenizer.chat_template)
-        for chat in _PROBE_ROLE_SEQUENCES:
-            with suppress(Exception):  # a template may reject a role in any way
-                messages = [{"role": role, "content": "."} for role in chat.split()]
-                yield apply_template(tokenizer, messages, add_generation_prompt=True)
-
-
-def spelled_in(rows: Iterable[Row], tokens: Collection[str], named: Collection[str] = ()) -> set[str]:
-    """Find the ``tokens`` that occur in any response, or in at least 10% of the prompts.
-
-    Rarer tokens in prompts are taken to be quotations, unless they are ``named``.
-    """
-    pattern = re.compile("|".join(map(re.escape, sorted(tokens, key=len, reverse=True))))
-    in_responses, in_prompts, num_rows = set[str](), Counter[str](), 0
-    for row in rows if tokens else ():
-        turns = [turn for turns in (row.messages, *row.branches) for turn in turns]
-        answers = [turn["content"] for turn in turns if turn["role"] == "assistant"]
-        in_responses.update(pattern.findall("\n".join([*answers, row.chosen or "", row.rejected or ""])))
-        in_prompts.update(
-            {*pattern.findall("\n".join(turn["content"] for turn in turns if turn["role"] != "assistant"))}
-        )
-        num_rows += 1
-    used = in_responses | {text for text, count in in_prompts.items() if 10 * count >= num_rows or text in named}
-    if rare := sorted(in_prompts.keys() - used):
-        note(f"rare special tokens in prompts stay text, unless raft sft --add_tokens names them: {' '.join(rare[:5])}")
-    return used
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The end of a model's turn: the tokens and the stop strings at which sampling stops.
-
-STOP_STRINGS = "stop_strings"
-SYSTEM = "training_system_message"
-SAMPLING = (STOP_STRINGS, SYSTEM)
-"""Keys in tokenizer_config.json. In generation_config.json, ``stop_strings`` would break a plain ``generate()``."""
+def writes_tags(markup: Markup) -> bool:
+    """Whether a template without tool support gets calls as ``<calc>2 * 3</calc>``, and not in the format of Hermes."""
+    form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
+    return form == TAGS or not markup.rendering.serves_calls
 
 
 def end_tokens(tokenizer: Any, model: Any = None, stop: Sequence[str] = ()) -> list[int]:
@@ -344,11 +291,51 @@ def record_sampling(tokenizer: Any, stop: Sequence[str] = (), system: str | None
     tokenizer.init_kwargs = settings
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Choose between the Hermes format, which servers parse, and the ``<name>...</name>`` tags of some stored models.
+def task_tokens(tokenizer: Any, named: Collection[str] = ()) -> dict[str, int]:
+    """Find the tokens that were added for a task, such as ``<plan>``, and return their IDs.
+
+    These are the added tokens beyond the trained vocabulary, and the ``named`` ones, except for the template's markup.
+    """
+    vocab_size, added = tokenizer.vocab_size, tokenizer.get_added_vocab()
+    candidates = {
+        text: token for text, token in added.items() if (token >= vocab_size and text.strip()) or text in named
+    }
+    if not candidates:
+        return {}
+    special_tokens = [text for text in tokenizer.special_tokens_map.values() if isinstance(text, str)]
+    markup_text = "\n".join([*special_tokens, *CALL_ENDS, *_written_by_template(tokenizer)])
+    return {
+        text: token for text, token in candidates.items() if text not in markup_text and not is_known_call_tag(text)
+    }
 
 
-def writes_tags(markup: Markup) -> bool:
-    """Whether calls are written as tags if the template lacks tools. The tokenizer config or ``Rendering`` decides."""
-    form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
-    return form == TAGS or not markup.rendering.serves_calls
+def _written_by_template(tokenizer: Any) -> Iterator[str]:
+    """Yield the template's source and sample outputs, because a template may build a token from a role's name."""
+    if tokenizer.chat_template:
+        yield str(tokenizer.chat_template)
+        for roles in ("user assistant user", "system user", "user assistant tool"):
+            with suppress(Exception):  # a template may reject a role in any way
+                messages = [{"role": role, "content": "."} for role in roles.split()]
+                yield apply_template(tokenizer, messages, add_generation_prompt=True)
+
+
+def tokens_used_in(rows: Iterable[Row], tokens: Collection[str], named: Collection[str] = ()) -> set[str]:
+    """Find the ``tokens`` that occur in any response, or in at least 10% of the prompts.
+
+    Rarer tokens in prompts are taken to be quotations, unless they are ``named``.
+    """
+    if not tokens:
+        return set()
+    pattern = re.compile(any_of(sorted(tokens, key=len, reverse=True)))
+    in_responses, prompt_counts, num_rows = set[str](), Counter[str](), 0
+    for row in rows:
+        turns = [turn for turns in (row.messages, *row.branches) for turn in turns]
+        answers = [turn["content"] for turn in turns if turn["role"] == "assistant"]
+        prompt = "\n".join(turn["content"] for turn in turns if turn["role"] != "assistant")
+        in_responses.update(pattern.findall("\n".join([*answers, row.chosen or "", row.rejected or ""])))
+        prompt_counts.update(set(pattern.findall(prompt)))
+        num_rows += 1
+    used = in_responses | {text for text, count in prompt_counts.items() if 10 * count >= num_rows or text in named}
+    if rare := sorted(prompt_counts.keys() - used):
+        note(f"rare special tokens in prompts stay text, unless raft sft --add_tokens names them: {' '.join(rare[:5])}")
+    return used

@@ -1,32 +1,66 @@
-"""Find out how a chat template writes an answer, by rendering small conversations and looking at the text.
+"""Find out how a chat template writes an answer and its thoughts, by rendering test conversations.
 
-Probes cache nothing. Read their results from ``raft.data.chat.markup.Markup``, which runs each of them once.
+A *probe* is such a conversation, whose answer is a word that no template contains. With Qwen3's template::
+
+    <|im_start|>user\\nHi<|im_end|>\\n<|im_start|>assistant\\n<think>\\n\\n</think>\\n\\nXylophone<|im_end|>\\n
+
+The text around that word shows the template's markup. The *generation prompt*, after which a model starts to write,
+ends with ``assistant\\n``. The token ``<|im_end|>`` ends the answer. The text between the generation prompt and the
+answer is the *lead*. Here it is empty thoughts, and for gpt-oss it is ``<|channel|>final<|message|>``.
+
+This module caches nothing. Read its results from ``raft.data.chat.markup.Markup``, which runs each probe once.
 """
 
+import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from raft.data.chat.jinja_template import apply_template
-from raft.data.chat.thoughts import REASONING_KEYS
+from raft.data.chat.call_reading import PROBE_KEYS, PROBE_NAME, PROBE_TOOL
+from raft.data.chat.jinja_template import SETTINGS_KEY, apply_template, settings_of
+from raft.data.chat.thoughts import (
+    MARKUPS,
+    REASONING_KEYS,
+    THINK,
+    closing_of,
+    leading_thoughts,
+    opened_by,
+    split_thoughts,
+)
 from raft.data.chat.tool_calls import Call, with_calls, with_tools
-from raft.data.chat.tool_syntax import KEYS, NAME, PROBED
 from raft.data.messages import Message, assistant, user
 
-PROBE = "Xylophone"
-"""Text that no template contains."""
-END_OF_THOUGHTS = re.compile(r"</[\w:]*think>")
+PROBE, MARKER = "Xylophone", "ZQ9spot"
+"""Two texts that no template contains, and that can therefore be found in its output."""
 QUESTION = [user("Hi")]
-QUESTION_WITH_TOOLS = with_tools(QUESTION, [PROBED])
-_CALL = Call(NAME, {KEYS[0]: PROBE})
+QUESTION_WITH_TOOLS = with_tools(QUESTION, [PROBE_TOOL])
+END_OF_THOUGHTS = re.compile(r"</[\w:]*think>")  # </think>, or a variant such as </seed:think>
 _MAX_TOKENS_AFTER_CALL = 39  # more tokens are instructions that the template appends to every conversation
+_THINKING_SETTINGS: tuple[tuple[str, Any, Any], ...] = (  # the setting, and its values for on and for off
+    ("enable_thinking", True, False),  # Qwen3, SmolLM3, GLM, Gemma 4, Nemotron
+    ("thinking", True, False),  # DeepSeek, Granite 3.3, Kimi
+    ("thinking_mode", "enabled", "disabled"),  # MiniMax
+    ("thinking_budget", -1, 0),  # Seed
+    ("disable_reasoning", False, True),  # Muse
+    ("reasoning_effort", "high", "no_think"),  # Hunyuan
+    ("reasoning_effort", "high", "none"),  # Command, Inkling
+    ("reasoning_effort", "high", "minimal"),  # Solar
+)
+
+RenderAnswer = Callable[[Message], str]
+"""A function that takes an answer, and renders one fixed conversation that ends with that answer."""
+
+
+def probe_calls(*values: str) -> str:
+    """Return the content of an answer that calls the probe tool once for each of these values."""
+    return with_calls("", [Call(PROBE_NAME, {PROBE_KEYS[0]: value}) for value in values])
 
 
 @dataclass(frozen=True)
-class AnswerTurn:
-    """The format of an answer in a chat template.
+class AnswerFormat:
+    """The text and the token that a chat template puts directly around an answer.
 
     Attributes:
         end: special token that closes the answer, or None.
@@ -52,7 +86,7 @@ class AnswerTurn:
         return content
 
 
-def find_answer_turn(tokenizer: Any) -> AnswerTurn | None:
+def find_answer_format(tokenizer: Any) -> AnswerFormat | None:
     """Find the format of an answer; None if the template rejects a plain question and answer."""
     from jinja2.exceptions import TemplateError
 
@@ -70,7 +104,7 @@ def find_answer_turn(tokenizer: Any) -> AnswerTurn | None:
         end = tokens_after[0]
         space_after = after.removesuffix(after.lstrip())
 
-    # Any other text between a generation prompt and the answer is for the model to write: see lead_of.
+    # Any other text between a generation prompt and the answer is for the model to write: see find_lead.
     space_before, header = "", ""
     if before.startswith(prompt):
         between = before.removeprefix(prompt)
@@ -79,7 +113,7 @@ def find_answer_turn(tokenizer: Any) -> AnswerTurn | None:
         elif not has_generation_prompt:
             header = between
 
-    return AnswerTurn(
+    return AnswerFormat(
         end=end,
         before=space_before,
         after=space_after,
@@ -106,9 +140,8 @@ def renders_first_message(tokenizer: Any, role: str) -> bool | None:
 
 def stands_within_turns(tokenizer: Any, token: int) -> bool:
     """Whether the template also writes a token inside a turn: after its thoughts, or before its calls."""
-    with_thoughts = assistant(PROBE) | dict.fromkeys(REASONING_KEYS, "Hm")
-    with_call = assistant(with_calls("", [_CALL]))
-    for question, answer in ((QUESTION, with_thoughts), (QUESTION_WITH_TOOLS, with_call)):
+    thinking_answer = assistant(PROBE) | dict.fromkeys(REASONING_KEYS, "Hm")
+    for question, answer in ((QUESTION, thinking_answer), (QUESTION_WITH_TOOLS, assistant(probe_calls(PROBE)))):
         with suppress(Exception):  # templates raise anything for what they do not support
             prompt = apply_template(tokenizer, question, add_generation_prompt=True)
             before = apply_template(tokenizer, [*question, answer]).rpartition(PROBE)[0]
@@ -130,9 +163,9 @@ def find_text_up_to_eos(tokenizer: Any, turn_end: int) -> str:
 def find_call_end(tokenizer: Any, turn_end: int | None) -> int | None:
     """Find the special token that ends a turn with calls instead of ``turn_end``, such as gpt-oss's <|call|>."""
     endings = []  # the tokens after the argument of the first call, in a turn with one call and in one with two
-    for calls in ([_CALL], [_CALL, _CALL]):
+    for content in (probe_calls(PROBE), probe_calls(PROBE, PROBE)):
         with suppress(Exception):  # templates raise anything for what they do not support
-            text = apply_template(tokenizer, [*QUESTION_WITH_TOOLS, assistant(with_calls("", calls))])
+            text = apply_template(tokenizer, [*QUESTION_WITH_TOOLS, assistant(content)])
             endings.append(tokenizer(text.partition(PROBE)[2].rstrip(), add_special_tokens=False).input_ids)
     if not endings or not 0 < len(endings[0]) <= _MAX_TOKENS_AFTER_CALL:
         return None
@@ -150,19 +183,13 @@ def find_call_end(tokenizer: Any, turn_end: int | None) -> int | None:
 
 def find_answer_marker(tokenizer: Any, header: str) -> str:
     """Find the lead of a first answer, unless it is only white space or has the tags of thoughts."""
-
-    def render(answer: Message) -> str:
-        return apply_template(tokenizer, [*QUESTION, answer])
-
     prompt = apply_template(tokenizer, QUESTION, add_generation_prompt=True) + header
-    lead = lead_of(render, prompt)
-    if END_OF_THOUGHTS.search(lead):
-        return ""
-    return lead.lstrip()
+    lead = find_lead(lambda answer: apply_template(tokenizer, [*QUESTION, answer]), prompt)
+    return "" if END_OF_THOUGHTS.search(lead) else lead.lstrip()
 
 
-def lead_of(render: Callable[[Message], str], prompt: str) -> str:
-    """Find the *lead*: what a model writes between the generation prompt and an answer without thoughts.
+def find_lead(render: RenderAnswer, prompt: str) -> str:
+    """Find the text that a model writes between ``prompt`` and an answer without thoughts.
 
     That is a channel, empty thoughts, or the end of thoughts that the prompt opens.
 
@@ -174,10 +201,11 @@ def lead_of(render: Callable[[Message], str], prompt: str) -> str:
         return before.removeprefix(prompt)
 
     # The template drops part of its generation prompt from a finished turn. With thoughts, it may keep that part.
-    with_thoughts = render(assistant(PROBE) | {"reasoning_content": PROBE}).rpartition(PROBE)[0]
-    if with_thoughts.startswith(prompt + PROBE):
-        return with_thoughts.removeprefix(prompt + PROBE)
+    after_thinking = render(assistant(PROBE) | {"reasoning_content": PROBE}).rpartition(PROBE)[0]
+    if after_thinking.startswith(prompt + PROBE):
+        return after_thinking.removeprefix(prompt + PROBE)
 
+    # The prompt ends with <think>, so the lead must close the thoughts.
     if opened := re.search(r"<([\w:]*think)>(\s*)\Z", prompt[-40:]):
         tag, space = opened.groups()
         return f"{space}</{tag}>{space}{space}"
@@ -194,3 +222,144 @@ def lead_of(render: Callable[[Message], str], prompt: str) -> str:
     if opened := re.search(r"<\|START_(\w+)\|>\Z", prompt[-40:]):
         return "" if opened[0] == answer_start[0] else f"<|END_{opened[1]}|>{answer_start[0]}"
     return answer_start[0]
+
+
+@dataclass(frozen=True)
+class ThoughtFormat:
+    """The way in which one model writes thoughts. Its methods convert the toolkit's ``<think>`` tags to that markup.
+
+    Attributes:
+        opening: the text that opens thoughts, such as ``[THINK]``; "" if it is ``<think>`` or unknown.
+        has_field: whether the chat template renders thoughts from a message field such as ``reasoning_content``.
+    """
+
+    opening: str
+    has_field: bool
+
+    @property
+    def _stays_in_content(self) -> bool:
+        """Whether thoughts stay in the content of a message, between ``<think>`` tags."""
+        return not (self.has_field or self.opening)
+
+    def in_fields(self, message: Message) -> Message:
+        """Move the thoughts of an answer into the fields that templates read, unless the model writes them as text."""
+        if message["role"] != "assistant" or self._stays_in_content:
+            return message
+        thoughts, answer = leading_thoughts(message["content"])
+        if not thoughts:
+            return message
+        has_text_and_calls = "<tool_call>" in answer and not answer.startswith("<tool_call>")
+        if has_text_and_calls and "<|channel|>" in self.opening:
+            # gpt-oss's template refuses thoughts next to such a text, and writes the text as thoughts.
+            return message | {"content": f"{thoughts}\n{answer}"}
+        return message | {"content": answer} | dict.fromkeys(REASONING_KEYS, thoughts)
+
+    def lead(self, thoughts: str, prompt: str, before_answer: str, plain_lead: str) -> str | None:
+        """Return the text between ``prompt`` and an answer with thoughts; None if the content needs no rewriting.
+
+        Args:
+            before_answer: the template's text of the conversation with these thoughts, up to the answer.
+            plain_lead: the lead of an answer without thoughts.
+        """
+        if not self._stays_in_content:
+            after_prompt = before_answer[len(prompt) :]
+            if before_answer.startswith(prompt) and thoughts.strip() in after_prompt:
+                return after_prompt
+            if opened := opened_by(prompt):
+                space = prompt[len(prompt.rstrip()) :]
+                return f"{thoughts}{space}{closing_of(opened)}{space}"
+        if _is_thinking_off(prompt):
+            return plain_lead
+        if not self.opening:
+            return None
+        after_opening = before_answer.rpartition(self.opening)[2]  # the template has rewritten an earlier turn
+        if self.has_field and thoughts.strip() in after_opening:
+            return self.opening + after_opening
+        return self._in_markup(thoughts) + plain_lead
+
+    def before_calls(self, thoughts: str, prompt: str) -> str:
+        """Return the thoughts of a turn with calls in the model's markup, unless the template writes them."""
+        if not thoughts or not self.opening or self.has_field or _is_thinking_off(prompt):
+            return ""
+        return self._in_markup(thoughts).removeprefix(opened_by(prompt))
+
+    def _in_markup(self, thoughts: str) -> str:
+        space = "\n" if self.opening.endswith("thought") else ""  # Gemma's opening ends with a word
+        return f"{self.opening}{space}{thoughts}{space}{closing_of(self.opening)}"
+
+
+def find_thought_format(tokenizer: Any) -> ThoughtFormat:
+    """Find the markup of thoughts in a tokenizer's chat template and added tokens."""
+    try:
+        answer = assistant(PROBE) | dict.fromkeys(REASONING_KEYS, MARKER)
+        has_field = MARKER in apply_template(tokenizer, [*QUESTION, answer])
+    except Exception:  # templates raise anything for what they do not support
+        has_field = False
+    return ThoughtFormat(_find_opening(tokenizer), has_field)
+
+
+def _find_opening(tokenizer: Any) -> str:
+    template = str(tokenizer.chat_template)
+    if THINK in template:
+        return ""
+    template_and_tokens = template + " ".join(tokenizer.get_added_vocab())
+    if tag := re.search(r"<\w+:think>|<think:\w+>", template_and_tokens):
+        return tag[0]
+    for opening, closing in MARKUPS.items():
+        if opening in template_and_tokens and closing in template_and_tokens:
+            return opening
+    return ""
+
+
+def _is_thinking_off(prompt: str) -> bool:
+    """Whether a prompt ends with thoughts that are already closed."""
+    closed = split_thoughts(prompt[-24:])
+    return closed is not None and closed.rest is not None and not closed.rest.strip()
+
+
+@dataclass(frozen=True)
+class ThinkingSwitch:
+    """A template's setting for thinking: its name, and its values for on and for off."""
+
+    name: str
+    on: Any
+    off: Any
+    is_on_by_default: bool
+
+    def is_set_by(self, messages: Sequence[Message]) -> bool:
+        """Whether a conversation has its own value for the setting."""
+        return self.name in settings_of(messages)
+
+    def is_on(self, messages: Sequence[Message]) -> bool:
+        """Whether the template lets the model think in this conversation."""
+        if self.is_set_by(messages):
+            return bool(settings_of(messages)[self.name] != self.off)
+        return self.is_on_by_default
+
+    def turned_off(self, messages: Sequence[Message]) -> tuple[Message, ...]:
+        """Return the conversation with thinking turned off."""
+        return _with_setting(messages, self.name, self.off)
+
+
+def find_thinking_switch(tokenizer: Any) -> ThinkingSwitch | None:
+    """Find the first known setting for thinking that changes the template's prompt; None if there is none."""
+
+    def prompt(messages: Sequence[Message]) -> str:
+        return apply_template(tokenizer, messages, add_generation_prompt=True)
+
+    source = str(tokenizer.chat_template)
+    for name, on, off in _THINKING_SETTINGS:
+        # A template that does not know a word may still copy it into the prompt, as gpt-oss does with any effort.
+        knows_value = not isinstance(off, str) or re.search(f"['\"]{off}['\"]", source)
+        if not (re.search(rf"\b{name}\b", source) and knows_value):
+            continue
+        with suppress(Exception):  # templates raise anything for what they do not support
+            prompt_when_off = prompt(_with_setting(QUESTION, name, off))
+            if prompt_when_off != prompt(_with_setting(QUESTION, name, on)):
+                return ThinkingSwitch(name, on, off, is_on_by_default=prompt(QUESTION) != prompt_when_off)
+    return None
+
+
+def _with_setting(messages: Sequence[Message], name: str, value: Any) -> tuple[Message, ...]:
+    settings = json.dumps(settings_of(messages) | {name: value})
+    return (messages[0] | {SETTINGS_KEY: settings}, *messages[1:])

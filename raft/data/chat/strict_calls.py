@@ -1,45 +1,59 @@
 """Accept a model's calls only in the form that its chat template writes, because a server's parser expects that form.
 
-The lenient readers in ``call_reading`` find the calls that the model meant. The template renders those calls with
-placeholders, which gives a *frame*, and the model's text must match that frame. The text may differ only in what
-parsers ignore: white space, JSON formatting, the order of keys, IDs, and words outside the markup.
+The lenient readers in ``call_reading`` find the calls that the model meant. The template then renders calls of the same
+shape with placeholders for names, keys and values. That text is the *frame*, for example::
+
+    <function=zq0name><parameter=zq0key0000>ZQ text</parameter></function>
+
+The model's text must match the frame. It may differ only in what parsers ignore: white space, JSON formatting, the
+order of keys, IDs, and words outside the markup. ``KNOWN_FORMS`` stand in for the template if the model is unknown.
 """
 
 import json
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import batched
+from operator import itemgetter
 from typing import Any, NoReturn
 
 from raft.core.errors import brief
-from raft.data.chat.json_schema import READS_PYTHON, is_only_python
-from raft.data.chat.tool_calls import OPENER, UNREADABLE, Call, Schema
+from raft.data.chat.call_reading import READS_PYTHON
+from raft.data.chat.json_schema import is_only_python
+from raft.data.chat.tokenizing import any_of
+from raft.data.chat.tool_calls import CALL_OPENER, UNREADABLE, Call, Schema
 
-Shape = tuple[tuple[bool, ...], ...]  # for each argument of each call, whether it is a string
+_Shape = tuple[tuple[bool, ...], ...]  # for each argument of each call, whether it is a string
 _MAX_PARTS = 1000  # a turn with more calls and arguments is a model in a loop
-# Placeholders in a frame: a tool's name, an argument's key, a string value, and any other value.
-_NAME, _KEY, _TEXT, _NON_TEXT = "zq{}name", "zq{}key{:04d}", "ZQ text", 70707
+
+# The placeholders in a frame. The numbers are the index of the call, and that of the key.
+_NAME, _KEY = "zq{}name", "zq{}key{:04d}"
+_TEXT, _NON_TEXT = "ZQ text", 70707  # a string value, and any other value
 _PLACEHOLDER = re.compile(r"zq(\d+)(?:name|key(\d+))")
 _VALUE = re.compile(f"({_TEXT}|{_NON_TEXT})")
-_TAG = r"<[^<>]*>|\[[A-Z_]+\]"
+
+_TAG = r"<[^<>]*>|\[[A-Z_]+\]"  # <tool_call> or [TOOL_CALLS]
 _VARIANTS = {
-    r"\[CALL_ID\]call\d{5}": r"(?:\[CALL_ID\]\w+)?",
-    r"call\d{5}": r"[\w-]+",
-    r"\b\d+\b": r"\d+",
+    r"\[CALL_ID\]call\d{5}": r"(?:\[CALL_ID\]\w+)?",  # Mistral's ID is optional
+    r"call\d{5}": r"[\w-]+",  # any ID
+    r"\b\d+\b": r"\d+",  # any index
     r'type="number"': r'type="\w+"',
-    r"\)": r"(?:,\s*)?\)",
-    r"<\|channel\|>commentary[^{]*?<\|message\|>": (
+    r"\)": r"(?:,\s*)?\)",  # a trailing comma
+    r"<\|channel\|>commentary[^{]*?<\|message\|>": (  # any channel and content type of gpt-oss
         r"(?:<\|channel\|>\w+ ?)?(?:<\|constrain\|> ?)?(?:\b\w+)?<\|message\|>"
     ),
-    r"""["'](?!\|>)""": "[\"']",
+    r"""["'](?!\|>)""": "[\"']",  # either quotation mark
 }
 """A pattern in a template's output -> the pattern of all variants that a model may write instead."""
-_LEXEME = re.compile("|".join([*_VARIANTS, _TAG, r"\w+|\S"]))
+_LEXEME = re.compile("|".join([*_VARIANTS, _TAG, r"\w+|\S"]))  # the pieces of markup, between which spaces may vary
 _SPACE = re.compile(r"\s*")
 _FILLER = re.compile(r"(?:[\s;]|<\|\w+\|>|</s>)*")  # allowed around calls that have no enclosing markup
-_QUOTE = re.compile(r"""\s*(?:["']|<\|"\|>|<escape>)""")
+_QUOTE = re.compile(r"""\s*(?:["']|<\|"\|>|<escape>)""")  # the start of a string in Python, JSON or Gemma's format
+# A Python string in triple or single quotation marks of either kind. It may be unclosed.
 _STRING = "|".join(rf"{quote * 3}(?s:.*?)(?:{quote * 3}|\Z)|{quote}(?:[^{quote}\\\n]|\\.)*{quote}?" for quote in "\"'")
+# One string, word, number or punctuation mark of a value.
 _VALUE_PART = re.compile(rf"""(<\|"\|>|<escape>)(?s:.*?)(?:\1|\Z)|{_STRING}|[\w.+-]+|\S""")
 _ARGUMENTS_KEY = re.compile(r"""["'](?:arguments|parameters)["']\s*:\s*["']?\{""")
 _WORDS_AFTER = re.compile(r"[)}][^\w)}]*\w[\w.]*(?![\w.=(])")  # prose after a call, not another argument or call
@@ -53,10 +67,54 @@ _DECODER = json.JSONDecoder(parse_constant=_refuse_constant)
 
 
 class _Mismatch(Exception):
-    """The first position at which a text deviates from a call format."""
+    """The first position at which a text deviates from a call format, and a description of the fault."""
 
-    def __init__(self, at: int, fault: str) -> None:
-        self.at, self.fault = at, fault
+    def __init__(self, position: int, fault: str) -> None:
+        self.position, self.fault = position, fault
+
+
+def accepted_calls(
+    text: str, meant: list[Call], schemas: Sequence[Schema], forms: Sequence[CallForm]
+) -> tuple[list[Call], str]:
+    """Return the calls that a client would get, and a description of their fault ("" if none is known).
+
+    These are the calls that the model ``meant`` if the text has them in one of the ``forms``. Any other attempt at a
+    call becomes one call named ``UNREADABLE``.
+    """
+    if not (meant or _looks_like_call(text, schemas)):
+        return [], ""
+    unreadable = [Call(UNREADABLE, text.strip())]
+    if not meant or any(call.name == UNREADABLE or not isinstance(call.arguments, dict) for call in meant):
+        return unreadable, ""
+    fault = _closest_fault(text, meant, forms)
+    return (unreadable, fault) if fault else (meant, "")
+
+
+def _looks_like_call(text: str, schemas: Sequence[Schema]) -> bool:
+    """Whether a text without a readable call has a tool's name and arguments in JSON, or is nothing but a call."""
+    names = any_of(schema["name"] for schema in schemas)
+    start = r"\A(?:\s*```\w+\n)?[\s`\[]*"  # the start of the text, also within a code block or a list
+    has_name_key = re.search(rf"""["']name["']\s*:\s*["'](?:{names})["']|{start}\{{\s*"name":""", text)
+    if has_name_key and _ARGUMENTS_KEY.search(text):
+        return True
+    # calc(..., calc{..., <calc> or {"calc": {...
+    starts_as_call = re.match(rf"""{start}(?:(?:{names})\s*[({{]|<(?:{names})>|\{{\s*"(?:{names})":\s*\{{)""", text)
+    return bool(starts_as_call) and not _WORDS_AFTER.search(re.sub(f"{_STRING}|{_TAG}", "", text))
+
+
+def _closest_fault(text: str, calls: Sequence[Call], forms: Sequence[CallForm]) -> str:
+    """Describe how a text deviates from the form that it matches furthest; "" if it matches one fully."""
+    if sum(1 + len(_arguments(call)) for call in calls) > _MAX_PARTS:
+        return f"it has more than {_MAX_PARTS} calls and arguments"
+    mismatches = []
+    for form in forms:
+        try:
+            form.check(text, calls)
+        except _Mismatch as mismatch:
+            mismatches.append((mismatch.position, mismatch.fault))
+        else:
+            return ""
+    return max(mismatches, key=itemgetter(0))[1]
 
 
 class CallForm:
@@ -73,43 +131,54 @@ class CallForm:
 
     def check(self, text: str, calls: Sequence[Call]) -> None:
         """Raise ``_Mismatch`` unless the text has these calls in this form, and no other markup of calls."""
+        groups = [[call] for call in calls] if self._calls_stand_alone else [calls]
         position, frame = 0, ""
-        for group in ([call] for call in calls) if self._repeats else [calls]:
+        for group in groups:
             previous_frame, frame = frame, self._frame(tuple(map(self._shape, group)))
-            has_words = _starts_with_markup(frame) and (not previous_frame or _ends_with_markup(previous_frame))
-            position = self._match(
-                text, _next_call_start(frame, text, position, group, has_words=has_words), frame, group
-            )
+            cursor = _Cursor(text, position, group)
+            # A parser can skip words only where markup separates them from the calls.
+            if not _starts_with_markup(frame):
+                cursor.skip(_FILLER)
+            elif previous_frame and not _ends_with_markup(previous_frame):
+                cursor.skip(_SPACE)
+            else:
+                cursor.skip_words(frame)
+            if self._has_json:
+                self._match_json_frame(cursor, frame)
+            else:
+                self._match_frame(cursor, frame)
+            position = cursor.position
         rest = text[_skip_past(_FILLER, text, position) :]
-        if OPENER.search(rest) if _ends_with_markup(frame) else rest:
+        has_forbidden_rest = CALL_OPENER.search(rest) if _ends_with_markup(frame) else rest
+        if has_forbidden_rest:
             raise _Mismatch(position, f"found {brief(text[position:].strip(), 30)} after the last call")
 
-    def _match(self, text: str, pos: int, frame: str, calls: Sequence[Call]) -> int:
-        """Match the text against a frame, starting at ``pos``. Return the position after the match."""
-        parts = [*_split_at_json(frame)] if self._has_json else _VALUE.split(frame)
-        pos, reads_python = _match_markup(text, pos, parts[0], calls), READS_PYTHON.search(frame)
-        for before, value, markup in zip(parts[::2], parts[1::2], parts[2::2], strict=False):
-            if self._has_json:
-                pos = _match_markup(text, _match_json(text, pos, value, markup, calls), markup, calls)
-            elif value != _TEXT and _QUOTE.match(text, pos):
-                raise _Mismatch(pos, "an argument lacks its declared type")
-            elif value != _TEXT and markup.startswith((",", ")", "}")):
-                end = _end_of_value(text, pos)
-                if not reads_python and any(part[0] == "None" for part in _VALUE_PART.finditer(text, pos, end)):
-                    raise _Mismatch(pos, "found None, expected null")
-                pos = _match_markup(text, end, markup, calls)
-            elif before.endswith(("'", '"')) and (self._escapes_strings or text[pos - 1] != before[-1]):
-                pos = _match_markup(text, max(pos, _end_of_value(text, pos - 1) - 1), markup, calls)
-            elif next_markup := re.compile(_pattern(markup, calls)).search(text, pos):
-                if value != _TEXT and not reads_python and is_only_python(raw_value := text[pos : next_markup.start()]):
-                    raise _Mismatch(pos, f"found {brief(raw_value.strip(), 40)}, expected JSON")
-                if closing := re.match(r"\s*(</[^<>]*>)", markup):
-                    opening = re.findall(_TAG, _filled(before, calls))[-1:]
-                    _refuse_tags(text, pos, next_markup.start(), [closing[1], *opening])
-                pos = next_markup.end()
+    def _match_json_frame(self, cursor: _Cursor, frame: str) -> None:
+        """Match a frame that alternates between markup and JSON objects."""
+        first_markup, *parts = _split_at_json(frame)
+        cursor.match_markup(first_markup)
+        for expected, markup in batched(parts, 2, strict=True):
+            cursor.match_json(expected, markup)
+            cursor.match_markup(markup)
+
+    def _match_frame(self, cursor: _Cursor, frame: str) -> None:
+        """Match a frame that alternates between markup and the placeholders of values."""
+        before, *parts = _VALUE.split(frame)
+        cursor.match_markup(before)
+        needs_json = not READS_PYTHON.search(frame)
+        for placeholder, after in batched(parts, 2, strict=True):
+            is_string = placeholder == _TEXT
+            if not is_string and _QUOTE.match(cursor.text, cursor.position):
+                raise _Mismatch(cursor.position, "an argument lacks its declared type")
+            if not is_string and after.startswith((",", ")", "}")):  # as in f(x=[1, 2], y=3)
+                cursor.skip_literal(needs_json=needs_json)
+                cursor.match_markup(after)
+            elif before.endswith(("'", '"')) and (self._escapes_strings or cursor.last_char != before[-1]):
+                cursor.skip_to_closing_quote()
+                cursor.match_markup(after)
             else:
-                raise _Mismatch(pos, f"it lacks {brief(_filled(markup, calls), 40)} after a value")
-        return pos
+                cursor.match_value_and_markup(before, after, needs_json=needs_json and not is_string)
+            before = after
 
     @cached_property
     def _escapes_strings(self) -> bool:
@@ -118,65 +187,116 @@ class CallForm:
         return lines not in self._write([Call(_NAME.format(0), {_KEY.format(0, 0): lines})])
 
     def _shape(self, call: Call) -> tuple[bool, ...]:
-        return (False,) if self._has_json else tuple(isinstance(value, str) for value in _arguments(call).values())
+        if self._has_json:  # one placeholder stands for the whole object
+            return (False,)
+        return tuple(isinstance(value, str) for value in _arguments(call).values())
 
-    def _write_frame(self, shape: Shape) -> str:
+    def _write_frame(self, shape: _Shape) -> str:
         """Write calls with placeholders. Their keys are in alphabetical order, because some templates sort them."""
-        calls = [
-            Call(
-                _NAME.format(i), {_KEY.format(i, j): _TEXT if is_text else _NON_TEXT for j, is_text in enumerate(flags)}
-            )
-            for i, flags in enumerate(shape)
-        ]
+        calls = []
+        for i, are_strings in enumerate(shape):
+            arguments = {
+                _KEY.format(i, j): _TEXT if is_string else _NON_TEXT for j, is_string in enumerate(are_strings)
+            }
+            calls.append(Call(_NAME.format(i), arguments))
         return self._write(calls).strip()
 
     @cached_property
-    def _repeats(self) -> bool:
-        """Whether each call stands alone, and not within markup that all calls of the turn share."""
+    def _calls_stand_alone(self) -> bool:
+        """Whether each call has its own markup, and does not stand in a list that all calls of the turn share."""
+        one_string = (True,)
         with suppress(ValueError):  # some templates write only one call
-            single, double = (re.sub(r"[\s\d]", "", self._frame(((True,),) * count)) for count in (1, 2))
+            single = re.sub(r"[\s\d]", "", self._frame((one_string,)))
+            double = re.sub(r"[\s\d]", "", self._frame((one_string, one_string)))
             return double in (single, single * 2)
         return True
 
 
-def as_received(
-    text: str, meant: list[Call], schemas: Sequence[Schema], forms: Sequence[CallForm]
-) -> tuple[list[Call], str]:
-    """Keep the calls that a lenient reader has found only if the text has them in one of these forms.
+@dataclass
+class _Cursor:
+    """A position in a model's text. Each method moves past one part of a frame, or raises ``_Mismatch``.
 
-    Any other attempt becomes one call named ``UNREADABLE``. Also return its fault, if the model's intent is clear.
+    Attributes:
+        calls: supply the names and keys for the frame's placeholders.
     """
-    if not (meant or _is_attempt(text, schemas)):
-        return [], ""
-    is_readable = meant and all(call.name != UNREADABLE and isinstance(call.arguments, dict) for call in meant)
-    fault = _fault_in(text, meant, forms) if is_readable else ""
-    return meant if is_readable and not fault else [Call(UNREADABLE, text.strip())], fault
 
+    text: str
+    position: int
+    calls: Sequence[Call]
 
-def _is_attempt(text: str, schemas: Sequence[Schema]) -> bool:
-    """Whether a text without a readable call has a tool's name and arguments in JSON, or is nothing but a call."""
-    names = "|".join(re.escape(schema["name"]) for schema in schemas) or "(?!)"
-    start = r"\A(?:\s*```\w+\n)?[\s`\[]*"
-    is_named = re.search(rf"""["']name["']\s*:\s*["'](?:{names})["']|{start}\{{\s*"name":""", text)
-    if is_named and _ARGUMENTS_KEY.search(text):
-        return True
-    is_call = re.match(rf"""{start}(?:(?:{names})\s*[({{]|<(?:{names})>|\{{\s*"(?:{names})":\s*\{{)""", text)
-    return bool(is_call) and not _WORDS_AFTER.search(re.sub(f"{_STRING}|{_TAG}", "", text))
+    @property
+    def last_char(self) -> str:
+        return self.text[self.position - 1]
 
+    def skip(self, pattern: re.Pattern[str]) -> None:
+        self.position = _skip_past(pattern, self.text, self.position)
 
-def _fault_in(text: str, calls: Sequence[Call], forms: Sequence[CallForm]) -> str:
-    """Describe how a text deviates from the closest of these formats; "" if it matches one of them."""
-    if sum(1 + len(_arguments(call)) for call in calls) > _MAX_PARTS:
-        return f"it has more than {_MAX_PARTS} calls and arguments"
-    mismatches = []
-    for form in forms:
+    def skip_words(self, frame: str) -> None:
+        """Move to the markup with which a frame starts: its first tag, or else all its text up to the tool's name."""
+        tag = re.match(_TAG, frame)
+        markup = tag[0] if tag else "".join(frame.partition(_NAME.format(0))[:2])
+        start = self._pattern(markup).search(self.text, self.position)
+        if not start:
+            raise _Mismatch(self.position, f"it lacks {_filled(markup, self.calls)}, so a server returns it as text")
+        if stray := CALL_OPENER.search(self.text, self.position, start.start()):
+            raise _Mismatch(self.position, f"found {brief(stray[0])} before the call")
+        self.position = start.start()
+
+    def skip_literal(self, *, needs_json: bool) -> None:
+        """Move past a number, a constant, or a pair of brackets."""
+        end = _end_of_value(self.text, self.position)
+        if needs_json and any(part[0] == "None" for part in _VALUE_PART.finditer(self.text, self.position, end)):
+            raise _Mismatch(self.position, "found None, expected null")
+        self.position = end
+
+    def skip_to_closing_quote(self) -> None:
+        """Move from just after a string's opening quotation mark to just before its closing one."""
+        self.position = max(self.position, _end_of_value(self.text, self.position - 1) - 1)
+
+    def match_markup(self, markup: str) -> None:
+        for lexeme in _LEXEME.findall(markup):
+            self.skip(_SPACE)
+            match = self._pattern(lexeme).match(self.text, self.position)
+            if not match:
+                following = self.text[self.position : self.position + 20]
+                excerpt = brief(following) if following else "the end"
+                raise _Mismatch(self.position, f"found {excerpt}, expected {_filled(lexeme, self.calls)}")
+            self.position = match.end()
+
+    def match_value_and_markup(self, before: str, after: str, *, needs_json: bool) -> None:
+        """Move past a value that ends only where the markup ``after`` it starts, and past that markup."""
+        markup = self._pattern(after).search(self.text, self.position)
+        if not markup:
+            raise _Mismatch(self.position, f"it lacks {brief(_filled(after, self.calls), 40)} after a value")
+        value = self.text[self.position : markup.start()]
+        if needs_json and is_only_python(value):
+            raise _Mismatch(self.position, f"found {brief(value.strip(), 40)}, expected JSON")
+        if closing_tag := re.match(r"\s*(</[^<>]*>)", after):
+            opening_tags = re.findall(_TAG, _filled(before, self.calls))[-1:]
+            self._refuse_tags(value, [closing_tag[1], *opening_tags])
+        self.position = markup.end()
+
+    def match_json(self, expected: Any, following_markup: str) -> None:
+        self.skip(_SPACE)
         try:
-            form.check(text, calls)
-        except _Mismatch as mismatch:
-            mismatches.append((mismatch.at, mismatch.fault))
-        else:
-            return ""
-    return max(mismatches, key=lambda mismatch: mismatch[0])[1]
+            value, end = _DECODER.raw_decode(self.text, self.position)
+        except ValueError, RecursionError:
+            excerpt = brief(self.text[self.position : self.position + 40])
+            raise _Mismatch(self.position, f"found {excerpt}, expected valid JSON") from None
+        if fault := _json_fault(value, expected, self.calls):
+            raise _Mismatch(self.position + 1, fault)  # valid JSON is a closer match than any other text here
+        self._refuse_tags(self.text[self.position : end], re.findall(_TAG, following_markup))
+        self.position = end
+
+    def _refuse_tags(self, value: str, tags: Sequence[str]) -> None:
+        for tag in tags:
+            if tag in value:
+                raise _Mismatch(self.position + 1, f"an argument has {tag}, which a server takes for markup")
+
+    def _pattern(self, markup: str) -> re.Pattern[str]:
+        """Compile the regular expression for a part of a frame that has no value."""
+        lexemes = (_filled(_with_variants(lexeme), self.calls, re.escape) for lexeme in _LEXEME.findall(markup))
+        return re.compile(r"\s*".join(lexemes))
 
 
 def _arguments(call: Call) -> dict[str, Any]:
@@ -184,6 +304,7 @@ def _arguments(call: Call) -> dict[str, Any]:
 
 
 def _starts_with_markup(frame: str) -> bool:
+    """Whether a frame starts with a tag or a word, and not with bare JSON or a Python list."""
     return not re.match(r"\{|\[(?![A-Z_]+\])", frame)
 
 
@@ -193,18 +314,6 @@ def _ends_with_markup(frame: str) -> bool:
 
 def _skip_past(pattern: re.Pattern[str], text: str, position: int) -> int:
     return match.end() if (match := pattern.match(text, position)) else position
-
-
-def _next_call_start(frame: str, text: str, position: int, calls: Sequence[Call], *, has_words: bool) -> int:
-    """Find the place at which a parser expects the next call."""
-    if not has_words:
-        return _skip_past(_SPACE if _starts_with_markup(frame) else _FILLER, text, position)
-    first_markup = tag[0] if (tag := re.match(_TAG, frame)) else "".join(frame.partition(_NAME.format(0))[:2])
-    if not (start := re.compile(_pattern(first_markup, calls)).search(text, position)):
-        raise _Mismatch(position, f"it lacks {_filled(first_markup, calls)}, so a server returns it as text")
-    if stray := OPENER.search(text, position, start.start()):
-        raise _Mismatch(position, f"found {brief(stray[0])} before the call")
-    return start.start()
 
 
 def _filled(markup: str, calls: Sequence[Call], escape: Callable[[str], str] = str) -> str:
@@ -217,40 +326,29 @@ def _filled(markup: str, calls: Sequence[Call], escape: Callable[[str], str] = s
     return _PLACEHOLDER.sub(replacement, markup)
 
 
-def _pattern(markup: str, calls: Sequence[Call]) -> str:
-    """Make the regular expression for a part of a frame that has no value."""
-    return r"\s*".join(_filled(_with_variants(lexeme), calls, re.escape) for lexeme in _LEXEME.findall(markup))
-
-
 def _with_variants(lexeme: str) -> str:
-    variant = next(
-        (pattern for template_pattern, pattern in _VARIANTS.items() if re.fullmatch(template_pattern, lexeme)), None
-    )
-    return variant or re.escape(lexeme)
+    """Return the pattern for a piece of a template's markup, and for all that a model may write instead."""
+    for template_pattern, variants in _VARIANTS.items():
+        if re.fullmatch(template_pattern, lexeme):
+            return variants
+    return re.escape(lexeme)
 
 
 def _end_of_value(text: str, start: int) -> int:
     """Find the end of one word, string or pair of brackets."""
     depth = 0
     for part in _VALUE_PART.finditer(text, start):
-        depth += (part[0] in ("(", "[", "{")) - (part[0] in (")", "]", "}"))
+        if part[0] in ("(", "[", "{"):
+            depth += 1
+        elif part[0] in (")", "]", "}"):
+            depth -= 1
         if depth <= 0:
             return part.end()
     return len(text)
 
 
-def _match_markup(text: str, position: int, markup: str, calls: Sequence[Call]) -> int:
-    for lexeme in _LEXEME.findall(markup):
-        position = _skip_past(_SPACE, text, position)
-        if not (match := re.compile(_pattern(lexeme, calls)).match(text, position)):
-            excerpt = brief(text[position : position + 20]) if text[position:] else "the end"
-            raise _Mismatch(position, f"found {excerpt}, expected {_filled(lexeme, calls)}")
-        position = match.end()
-    return position
-
-
 def _split_at_json(frame: str) -> Iterator[Any]:
-    """Yield markup and JSON objects in turn."""
+    """Yield markup and JSON objects in turn, starting and ending with markup."""
     position = 0
     for brace in re.finditer(r"\{", frame):
         with suppress(ValueError):  # a brace of the markup
@@ -261,29 +359,13 @@ def _split_at_json(frame: str) -> Iterator[Any]:
     yield frame[position:]
 
 
-def _match_json(text: str, position: int, expected: Any, following: str, calls: Sequence[Call]) -> int:
-    position = _skip_past(_SPACE, text, position)
-    try:
-        value, end = _DECODER.raw_decode(text, position)
-    except ValueError, RecursionError:
-        raise _Mismatch(position, f"found {brief(text[position : position + 40])}, expected valid JSON") from None
-    if fault := _json_fault(value, expected, calls):
-        raise _Mismatch(position + 1, fault)
-    _refuse_tags(text, position, end, re.findall(_TAG, following))
-    return end
-
-
-def _refuse_tags(text: str, start: int, end: int, tags: Sequence[str]) -> None:
-    if inner := next((tag for tag in tags if tag in text[start:end]), None):
-        raise _Mismatch(start + 1, f"an argument has {inner}, which a server takes for markup")
-
-
 def _json_fault(value: Any, expected: Any, calls: Sequence[Call]) -> str:
     """Compare JSON with that of a frame. Keys without a placeholder, such as an ID, may differ or be missing."""
     if not isinstance(expected, dict):
         return "" if value == _filled(expected, calls) else f"found {brief(value)}, expected the name of the tool"
-    if _NON_TEXT in expected.values():
-        return _arguments_fault(value, calls[int(_PLACEHOLDER.findall(next(iter(expected)))[0][0])])
+    if _NON_TEXT in expected.values():  # the object of the arguments, whose key has the index of the call
+        call_index, _ = _PLACEHOLDER.findall(next(iter(expected)))[0]
+        return _arguments_fault(value, calls[int(call_index)])
     for placeholder, inner in expected.items():
         key = _filled(placeholder, calls)
         if _PLACEHOLDER.search(str(inner)):
@@ -300,37 +382,33 @@ def _arguments_fault(written: Any, call: Call) -> str:
         return f"its arguments are {'a string' if isinstance(written, str) else brief(written)}, and not an object"
     if written.keys() != _arguments(call).keys():
         return f"found the arguments {brief([*written])}, expected {brief([*_arguments(call)])}"
-    converted = (key for key, value in _arguments(call).items() if written[key] != value)
-    return next((f"its argument {key} lacks the declared type" for key in converted), "")
+    converted_keys = (key for key, value in _arguments(call).items() if written[key] != value)
+    return next((f"its argument {key} lacks the declared type" for key in converted_keys), "")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The forms of calls in the chat templates of well-known models, for a text whose model is unknown.
-
-
-def _form(turn: str, call: str, text: str = "", other: str = "", *, comma: str = "") -> CallForm:
-    """Make a form from format strings.
-
-    In ``turn``, CALLS* stands for all calls. In ``call``, NAME and GIVEN stand for the tool and its arguments.
-    In an argument's format, KEY and VALUE stand for its two parts.
+def _form(turn: str, call: str, string: str = "", other: str = "", *, comma: str = "") -> CallForm:
+    """Make a form from patterns with placeholders in capitals.
 
     Args:
-        text, other: the formats of a string argument and of any other argument. If both are empty, arguments are JSON.
-        comma: stands between calls in a list, and between arguments that have no tags.
+        turn: all calls of a turn, with CALLS* in their place.
+        call: one call, with NAME for the tool and GIVEN for its arguments.
+        string: a string argument, with KEY and VALUE. If this is empty, the arguments are a JSON object.
+        other: any other argument, if that differs from a string.
+        comma: stands between calls in a list.
     """
 
     def format_argument(key: str, value: object) -> str:
-        form = (text if isinstance(value, str) else other or text).replace("KEY", key)
-        return form.replace('"VALUE"', json.dumps(value)).replace("VALUE", str(value))
+        pattern = string if isinstance(value, str) else other or string
+        return pattern.replace("KEY", key).replace('"VALUE"', json.dumps(value)).replace("VALUE", str(value))
 
-    def format_call(one: Call) -> str:
-        assert isinstance(one.arguments, dict)
-        arguments = ("," if text.startswith("KEY") else "").join(
-            format_argument(*item) for item in one.arguments.items()
-        )
-        return call.replace("NAME", one.name).replace("GIVEN", arguments if text else json.dumps(one.arguments))
+    def format_call(probe: Call) -> str:
+        arguments = json.dumps(probe.arguments)
+        if string:
+            separator = "," if string.startswith("KEY") else ""  # arguments without tags need one
+            arguments = separator.join(format_argument(key, value) for key, value in _arguments(probe).items())
+        return call.replace("NAME", probe.name).replace("GIVEN", arguments)
 
-    return CallForm(lambda calls: turn.replace("CALLS*", comma.join(map(format_call, calls))), has_json=not text)
+    return CallForm(lambda calls: turn.replace("CALLS*", comma.join(map(format_call, calls))), has_json=not string)
 
 
 def _deepseek_spelling(markup: str) -> str:
@@ -398,3 +476,4 @@ KNOWN_FORMS = (
     _form("<|tool_call_start|>[CALLS*]<|tool_call_end|>", *_PYTHON, comma=","),  # LFM2
     _form("[CALLS*]", *_PYTHON, comma=","),  # Llama 4
 )
+"""The forms in the chat templates of well-known models."""

@@ -1,8 +1,9 @@
 """Tokenise text with two guarantees that plain tokenisation lacks.
 
-1. Control tokens come only from the template. A message that spells ``<|im_end|>`` is text, so neither user nor policy
-   can end a turn or open another one. Contents are *protected* before a template renders them: each control token in
-   them is replaced by a mark that no text contains, and the mark is encoded as ordinary text.
+1. *Control tokens*, such as ``<|im_end|>``, come only from the template. A message that spells one is text, so neither
+   user nor policy can end a turn or open another one. Contents are *protected* before a template renders them: each
+   control token in them is replaced by a *mark*, two reserved characters that no text contains. The mark is later
+   encoded as the token's spelling, in ordinary tokens.
 2. A conversation has the tokens of its full text, and each prompt in it is a prefix of them. Tokenising prompt and
    answer separately would give SentencePiece models a lone "▁" before every answer; tokenising the full text can merge
    the prompt's end with the answer, which never happens in sampling. :meth:`TextEncoder.continuations` uses the tokens
@@ -11,14 +12,20 @@
 
 import json
 import re
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cached_property
 from typing import Any
 
 from raft.core.errors import UserError, brief
 from raft.core.internals.of_transformers import token_ids
-from raft.data.chat.thoughts import THINK, THOUGHT
+from raft.data.chat.thoughts import END_THINK, THINK
+from raft.data.tokens.prefix_tree import common_prefix_length
+
+# A mark is U+FDD0, which Unicode reserves for internal use, and a private-use character that numbers the token.
+MARK = "\ufdd0"
+CONTENT_PLANE = 0x100000  # the first number for control tokens that a content spells
+TEMPLATE_PLANE = 0xF0000  # the first number for control tokens that the template writes
 
 
 @dataclass(frozen=True)
@@ -31,7 +38,7 @@ class Rendering:
         has_leads: an answer follows the text that the chat template writes before it, such as a channel.
         anchors: texts that can be put before a separately encoded text, so that SentencePiece adds no space to it.
         checks_tokenizer: the loaded tokenizer is corrected if it deviates from its tokenizer.json.
-        has_own_thoughts: thoughts are rewritten in the model's own markup.
+        has_own_thoughts: ``<think>`` tags in data are rewritten in the model's own markup, such as ``[THINK]``.
         raw_space: stands between the last word of a raw prompt and the first word of its response.
         pairs_empty_prompts: an encoder reads a text without a prompt as a pair, whose first text is empty.
         has_call_tokens: an answer's text keeps the tokens that mark calls, and a call's turn ends where sampling stops.
@@ -66,12 +73,7 @@ class Rendering:
         return cls(**values)
 
 
-USUAL = Rendering()
-
-
-# Unicode reserves U+FDD0 for internal use. A mark is U+FDD0 and a private-use character: in one plane for control
-# tokens spelled in a content, in another for those written by the template.
-MARK, SPELLED, WRITTEN = "\ufdd0", 0x100000, 0xF0000
+DEFAULT_RENDERING = Rendering()
 
 
 class TextEncoder:
@@ -79,14 +81,14 @@ class TextEncoder:
 
     Args:
         tokenizer: a transformers tokenizer.
-        markup: the chat template, if one is used. Added tokens in it are control tokens even if the tokenizer does not
+        chat_template: its source, if one is used. Added tokens in it are control tokens even if the tokenizer does not
             mark them as special, such as ``<｜User｜>`` of DeepSeek.
         anchors: see ``Rendering``.
     """
 
-    def __init__(self, tokenizer: Any, markup: str = "", *, anchors: Sequence[str] = Rendering.anchors) -> None:
+    def __init__(self, tokenizer: Any, chat_template: str = "", *, anchors: Sequence[str] = Rendering.anchors) -> None:
         self.tokenizer = tokenizer
-        self._markup = markup
+        self._chat_template = chat_template
         self._anchors = anchors
 
     @cached_property
@@ -96,30 +98,34 @@ class TextEncoder:
         contents = {
             token.content
             for token in added
-            if token.special or (token.content in self._markup and not token.content.isspace())
+            if token.special or (token.content in self._chat_template and not token.content.isspace())
         }
-        return sorted(contents - {THINK, THOUGHT}, key=lambda text: (-len(text), text))
+        return sorted(contents - {THINK, END_THINK}, key=lambda text: (-len(text), text))
 
     @cached_property
-    def _pattern(self) -> re.Pattern[str]:
-        return re.compile("|".join(map(re.escape, self.control_tokens)) or r"(?!)")
+    def _control_pattern(self) -> re.Pattern[str]:
+        return re.compile(any_of(self.control_tokens))
 
     def protect(self, content: str, keep: Collection[str] = ()) -> str:
         """Replace each control token in ``content`` by a mark, except those in ``keep``. Idempotent."""
-        return self._pattern.sub(lambda match: match[0] if match[0] in keep else self._mark(match[0], SPELLED), content)
+        return self._control_pattern.sub(
+            lambda match: match[0] if match[0] in keep else self._mark(match[0], CONTENT_PLANE), content
+        )
 
     def restore(self, text: str) -> str:
         """Invert :meth:`protect`."""
-        return self._marks(SPELLED).sub(lambda match: self.control_tokens[ord(match[1]) - SPELLED], text)
+        return self._mark_pattern(CONTENT_PLANE).sub(
+            lambda match: self.control_tokens[ord(match[1]) - CONTENT_PLANE], text
+        )
 
     def spells_control_tokens(self, content: str) -> bool:
         """Whether a content contains the text of a control token."""
-        return self._pattern.search(content) is not None
+        return self._control_pattern.search(content) is not None
 
     def _mark(self, token: str, plane: int) -> str:
         return MARK + chr(plane + self.control_tokens.index(token))
 
-    def _marks(self, plane: int) -> re.Pattern[str]:
+    def _mark_pattern(self, plane: int) -> re.Pattern[str]:
         last = plane + len(self.control_tokens) - 1
         return re.compile(f"{MARK}([{chr(plane)}-{chr(last)}])" if self.control_tokens else "(?!)")
 
@@ -138,8 +144,10 @@ class TextEncoder:
 
     def _encode_marked(self, text: str) -> list[int]:
         """Encode a text with protected tokens: restore their spelling, and turn the template's tokens into marks."""
-        text = self._marks(WRITTEN).sub("\N{REPLACEMENT CHARACTER}", text)  # a content must not forge a mark
-        text = self.restore(self._pattern.sub(lambda match: self._mark(match[0], WRITTEN), text))
+        text = self._mark_pattern(TEMPLATE_PLANE).sub(
+            "\N{REPLACEMENT CHARACTER}", text
+        )  # a content must not forge a mark
+        text = self.restore(self._control_pattern.sub(lambda match: self._mark(match[0], TEMPLATE_PLANE), text))
         if self._marked_tokenizer is None:
             return self._encode_pieces(text)
         return self._marked_tokenizer.encode(text, add_special_tokens=False).ids
@@ -155,7 +163,7 @@ class TextEncoder:
         if not hasattr(self.tokenizer, "backend_tokenizer"):
             return None
         state = json.loads(self.tokenizer.backend_tokenizer.to_str())
-        names = {token: self._mark(token, WRITTEN) for token in self.control_tokens}
+        names = {token: self._mark(token, TEMPLATE_PLANE) for token in self.control_tokens}
         for token in state["added_tokens"]:
             token["content"] = names.get(token["content"], token["content"])
         model = state["model"]
@@ -170,9 +178,9 @@ class TextEncoder:
     def _encode_pieces(self, text: str) -> list[int]:
         """Encode marks as control tokens, and the text between them separately."""
         tokens: list[int] = []
-        for i, piece in enumerate(self._marks(WRITTEN).split(text)):
-            if i % 2:
-                tokens.append(self.tokenizer.convert_tokens_to_ids(self.control_tokens[ord(piece) - WRITTEN]))
+        for i, piece in enumerate(self._mark_pattern(TEMPLATE_PLANE).split(text)):
+            if i % 2:  # split() alternates between text and the number of a mark
+                tokens.append(self.tokenizer.convert_tokens_to_ids(self.control_tokens[ord(piece) - TEMPLATE_PLANE]))
             elif piece:
                 tokens += self.tokenizer(piece, add_special_tokens=False, split_special_tokens=True).input_ids
         return tokens
@@ -208,7 +216,7 @@ class TextEncoder:
 
     def _last_control_token(self, text: str) -> int:
         """Index of the last control token in rendered text; 0 if there is none."""
-        return max((match.start() for match in self._pattern.finditer(text)), default=0)
+        return max((match.start() for match in self._control_pattern.finditer(text)), default=0)
 
 
 def vocabulary_size(tokenizer: Any) -> int:
@@ -216,3 +224,18 @@ def vocabulary_size(tokenizer: Any) -> int:
     if not hasattr(tokenizer, "added_tokens_decoder"):  # a stand-in with only what sampling needs
         return 10**9
     return max([len(tokenizer), *(token + 1 for token in tokenizer.added_tokens_decoder)])
+
+
+def any_of(texts: Iterable[str]) -> str:
+    """Build a regular expression that matches any of these texts, the earlier ones first; without texts, nothing."""
+    return "|".join(map(re.escape, texts)) or "(?!)"
+
+
+def common_start(texts: Sequence[str]) -> str:
+    """Return the longest text that all texts start with."""
+    return texts[0][: common_prefix_length(texts)]
+
+
+def common_end(*texts: str) -> str:
+    """Return the longest text that all texts end with."""
+    return common_start([text[::-1] for text in texts])[::-1]

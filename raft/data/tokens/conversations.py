@@ -9,20 +9,28 @@ from itertools import compress, groupby, pairwise
 from typing import Literal
 
 from raft.core.errors import UserError, brief
+from raft.data.chat.layouts import add_missing_think_tag
 from raft.data.chat.probes import PROBE, QUESTION
-from raft.data.chat.remarks import MERGED
-from raft.data.chat.sampled_calls import (
+from raft.data.chat.sampled_responses import (
     MALFORMED,
     Called,
+    answer_text,
     called_in_text,
     is_malformed,
     records_malformed_call,
     with_sorted_turns,
 )
-from raft.data.chat.sampled_text import answer_text
-from raft.data.chat.templates import ConversationTemplate, Segment, joined
-from raft.data.chat.thought_layout import opened_by, unopened_thoughts, with_opening
-from raft.data.chat.thoughts import MARKUPS, THINK, THOUGHT, closing_of, has_signs, split_thoughts
+from raft.data.chat.templates import MERGED, ConversationTemplate, Segment, joined
+from raft.data.chat.thoughts import (
+    END_THINK,
+    MARKUPS,
+    THINK,
+    closing_of,
+    may_have_markup,
+    opened_by,
+    split_thoughts,
+    unopened_thoughts,
+)
 from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, split_calls, uses_tools, with_calls
 from raft.data.messages import PREFILL, Message, assistant
 from raft.data.rows import Row, Tally
@@ -133,7 +141,7 @@ def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
     if not (schemas := schemas_of(row.messages)) or _has_reusable_tokens(row, template):
         return row
     *prompt, answer = row.messages
-    called = Called.of_stored(row.extra) if row.response_tokens else None  # an edited sample has no tokens
+    called = Called.from_stored_sample(row.extra) if row.response_tokens else None  # an edited sample has no tokens
     called = called or called_in_text(answer["content"], schemas)
     return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
 
@@ -300,7 +308,7 @@ def _starts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
     if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
         return True
     sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
-    return with_opening(before, sampled, template.render_prompt) == sampled
+    return add_missing_think_tag(before, sampled, template.render_prompt) == sampled
 
 
 def _is_episode(row: Row) -> bool:
@@ -352,7 +360,7 @@ def _with_episode_as_messages(row: Row) -> Row | None:
 
 
 THINKING_OFF = "no thoughts: trained with thinking turned off"
-_EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{THOUGHT}\s*")
+_EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{END_THINK}\s*")
 STRIPPED = "earlier answer not trained on: it has no thoughts, but a later answer has"
 
 
@@ -406,7 +414,7 @@ def has_unfinished_thoughts(row: Row) -> bool:
     if row.response_tokens is not None or "sample_id" in row.extra:
         return False
     answers = (row.messages[i]["content"] for i in row.trained_answers)
-    return any(answer.lstrip().startswith(THINK) and THOUGHT not in answer for answer in answers)
+    return any(answer.lstrip().startswith(THINK) and END_THINK not in answer for answer in answers)
 
 
 def without_stripped_answers(row: Row, template: ConversationTemplate, counts: Tally) -> Row:
@@ -455,7 +463,7 @@ def _has_sampled_tags(row: Row) -> bool:
     """Whether a row's token IDs were sampled with thinking on, even if its thoughts are empty or cut off."""
     if row.response_tokens is None:
         return False
-    return THOUGHT in row.messages[-1]["content"] or bool(opened_by(str(row.extra.get("prompt_tail") or "")))
+    return END_THINK in row.messages[-1]["content"] or bool(opened_by(str(row.extra.get("prompt_tail") or "")))
 
 
 def _thinking_answers(row: Row, template: ConversationTemplate) -> list[int]:
@@ -465,7 +473,7 @@ def _thinking_answers(row: Row, template: ConversationTemplate) -> list[int]:
 
 def _has_thoughts(content: str, template: ConversationTemplate) -> bool:
     """Whether an answer has thoughts in ``<think>`` tags or in the model's own markup. Other markup is only text."""
-    split = split_thoughts(content) if has_signs(content) else None
+    split = split_thoughts(content) if may_have_markup(content) else None
     if split is None or not split.thoughts.strip():
         return False
     layout = template.layout.markup.thoughts

@@ -15,9 +15,8 @@ from raft.core.errors import UserError
 from raft.core.internals.fast_tokenizing import remembering_words, rendering_many
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
-from raft.data.chat.remarks import SPELLS_MARKUP
-from raft.data.chat.sampled_calls import MALFORMED, records_malformed_call
-from raft.data.chat.templates import ConversationTemplate, Segment, joined
+from raft.data.chat.sampled_responses import MALFORMED, records_malformed_call
+from raft.data.chat.templates import SPELLS_MARKUP, ConversationTemplate, Segment, joined
 from raft.data.messages import assistant
 from raft.data.response_checks import with_end_tokens_restored
 from raft.data.rows import Row, Tally, format_counts

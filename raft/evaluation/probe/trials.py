@@ -8,7 +8,7 @@ from functools import cached_property
 
 import numpy as np
 
-from raft.data.chat.template_settings import SETTINGS_KEY
+from raft.data.chat.jinja_template import SETTINGS_KEY
 from raft.data.messages import PREFILL, Message, assistant
 from raft.evaluation.accuracy import Constant
 from raft.functional.selection import Floats, best_of

@@ -13,7 +13,7 @@ from urllib.parse import unquote
 
 from raft.core.errors import UserError
 from raft.core.http_client import HttpClient, Refused, RemoteSettings
-from raft.data.chat.json_schema import resolved, with_inner_mapped
+from raft.data.chat.json_schema import map_subschemas, resolved
 from raft.data.expected_calls import with_json_types
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -239,7 +239,7 @@ def _simplify_schema(schema: Any, keys: Mapping[str, str]) -> Any:
 
     if not isinstance(schema, dict):
         return schema
-    schema = with_inner_mapped(schema, lambda inner: _simplify_schema(inner, keys))
+    schema = map_subschemas(schema, lambda inner: _simplify_schema(inner, keys))
     if isinstance(schema.get("$ref"), str):
         schema["$ref"] = _ARGUMENT_IN_REF.sub(renamed, schema["$ref"])
     if "const" in schema:

@@ -15,13 +15,13 @@ from typing import Any
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
 from raft.core.text_files import decode
-from raft.data.chat.thought_layout import unopened_thoughts
 from raft.data.chat.thoughts import (
+    END_THINK,
     THINK,
-    THOUGHT,
     opens_thoughts,
     read,
     split_thoughts,
+    unopened_thoughts,
     with_escaped_marks,
     without_header,
 )
@@ -266,7 +266,7 @@ def after_thoughts(reply: str) -> str:
         split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
         if split and (split.tags[0] or (split.rest or "").strip()):  # a closing tag at the very end is only a mention
             reply = without_header(split.rest or "")
-    after_last_closing_tag = _split_at_tag(THOUGHT, reply)[-1]
+    after_last_closing_tag = _split_at_tag(END_THINK, reply)[-1]
     answer = _split_at_tag(THINK, after_last_closing_tag)[0]  # thoughts that never end are not an answer
     return re.sub(r"(?s)\A\s*<response>(.*)</response>\s*\Z", r"\1", answer)  # Granite wraps its answer
 

@@ -17,9 +17,8 @@ from typing import Any
 from raft.core import hub, text_files
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
-from raft.data.chat.chat_renderer import BOS
 from raft.data.chat.jinja_template import run_time
-from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.templates import BOS, ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.messages import Message, parse_messages, quote
 from raft.functional.statistics import wilson_interval

@@ -13,8 +13,7 @@ from typing import Any
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
-from raft.data.chat.chat_renderer import automatic_template
-from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.templates import ConversationTemplate, automatic_template
 from raft.models.adapter_settings import is_adapter
 from raft.models.classes import is_classifier, needs_remote_code, was_saved_by_remote_class
 from raft.models.config_json import LENGTH, context_in

@@ -18,7 +18,7 @@ from raft.core import hub, text_files
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_transformers import import_remote_code, without_downloaded_kernels
-from raft.data.chat.template_settings import set_defaults
+from raft.data.chat.jinja_template import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tokenizing import Rendering
 from raft.data.rows import Row, Tally

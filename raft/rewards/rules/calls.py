@@ -14,8 +14,8 @@ from typing import Any, ClassVar
 
 from raft.core.errors import UserError, brief
 from raft.core.text_files import MAX_DEPTH
-from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, as_declared, resolved
-from raft.data.chat.sampled_calls import called_in_text
+from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, cast_to_declared_type, resolved
+from raft.data.chat.sampled_responses import called_in_text
 from raft.data.chat.tool_calls import UNREADABLE, Call, Schema, calls_in, schemas_of
 from raft.data.expected_calls import CALLS_COLUMN, NOT_OFFERED, OMITTED, Expected, choices_in, expected_in, misfit_of
 from raft.functional.words import composed, folded, words_of
@@ -201,7 +201,7 @@ def _with_declared_type(value: Any, schema: ResolvedSchema) -> Any:
     """Give a reference or a default the declared type: either may spell a number as text, or a text as a number."""
     if schema.types - {"null"} == {"string"} and type(value) in (int, float):
         return json.dumps(value)
-    return as_declared(value, schema)
+    return cast_to_declared_type(value, schema)
 
 
 def _leaves(value: Any, schema: ResolvedSchema, is_reference: bool) -> Iterator[Hashable]:

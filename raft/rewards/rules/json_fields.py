@@ -18,7 +18,7 @@ import regex
 from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.core.text_files import MAX_DEPTH
-from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, fault_under, resolved
+from raft.data.chat.json_schema import InvalidSchemaError, ResolvedSchema, resolved, validation_fault
 from raft.data.nested_values import json_value, parse_json, without_nulls
 from raft.functional.words import composed
 from raft.rewards.code.programs import fenced_blocks
@@ -130,7 +130,7 @@ class JsonRule:
 
     def _fits_schema(self, value: Any) -> bool:
         try:
-            return not (self.schema and fault_under(self._definition, value, checks_formats=True))
+            return not (self.schema and validation_fault(self._definition, value, checks_formats=True))
         except InvalidSchemaError as error:
             raise UserError(f"{self.schema} is not a complete JSON Schema: {error}. Correct the file.") from error
 

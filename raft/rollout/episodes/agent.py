@@ -22,7 +22,7 @@ from typing import Any
 from raft.core.concurrency import CallTimedOut, Worker, await_if_coroutine, needs_main_thread, run_here, run_into_future
 from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
-from raft.data.chat.sampled_calls import NOT_AN_OBJECT
+from raft.data.chat.sampled_responses import NOT_AN_OBJECT
 from raft.data.chat.tool_calls import UNREADABLE, Call, structured, with_tools
 from raft.data.messages import PROMPT_PLACEHOLDER, Message
 from raft.rewards.functions.function import FunctionSource

@@ -19,7 +19,7 @@ from typing import Any
 from raft.core import distributed, signals
 from raft.core.errors import UserError
 from raft.core.memory import half_after_oom, is_out_of_memory
-from raft.data.chat.sampled_calls import called_in_text
+from raft.data.chat.sampled_responses import called_in_text
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import Call, schemas_of
 from raft.data.messages import PREFILL, Message

@@ -14,8 +14,8 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.http_client import UNPARSED, check_reachable
 from raft.core.terminal import warn_once
-from raft.data.chat.sampled_calls import Called, called_in_text
-from raft.data.chat.template_settings import SETTINGS_KEY, parse_settings, settings_of
+from raft.data.chat.jinja_template import SETTINGS_KEY, parse_settings, settings_of
+from raft.data.chat.sampled_responses import Called, called_in_text
 from raft.data.chat.thoughts import with_thoughts
 from raft.data.chat.tool_calls import UNREADABLE, Call, calls_in, schemas_of, structured, uses_tools, with_calls
 from raft.data.messages import PREFILL, Message, assistant

@@ -8,8 +8,13 @@ from typing import Any, Protocol
 
 from raft.core import distributed
 from raft.core.internals.patching import patched
-from raft.data.chat.sampled_calls import called_in_tokens, with_sorted_turns
-from raft.data.chat.sampled_text import INCOMPLETE, answer_start, sampled_texts
+from raft.data.chat.sampled_responses import (
+    INCOMPLETE,
+    answer_start,
+    called_in_tokens,
+    sampled_texts,
+    with_sorted_turns,
+)
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.messages import PREFILL

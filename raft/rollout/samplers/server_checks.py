@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 
 from raft.core import text_files
 from raft.core.errors import UserError
-from raft.data.chat.sampled_calls import called_in_text
-from raft.data.chat.served_tools import with_served_order
-from raft.data.chat.template_settings import SETTINGS_KEY
+from raft.data.chat.jinja_template import SETTINGS_KEY
+from raft.data.chat.sampled_responses import called_in_text
 from raft.data.chat.templates import ConversationTemplate
+from raft.data.chat.tokenizing import common_start
 from raft.data.chat.tool_calls import UNREADABLE, Call, schemas_of
-from raft.data.chat.tool_syntax import common_start
+from raft.data.chat.tool_formats import with_served_order
 from raft.data.messages import Message
 from raft.models.endpoints.chat import NEUTRAL
 from raft.models.serving import WITHOUT_BOS

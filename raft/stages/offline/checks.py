@@ -21,7 +21,7 @@ from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.memory import device_memory, halve_on_oom, memory_in_use
 from raft.core.optional_work import Extra, extra, failing_together
-from raft.data.chat.markup import end_tokens, own_tokens
+from raft.data.chat.markup import end_tokens, task_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.split import spread
@@ -207,7 +207,7 @@ class _Comparison:
         self.limit = self._limit(max_tokens)
         self.labels = spread(self.trained, NUM_LABELS) if are_chosen and are_labels(self.trained) else []
         self.forgetting = Forgetting(engine.module, template, self._evaluate)
-        self.added = {*own_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
+        self.added = {*task_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
         self.added -= {*self.ends}
         if checks.is_whole:
             self.before = self._responses()

@@ -18,7 +18,7 @@ from raft.core.deciding import decided
 from raft.core.distributed import from_rank_0
 from raft.core.terminal import note, warn_once
 from raft.data import seen_prompts
-from raft.data.chat.template_settings import set_defaults
+from raft.data.chat.jinja_template import set_defaults
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row, Tally, format_counts

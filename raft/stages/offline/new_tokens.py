@@ -12,7 +12,7 @@ from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.terminal import note, warn_once
-from raft.data.chat.markup import own_tokens
+from raft.data.chat.markup import task_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.rows import Row
 from raft.data.tokens.token_rows import TokenRow
@@ -147,7 +147,7 @@ def _tokens_to_embed(
     input_ids = {token for token in input_ids if token < vocabulary_size}
     requested = input_ids & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
     # ``custom`` holds the tokens that the user had added to the tokenizer before this run.
-    custom = set() if named is None else (input_ids & {*own_tokens(tokenizer).values()}) - requested - {end_id}
+    custom = set() if named is None else (input_ids & {*task_tokens(tokenizer).values()}) - requested - {end_id}
     unlearned = {
         *untrained_tokens(
             head, (target_ids & _added_ids(tokenizer)) - requested - custom - {end_id, tokenizer.bos_token_id}
@@ -168,7 +168,7 @@ def _tokens_to_embed(
 def warn_of_unreadable(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:
     """Warn if a reward model with LoRA cannot tell the user's tokens apart."""
     layer, added = classifier.get_input_embeddings(), tokenizer.added_tokens_decoder
-    user_tokens = {token for token in own_tokens(tokenizer).values() if not added[token].special}
+    user_tokens = {token for token in task_tokens(tokenizer).values() if not added[token].special}
     if user_tokens and is_frozen(classifier, layer, lora):
         ids = untrained_tokens(layer, sorted(set().union(*(user_tokens.intersection(row.tokens) for row in rows))))
         if ids:
