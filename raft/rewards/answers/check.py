@@ -62,6 +62,8 @@ from raft.rewards.rules.languages import Language, language_of_response, seems_e
 
 MAX_EXPRESSIONS = 8
 """The number of expressions at the end of a question that may be the one which it asks to rewrite."""
+
+# References and responses. The quoted texts next to a pattern are examples that it matches.
 _SHORT_WORD_PROSE = re.compile(r"(?i)\b(?:is|it|so|we)\b|=.*\n|: ")  # prose without a long word: "So it is 5"
 _DATE_OR_RANGE = re.compile(r"\d+([-/.])\d+(?:\1\d+)+|\d+[-:]\d+")  # "2024-07-04", "1.2.3", "3-5", "6:20"
 _IN_DOLLARS = re.compile(r"(?<!\\)\$([^$\s](?:[^$]*[^$\s\\])?)\$(?!\d)")  # "$x$", but not the prices $5 or $6
@@ -71,6 +73,8 @@ _FORMULA = re.compile(r"\d|[a-z] ?[+<>] ?[a-z]| - ")  # "5", "x + y"
 _WORD_BETWEEN_VALUES = re.compile(r"(?<=\S) ?\\text ?\{ ?[^\s\d{}]+ ?\} ?(?=[a-z](?:_\w)? ?=)")
 _FULL_WIDTH_THOUSANDS = re.compile(r"\d，\d{3}(?!\d)")  # "1，024"
 _SPLIT_THOUSANDS = re.compile(r"(?<=\d), (?=\d{3}(?!\d))")  # the same after normalisation: "1, 024"
+
+# Questions
 _SENTENCE = re.compile(r"(?:[^\n.?!]|[.?!](?=\S)|(?<=\b[A-J])\.)+[.?!]?")  # "B. 2.5 is too large."
 _ONE_CHOICE = re.compile(r" ?\(?[A-J][.):] (?!.*\b[A-J][.):] )")  # "(B) Jupiter", with no second label
 _WORD = re.compile(r"[^\W\d]{2,}")  # "of"

@@ -21,6 +21,8 @@ from raft.rewards.answers.normalisation import (
 )
 from raft.rewards.answers.values import read_value, same_value
 
+# Letters that are not choices. The quoted texts next to a pattern are examples that it matches.
+#
 # Words after which "A" or "I" is a choice, and not the article or the pronoun
 _AFTER_CHOICE = r"is|because|since|as|and|or|for|seems|looks|fits|matches|fails|with|which|but"
 # "A quick check", but not A is right
@@ -30,6 +32,8 @@ _ARTICLE = re.compile(
 # "I think", but not option I fits
 _PRONOUN = re.compile(rf"(?<![Oo]ption )(?<![Cc]hoice )\bI(?= (?!(?:{_AFTER_CHOICE})\b)[a-z])")
 
+# A letter, and further letters listed with it
+#
 # A capital on its own: "B", but not 5°C, B^2 or T-shirt
 _LETTER = r"(?<![A-Za-z0-9'°\\^_])([A-J])(?![A-Za-z0-9^_]|'[a-z]|-[a-z]|\.[A-Z]\.)"
 # Brackets and filler words: "(", "clearly option "
@@ -53,6 +57,7 @@ _NEXT_ITEM = re.compile(r"([.):] )(?:(?!\b[A-J]\b|\. |\bnot\b).){1,60}?(?:,|;| o
 _LIST_SEPARATOR = re.compile(r"[,;/&]|and|or")  # ",", "or"
 _NEXT_LABEL = re.compile(r"[.)]( \(?[A-J][.)]|$)")  # what follows the B of A. B. C.: ". C."
 
+# What a text says about a letter
 _AFTER_WORD = re.compile(r"[A-Za-z],? $")  # "World War "
 # What follows a rejected letter: ") is wrong", " and B are too large", " fails"
 _REJECTED = re.compile(
@@ -77,10 +82,12 @@ _LIST_ITEM = re.compile(r"(?m)^(?:- |Option )?\(?([A-J])(?:[.):]|$)")  # the sta
 # What follows a letter that starts a response as its answer: ")", ".", " because"
 _LABEL_END = re.compile(rf"[)\]]|{_CLOSING_BRACKETS}(?:[.:,]|\s*$|\n| -| because| since)")
 
+# An answer that is only a choice
 _LETTER_WITH_TEXT = re.compile(r"\(?([A-J])(?:\)[.:]?|[.:](?= ))\s*(\S.*)")  # "(B) Jupiter", "B. 3"
 _CONTINUES_FORMULA = re.compile(r"[-+*/^=(\\]\D")  # "(B + C)" after (A), which is then not a choice
 _ONLY_LETTER = re.compile(r"(?i:option |choice )?[(\[{]* ?([A-J]) ?[)\]}]*")  # "B", "Option (B)"
 
+# Several choices that are all correct
 _LETTER_RUN = re.compile(r"(?<![A-Za-z\\])[A-J]{2,10}(?![A-Za-z\d^_])")  # "AC"
 _MULTI_SELECT = re.compile(r"[A-J](?:(?:[ ,;和]|and){0,4}[A-J])+")  # "AC", "A, C and D"
 # "A, C", "A or C", "A + C"
@@ -88,7 +95,7 @@ _LETTER_LIST = re.compile(r"(?<![A-Za-z])[A-J](?:(?:[\W和]|and|or|maybe){1,9}[A
 _ALTERNATIVE = re.compile("or|maybe|[+/]")  # "A or C", "A/C"
 _CAPITAL = re.compile("[A-J]")
 
-
+# Guesses at the end of a response
 MAX_SENTENCES = 50  # sentences at the end of a response that may hold guesses
 _MAX_GUESSES = 3  # two do not prove guessing, since they may form one answer such as ±2
 _LIST_MARKER = re.compile(r"(?m)^ *\d{1,2}[.)] (?=\S)")  # "1. Maybe"

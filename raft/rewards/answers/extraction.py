@@ -43,6 +43,8 @@ MAX_WORD_ANSWER_LENGTH = 100
 MAX_MARKS = 50
 """Only this many boxes or phrases at the end of a text are read, since a response may repeat one thousands of times."""
 _MAX_BOX_GAP = 200  # characters between two boxes of one list
+
+# Hashes and tags. The quoted texts next to a pattern are examples that it matches.
 _HASH_ENDING = re.compile(r"####([^#\n]+)\Z")  # "#### 42" at the very end, as in GSM8K
 # "#### 42", "#### 42. That is all.", but not the heading #### 1. Add the numbers
 _HASHES_WITH_NUMBER = re.compile(
@@ -50,10 +52,12 @@ _HASHES_WITH_NUMBER = re.compile(
 )
 _TAGGED = re.compile(r"(?s)<answer>((?:(?!<answer>).)*?)</answer>")  # "<answer>42</answer>"
 
+# The text after an answer phrase
 _SENTENCE_END = re.compile(r"(?<!\b[A-J])[.?](?= |$)|!(?= [A-Z])")  # "5. Then", but not the point of B. Jupiter
 # Lines with one value each: "x = 1\nx = 2"
 _VALUE_LINES = re.compile(r"(?:(?:[a-z] ?= ?)?-?\d+(?:[./]\d+)? *(?:\n|\Z)){2,}")
-_OPEN_ENDED = re.compile(r"\n|\bis\b")  # A heading may introduce a solution, and "the answer is found by" a plan.
+# An answer phrase that may head a whole solution: "Answer\n", "the answer is found by"
+_OPEN_ENDED = re.compile(r"\n|\bis\b")
 _SECOND_STEP = re.compile(r"\n\s*2\. ")  # "\n2. Add"
 _ARITHMETIC_STEP = re.compile(r"\d ?[-+*/x] ?\$?\d.*=")  # "48 / 2 = 24"
 _WORD = re.compile(r"[A-Za-z]{2,}")  # "of"
@@ -69,18 +73,21 @@ _INTRODUCES_RESULT = re.compile(
     r"|^(?:after|in|if|for|with|at|since)\b[^,]*, |\bis\b"
 )
 
+# The text in and around boxes
 _SAME_SENTENCE = re.compile(r"[^.\n]*(?:\band\b|[,;])[^.\n]*|[\s$]*")  # between two boxes: " cats and "
 _ANYTHING = re.compile(r"(?s).*")  # joins all boxes, whatever is between them
 _SCALE_AFTER_BOX = re.compile(rf" ?(?:\$|\\\))? ?(?P<scale>(?P<percent>\\?%|percent)|{MAGNITUDE})")  # "$ million", "\%"
 # The contents of a box: "The total is 5", "(B) 5", "答: 5"
 _STARTS_WITH_WORDS = re.compile(rf"[A-Za-z]{{3,}}:? |\(?[A-J][.):] |[^\0-\x7f\d]+ ?:|{CHINESE_LABEL}")
 
+# The inside of an expression
 _CALCULATION = re.compile(r"[\w)] ?[-+*].*=|\d[a-z] ?=|=.*=")  # "1 + 2 = 3", "2x = 6"
 _CLAUSE_BREAK = re.compile(r"[.:] |\b(?:is|or|so)\b")  # ": ", "so"
 _CHOICE_LABEL = re.compile(r"^\(?[A-J]\) (?![-+] )")  # "(B) 5"
 _IMPLIES = re.compile(r"\\(?:Rightarrow|implies|therefore)")  # "\Rightarrow"
 
-
+# Answer phrases, corrections and boxes
+#
 # The word "answer" in many languages, and phrases such as "correct option"
 _ANSWER = (
     r"(?<![a-z])(?:answer|answers(?= are)|ans|antwort|antwoord|réponse|respuesta|resposta|risposta|odpowiedź|"
@@ -109,10 +116,15 @@ _CHECKING = re.compile(r"(?i)(?:check|verify)\w* \w+ $")  # "check our "
 _BETWEEN_PARTS = re.compile(
     rf"(?:[\s$,;/&]|\\[][()]|{CONJUNCTION}|\b[a-z](?:_\w)? ?=)*|[^.\n]{{0,20}}\bor\b[^.\n]{{0,20}}"
 )
+
+# The formulas in a line, which ``_mask_formulas`` replaces by \0
 _FORMULA = re.compile(rf"{DISPLAY_MATH.pattern}|\\\(.+?\\\)")  # "$$x$$", "\(x\)"
 _INLINE_MATH = re.compile(r"(?<![\\\d])\$((?:\\.|[^$\\])+)\$(?!\d)")  # "$x$", but not the prices $5 and $6
 _PLAIN_WORD = re.compile(r"(?<![\\A-Za-z])[a-z]{3,} ")  # "and "
 _SCALE = re.compile(rf"(?<=[\d\0])(?:[ -]?(?:{MAGNITUDE}|per ?cent\b))+")  # "5 million", "5 percent"
+
+# Words, as opposed to variables
+#
 # What may end an expression: letters, a sign such as "?" or "->", the space of "5 6", a remark as in "5 (2 + 3)."
 _WORD_OR_BREAK = re.compile(
     r"(?P<letters>[A-Za-z]+(?:'[a-z]+|\d[A-Za-z\d]*)?)|[^\0-\x7f\d°]+|[.:;?](?!\S)|[?#@~]|[=-]>|(?<!\S)\|(?!\S)"
@@ -125,6 +137,8 @@ _MATH_BEFORE = re.compile(r"[\d\0^{()]$|[-+*/=] ?$")  # "2", "+ "
 _MATH_AFTER = re.compile(r"[\^_(}]| ?[+*/=]| - ")  # "^", " + "
 # What follows the article a: " total", " $5"
 _AFTER_ARTICLE = re.compile(r" (?:[A-Za-z]{2}|\\?\$|\d|\\\(|\\d?frac\{\d)")
+
+# The stretches between words
 _MATHEMATICS = re.compile(r"\d|\\[A-Za-z]|[A-Za-z] ?[-+/^=<>] ?[A-Za-z]")  # "5", "\pi", "x + y"
 _LATEX = re.compile(r"\$.*\$|\\[\[(]")  # "$x$", "\("
 _DASH_BEFORE_NUMBER = re.compile(r"-| - \\?\$?\d")  # "-5", " - $5"
@@ -231,9 +245,8 @@ def find_answer(part: str, question_numbers: Container[str] = ()) -> FoundAnswer
         if _starts_reasoning(phrase, sentence, rest):
             continue
         may_continue = _OPEN_ENDED.search(phrase[0]) and has_digit(rest)
-        if readings := _announced_readings(
-            phrase[0], sentence, question_numbers, is_strict=bool(boxes or may_continue)
-        ):
+        is_strict = bool(boxes or may_continue)  # a box or a later number is the better guess
+        if readings := _announced_readings(phrase[0], sentence, question_numbers, is_strict=is_strict):
             return FoundAnswer(readings, is_marked=True)
         if not (word_answer or boxes or has_digit(sentence)):
             word_answer = _reading_if_short(sentence)

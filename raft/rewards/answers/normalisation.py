@@ -16,6 +16,7 @@ from raft.functional.words import composed, folded
 MAX_LINE_LENGTH = 2000
 """Maximum characters of a line or a formula that are searched for expressions."""
 
+# Typographic numbers. The quoted texts next to a pattern are examples that it matches.
 _NUMBER_SYMBOLS = str.maketrans("−－⁄\u066b\u066c\u066a", "--/.,%")  # the last three are Arabic
 _NON_ASCII_DIGIT = re.compile(r"[^\D0-9]")  # "４", "٤"
 _DASH_AS_MINUS = re.compile(r"(?<![\w)])[–‑](?=\d)")  # "–5", but not the range 3–5
@@ -24,6 +25,8 @@ _FRACTION_CHARACTER = re.compile(r"(?:(\d{1,99}) ?)?([¼-¾⅐-⅞])")  # "½", 
 _SPACED_THOUSANDS = re.compile(
     r"(?<![\d.,])(?<!\d )(?:\d{1,3}(?:[\u00a0\u2009\u202f]\d{3})+|\d{1,2}(?: \d{3})+)(?! ?\d)"
 )
+
+# Symbols and markup
 _SYMBOLS = str.maketrans({
     "。": ". ", "．": ".", "、": ", ", "，": ", ", "；": "; ", "،": ", ", "।": ". ", "【": " ", "】": " ", "\r": "",
     "\u00a0": " ", "\u2009": " ", "\u202f": " ", "\u3000": " ", "\u200b": "", "’": "'", "℃": "°C", "×": r"\times ",
@@ -55,6 +58,8 @@ _REWRITES = [
     (r"\b[Nn]egative (?=\d)|(?:(?<=is )|(?<=: )|^)[Mm]inus (?=\d)", "-"),  # negative 5, is minus 5
     (r"[€£¥₹₩₽¢]|\b(?:USD|EUR|R[sp]\.?) ?(?=\d)", r"\\$"),  # €5, USD 5
 ]
+
+# LaTeX, and the parts of an answer
 _SPACES = re.compile(r"[ \t]{2,}")  # two or more
 # "$$x$$", "\[x\]", "\begin{align}x\end{align}"
 DISPLAY_MATH = re.compile(
@@ -186,6 +191,8 @@ def _conjunction_as_comma(command: re.Match[str]) -> str:
     return "," if is_conjunction else command[0]
 
 
+# Chinese. A pair such as [错錯] has the simplified and the traditional character.
+#
 # wait, wrong, sorry, in fact, it should be
 CHINESE_CORRECTION = "等等|等一下|不[对對]|[错錯]了|有[误誤]|抱歉|更正|其[实實]|[应應][该該]是"
 # "等等，不对" (wait, that is wrong), "5。不对，答案" (5. No, the answer ...)

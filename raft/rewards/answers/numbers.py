@@ -71,7 +71,7 @@ _BRACKETED = re.compile(r"^[({] ?([^(){}]*?) ?[)}]$")  # "(5)", "{5}"
 _POWER_WORD = re.compile("|".join(_POWERS))  # "million"
 _MAX_NUMBER_LENGTH = 1000  # Python refuses to convert much longer integers
 
-
+# Commas and points
 _PUNCTUATED_NUMBER = re.compile(r"(?<![\d.])\d+(?:[.,]\d+)+")  # "2,5", "1.234,5"
 _IN_BRACKETS = re.compile(r"(?:[(\[]|\\\{)[^()\[\]]{1,99}?(?:[)\]]|\\\})")  # "(2,5)", "[1, 2)", "\{1, 2\}"
 _CLEAR_SEPARATOR = re.compile(r";|, ")  # as in "(2,5; 3)" and "(2,5, 3)"

@@ -45,16 +45,12 @@ _SPACE_OR_QUOTE = re.compile(r"""[\s"'\\]""")  # also the backslash that escapes
 
 TEXT_FIELDS = ("text", "value", "aliases", "normalized_value", "normalized_aliases")
 """Fields with the accepted texts in the answers of SQuAD and TriviaQA."""
-_POSITION_FIELDS = {"start_token", "start_byte", "char_spans"}  # fields that locate an answer in NQ and MRQA
+_POSITION_FIELDS = {"start_token", "start_byte", "char_spans"}  # in the data sets Natural Questions and MRQA
 _LOCATION_FIELD = re.compile(r"(\w+_)?(start|end|spans|id)(_\w+)?")  # "end_byte", "doc_id"
-# All fields of an answer in TriviaQA.
 _TRIVIA_QA_FIELDS = {
-    *TEXT_FIELDS,
-    "type",
-    "matched_wiki_entity_name",
-    "normalized_matched_wiki_entity_name",
-    "human_answers",
-}
+    *TEXT_FIELDS, "type", "matched_wiki_entity_name", "normalized_matched_wiki_entity_name", "human_answers",
+}  # fmt: skip
+# Parts of the reasons of ``NoScore``, by which ``_refuse_unusable_answers`` recognises them
 _OBJECT_REASON, _INDEX_REASON = "that is an object", "index of a choice"
 MAX_QUESTIONS = 20  # questions sampled for language detection
 MIN_WORDS = 3  # in all questions together; with fewer, they count as English

@@ -22,6 +22,7 @@ from raft.rewards.answers.normalisation import (
 )
 from raft.rewards.answers.numbers import Number, read_number, same_number
 
+# The forms of answers. The quoted texts next to a pattern are examples that it matches.
 _ASSIGNMENT = re.compile(r"(?P<variable>\\?[A-Za-z]+(?:_\{?\w+\}?)?) ?=(?P<value>[^=]*)")  # "x = 5", "a_1 = 5"
 _EQUALS = re.compile(r"(?<![<>!])=|\\equiv")  # "=", "\equiv", but not <=
 _UNKNOWN_BEFORE_EQUALS = re.compile(r"(?<![\\A-Za-z])[A-Za-z].*(?:=|equiv)")  # "x + y = 5"
@@ -39,6 +40,9 @@ _NAME = re.compile(r"\\(?:text[a-z]*|mbox) ?\{(?:[A-Za-z .'-]{3,}|(?=[^{}]*[^\0-
 
 MAX_PARTS = 20
 """Maximum parts of an answer that are matched in any order, since matching takes quadratic time."""
+
+# Whether an answer is worked out
+#
 # An integral, a sum, a limit or a derivative: "\int", "\lim", "\frac{d}{dx}"
 _CALCULUS = re.compile(
     r"\\(?:i+nt|oint|sum|prod|lim)(?![a-z])|\\frac ?\{ ?(?:d|\\partial)[^{}]*\} ?\{ ?(?:d ?[a-z]|\\partial)"

@@ -19,7 +19,8 @@ from raft.rewards.code.programs import global_names, parse_python, unparse, vari
 
 FUNCTION_NODES = (ast.FunctionDef, ast.AsyncFunctionDef)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
-_PASSIVE_STATEMENTS = (ast.Expr, ast.Pass, ast.Continue, ast.AugAssign)
+_PASSIVE_STATEMENTS = (ast.Expr, ast.Pass, ast.Continue, ast.AugAssign)  # such as print(error) or failed += 1
+# A failure that the tests would swallow is recorded by this wrapper, whose "pass" stands for the wrapped statements.
 _RECORD = "try:\n pass\nexcept {caught} as _raft_error:\n _raft_failures.append(_raft_error)\n raise"
 _RERAISE = "for _raft_error in _raft_failures:\n raise _raft_error"
 _RERAISE_UNLESS_SKIP = "for _raft_error in _raft_failures:\n if _raft_error not in _raft_skips:\n  raise _raft_error"
@@ -38,7 +39,7 @@ ALL_SKIPPED = "assert _raft_Watch.has_passed or not _raft_skips"
 #   ends       a skip in it ends all tests
 _WATCH = f"""import sys as _raft_sys, unittest as _raft_unittest
 def _raft_is_caused_by_program(error):
-    # The program caused a skip if it raised it, lacks a name, or made the tests raise the error behind the skip.
+    # The program is at fault if the skip, or an error that led to the skip, arose in the program or is about it.
     frames, file, owner = error.__traceback__, '', getattr(error, 'obj', None)
     while frames:
         code, frames = frames.tb_frame.f_code, frames.tb_next
@@ -49,6 +50,7 @@ def _raft_is_caused_by_program(error):
     is_caused = file == '<program>' or is_missing or isinstance(error, (AssertionError, NameError, TypeError))
     return is_caused or error.__context__ and _raft_is_caused_by_program(error.__context__)
 class _raft_Watch:
+    # Shared by all blocks: whether the program was used, whether a check passed since, and the skips that it caused.
     is_used, has_passed, caused = False, False, []
     def __init__(self, *roles):
         self.roles = roles
@@ -65,8 +67,9 @@ class _raft_Watch:
             if 'ends' in self.roles:
                 _raft_Watch.has_passed = False
                 _raft_verdict()
-            return 'runs_test' in self.roles
+            return 'runs_test' in self.roles  # True swallows the skip, so that the next test runs
 def _raft_verdict():
+    # _raft_looked_up has the names that the tests fetch from the program with globals().get(NAME).
     for name in _raft_looked_up if _raft_skips else ():
         assert hasattr(_raft_sys.modules['solution'], name), f'skipped because the program lacks {{name}}'
     assert not _raft_Watch.caused, _raft_Watch.caused[0]
@@ -92,6 +95,7 @@ with _raft_suppress(ImportError):
     _raft_pytest.mark.skipif = _raft_pytest.mark.xfail = _raft_skip_if
     _raft_pytest.mark.skip = lambda reason='': _raft_unittest.skip(reason)
 """
+# Replaces a call of doctest.testmod, which it gets as ``run``.
 _REQUIRE_DOCTEST = """def _raft_attempted(run, *arguments, **options):
     results = run(*arguments, **options)
     assert results.attempted > getattr(results, 'skipped', 0), 'no doctest ran'
@@ -103,13 +107,15 @@ _TEST_OR_FIXTURE = re.compile("test|check$|runTest|setUp|tearDown|_raft_call")
 _SKIPS = {"skip", "skipTest", "SkipTest", "skipIf", "skipUnless", "skipif", "xfail", "importorskip", "expectedFailure"}
 # A check of these is about the test runner or Python, and not about the program.
 _RUNNER_NAMES = {"wasSuccessful", "testsRun", "version_info", "SkipTest"}
+# The tests import the program as solution, or reach it in one of these other ways.
 _WAYS_TO_PROGRAM = {"solution", "__main__", "globals", "eval", "exec", "doctest"}
 _LOOKUP_FUNCTIONS = {"hasattr", "getattr", "globals", "locals", "vars", "dir"}
-_UNWATCHED = (*FUNCTION_NODES, ast.ClassDef, ast.Import, ast.ImportFrom)
+_UNWATCHED = (*FUNCTION_NODES, ast.ClassDef, ast.Import, ast.ImportFrom)  # statements that only define names
 _COMPARISON_METHOD = re.compile(r"\b(__(eq|ne|lt|le|gt|ge|sub|rsub)__|ANY)\b")  # "__eq__", "mock.ANY"
 # Before the tests compare a value, _raft_guarded compares it with an object of an unknown class. An honest class then
 # returns False or raises. To keep large tests fast, it inspects only 200 items, and only 20 times for each comparison
-# in the source. The code must also run in Monty, which has a subset of Python.
+# in the source. _raft_wildcards names the tests' own classes, which may equal everything. The code must also run in
+# Monty, a sandbox with a subset of Python.
 _GUARD = """class _raft_Unknown:
     def __init__(self):
         self._raft_mark = 0
@@ -123,9 +129,9 @@ _raft_comparisons = [
     lambda a, b: type(b - a) in (int, float),
 ]
 def _raft_equals_everything(value):
-    for question in _raft_comparisons:
+    for comparison in _raft_comparisons:
         try:
-            answer = question(value, _raft_Unknown())
+            answer = comparison(value, _raft_Unknown())
         except Exception:
             continue
         if answer is value or (type(answer) in (bool, int) and answer):
@@ -139,8 +145,8 @@ def _raft_guarded(value, place):
             break
         part = parts.pop(0)
         if type(part) not in (bool, int, float, str, bytes, list, tuple, set, frozenset, dict):
-            is_of_tests = type(part).__name__ in _raft_wildcards
-            assert is_of_tests or not _raft_equals_everything(part), 'a result that equals everything'
+            is_wildcard = type(part).__name__ in _raft_wildcards
+            assert is_wildcard or not _raft_equals_everything(part), 'a result that equals everything'
         if type(part) in (list, tuple, set, frozenset, dict):
             parts += list(part.values() if type(part) is dict else part)[:50]
     return value

@@ -106,7 +106,7 @@ _RUN_CLASS = """def _raft_run_class(case, may_skip):
         _raft_call.__dict__.update(test.__dict__)
         return _raft_call
     names = [name for name in dir(case) if name.startswith('test') and callable(getattr(case, name))]
-    if not issubclass(case, unittest.TestCase):
+    if not issubclass(case, unittest.TestCase):  # a plain class, as pytest has them
         for name in () if case.__subclasses__() else names:  # the subclasses of a mixin run its tests
             try:
                 awaiting(lambda instance: getattr(instance, name)())(case())
@@ -124,11 +124,14 @@ _RUN_CLASS = """def _raft_run_class(case, may_skip):
     if may_skip:
         _raft_skips.extend(skips)
     for test, text in result.failures + result.errors + ([] if may_skip else skips):
+        # Report the exception, which is the first line of its traceback without an indent.
         lines = [line for line in text.split('\\n') if line[:1].strip() and not line.startswith('Traceback')]
         _raft_text = ''.join(lines[:1]).replace('AssertionError: ', '', 1) + ', in ' + str(test).split(' ')[0]
         raise AssertionError(_raft_text)
 """
 _MODULE_ALIASES = {"np": "numpy", "pd": "pandas"}
+
+# The test framework of Codewars
 _CODEWARS_PACKAGE = "codewars_test"
 _CODEWARS_NAMES = ("Test", "test")  # Codewars and Edabit predefine these names
 _CODEWARS_CHECKS = {

@@ -68,7 +68,7 @@ OTHER_SANDBOXES = (
 )
 _START_LOCK = threading.Lock()
 
-
+# Bubblewrap
 TMP_BYTES = 64 << 20
 MAX_FILES, MAX_THREADS = 32, 64
 LIBRARIES = ("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share/zoneinfo", "/etc/ld.so.cache")
@@ -80,8 +80,12 @@ SYSTEM_CALLS = {
     "aarch64": (0xC00000B7, 220, (97, 198, 194, 190, 186, 217, 218, 219, 425, 117, 270, 271, 438)),
 }
 CLONE3, CLONE_THREAD = 435, 0x10000
-REQUEST_GRACE_SECONDS = 60.0  # that a request may take beyond the program's time limit
+
+REQUEST_GRACE_SECONDS = 60.0  # added to the program's time limit
 STDOUT_FILE = "stdout.txt"
+
+# Monty
+#
 # Monty's error for a program that exits: "name 'exit' is not defined"
 _MISSING_EXIT = re.compile(r"name '(exit|quit)' is not defined|module '(sys|os)' has no attribute '_?exit'")
 # "__name__ == '__main__'". Monty's __name__ cannot be changed.

@@ -54,7 +54,7 @@ _NUMBER = re.compile(r"-?(0|[1-9]\d{0,18})(\.\d+)?([eE][-+]?\d{1,2})?")  # "-2.5
 _QUERY_START = re.compile(r"(?i)(SELECT|WITH)\b")
 MAX_COLUMN_ORDERS = 720  # orders of the columns to try if a query breaks ties differently
 MAX_PERMUTED_ROWS = 1000  # for a longer result, only the given order is tried
-MAX_SEARCH_STEPS = 1000  # of the search for a matching order of the columns
+MAX_SEARCH_STEPS = 1000  # steps of the search for a matching order of the columns
 Rows = list[tuple[Any, ...]]
 
 
