@@ -23,10 +23,10 @@ from raft.commands.scored_rows import with_free_names
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
+from raft.data.cells import as_text
 from raft.data.chat.sampled_responses import Called
 from raft.data.chat.tool_calls import calls_in, structured, uses_tools, with_calls
 from raft.data.messages import assistant
-from raft.data.other_columns import as_text
 from raft.data.rows import RESPONSE_COLUMNS, Row, format_counts
 from raft.models.pretrained import silence_libraries
 from raft.rewards.rewards import Rewards, Scored, load_rewards

@@ -1,15 +1,16 @@
 """Decode the cells of a table (CSV, Excel, Arrow), so that a row means the same as it would in a JSON file.
 
 :class:`Cells` undoes the changes that a file format makes. CSV and Excel store every value as a string. Arrow turns
-date strings into dates and class names into indices, and a float32 0.1 is read as 0.10000000149. A column's ``Role``
-decides how it is decoded. :func:`with_structures` then parses the columns whose names imply messages or lists, which
-JSON files may store as strings too. The last section parses the columns that flags declare to be JSON.
+date strings into dates and class names into indices, and a float32 0.1 is read as 0.10000000149.
 
-The user's own code gets each cell undecoded, because that code may parse the string or look up the index itself.
+A column's ``Role`` decides how it is decoded. For example, the CSV cell ``['Ulm', 'Bonn']`` is a list of accepted
+answers for ``rule:exact``, but stays text as a response to train on. The user's code gets each cell undecoded, because
+that code may parse the string or look up the index itself.
 """
 
 import json
 import re
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import redirect_stderr, suppress
 from dataclasses import dataclass, field, replace
@@ -17,19 +18,29 @@ from datetime import date, datetime, time
 from enum import Enum
 from functools import cached_property
 from io import StringIO
+from string import ascii_uppercase
 from typing import Any
 
 from raft.core.terminal import warn_once
-from raft.data.messages import FLAG_COLUMNS, ROLES, TOOL_ROLES, parse_markup, quote, raise_field_error
-from raft.data.nested_values import date_text, is_abridged, is_printed, parse_nested, printed, respelled
-from raft.data.rows import CHOICE_COLUMNS, KNOWN_COLUMNS, PASSAGES, REPLY_COLUMNS, Row, plain_name
+from raft.data.messages import LOSS_FLAG_COLUMNS, ROLES, TOOL_ROLES, quote, raise_field_error, speaker
+from raft.data.nested_values import as_python_literal, date_text, is_abridged, is_printed, parse_nested, parse_printed
+from raft.data.rows import (
+    CHOICE_COLUMNS,
+    DIALOGUE_COLUMNS,
+    KNOWN_COLUMNS,
+    PAIR_REPLY_COLUMNS,
+    PASSAGE_COLUMNS,
+    REPLY_COLUMNS,
+    Columns,
+    Row,
+    plain_name,
+)
 
-Columns = dict[str, Any]
-Reads = Callable[[str], bool]
+ColumnTest = Callable[[str], bool]  # takes the name of a column
 
 
 class Role(Enum):
-    """The use of a column, which decides how ``raft.data.cells`` decodes it."""
+    """The use of a column, which decides how its cells are decoded."""
 
     SHOWN = "a part of the prompt"
     RESPONSE = "the text to train on"
@@ -47,19 +58,19 @@ class Role(Enum):
 
 @dataclass(frozen=True)
 class Readers:
-    """A description of the columns that a task reads. The three functions take a column name.
+    """A description of the columns that a task's rewards and samplers read.
 
     Attributes:
         reads: whether anything reads the column. Such a column is not reported as unused.
         names: whether a reward asks for the column by name, perhaps as the answer.
-        is_own: whether the user's own code reads the column.
+        is_own: whether code that the user wrote, such as a reward function, reads the column.
         roles: the role of each column that built-in rules and samplers read.
         has_rewards: False if only a later command can score the responses.
     """
 
-    reads: Reads = lambda name: False
-    names: Reads = lambda name: False
-    is_own: Reads = lambda name: False
+    reads: ColumnTest = lambda name: False
+    names: ColumnTest = lambda name: False
+    is_own: ColumnTest = lambda name: False
     roles: Mapping[str, Role] = field(default_factory=dict)
     has_rewards: bool = True
 
@@ -67,25 +78,47 @@ class Readers:
 NO_READERS = Readers()
 
 EXCEL_LIMIT = 32_767  # characters in a cell
-DIALOGUES = ("messages", "conversations")
-CANDIDATES = ("chosen", "rejected", "positive", "negative")
-_NEVER_TEXT = (*DIALOGUES, "history", "margin", "response_tokens", "chosen_tokens", "rejected_tokens", "loss_mask")
-_PAIR_COLUMNS = (*CANDIDATES, "preferred_output", "non_preferred_output")
+NEVER_TEXT_COLUMNS = (
+    *DIALOGUE_COLUMNS,
+    "history",
+    "margin",
+    "response_tokens",
+    "chosen_tokens",
+    "rejected_tokens",
+    "loss_mask",
+)
+_ANY_PAIR_COLUMNS = (*PAIR_REPLY_COLUMNS, "preferred_output", "non_preferred_output")
 _ROLE_BY_NAME = {
-    **dict.fromkeys((*_NEVER_TEXT, *CHOICE_COLUMNS, "tools", "functions", "turns"), Role.STRUCTURE),
-    **dict.fromkeys((*FLAG_COLUMNS, "chat_template_kwargs"), Role.SETTING),
-    **dict.fromkeys((*PASSAGES, "context", "passage", "story"), Role.SHOWN),
+    **dict.fromkeys((*NEVER_TEXT_COLUMNS, *CHOICE_COLUMNS, "tools", "functions", "turns"), Role.STRUCTURE),
+    **dict.fromkeys((*LOSS_FLAG_COLUMNS, "chat_template_kwargs"), Role.SETTING),
+    **dict.fromkeys((*PASSAGE_COLUMNS, "context", "passage", "story"), Role.SHOWN),
     **dict.fromkeys((*REPLY_COLUMNS, "solution"), Role.RESPONSE),
     "margin": Role.NUMBER,
 }
 _SAMPLE_COLUMNS = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")  # columns of stored samples
 _ANY_ROLE = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
 _CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
-_MESSAGES_AS_TEXT = re.compile(r"""\s*\[?\s*\{\s*['"](role|from|content|value)['"]\s*:""")
-_SPEAKER = re.compile(r"""['"](role|from)\\?['"]""")
-_LIST_FORMS = ("blank", "empty", "strings", "numbers", "array", "abridged", "nested")  # the forms in a column of lists
+ROLE_KEY = re.compile(r"""['"](role|from)\\?['"]""")  # in the text of messages, perhaps with escaped quotes
 _WHOLE_FLOAT = re.compile(r"-?\d+\.0")
 _AS_JSONL = "the original data as JSONL"
+
+
+class _Form(Enum):
+    """What a string cell looks like, with an example."""
+
+    BLANK = " "
+    TEXT = "Ulm"
+    EMPTY_LIST = "[]"
+    STRINGS = "['Ulm', 'Bonn']"
+    JSON_STRINGS = '["Ulm", "Bonn"]'
+    NUMBERS = "[1, 3]"
+    NUMPY_NUMBERS = "[1 3]"
+    ABRIDGED = "[0 1 ... 8 9]"
+    NESTED = "[[1], [3]]"
+    OBJECT = "{'a': 1}"
+
+
+_LIST_FORMS = {*_Form} - {_Form.TEXT, _Form.JSON_STRINGS, _Form.OBJECT}  # of a column of lists that pandas has saved
 
 
 class WholeFloat(str):
@@ -113,125 +146,124 @@ class Cells:
     shown: Collection[str]
     trains: bool
     named: Collection[str]
-    holds_json: Reads
+    holds_json: ColumnTest
     reread: Callable[[], Iterable[Columns]]
-    _forms: dict[str, set[str]] = field(default_factory=dict)
+    _forms: dict[str, set[_Form]] = field(default_factory=dict)  # column -> the forms of its cells, once needed
 
     @property
-    def are_texts(self) -> bool:
+    def stores_strings(self) -> bool:
         """Whether the file format stores every value as a string."""
         return self.suffix in (".csv", ".tsv", ".xlsx")
 
-    def with_fields(self, raw: object) -> object:
-        """Make the fields that flags name, such as ``sizes.1``, reachable in a raw row."""
-        if not (self.are_texts and isinstance(raw, dict)):
+    def with_reachable_fields(self, raw: object) -> object:
+        """Rewrite NumPy's ``[12 30]`` as ``[12, 30]`` in the columns that a path such as ``sizes.1`` reaches into."""
+        if not (self.stores_strings and isinstance(raw, dict)):
             return raw
         names = (name for name in raw if plain_name(name) in self._parent_columns and not is_abridged(raw[name]))
-        return raw | {name: respelled(raw[name]) for name in names}
+        return raw | {name: as_python_literal(raw[name]) for name in names}
 
     def decoded(
-        self, raw: Columns, given: Columns, rename: Callable[[Columns], Any], source: str
+        self, raw: Columns, undecoded: Columns, rename: Callable[[Columns], Any], source: str
     ) -> tuple[Columns, Columns]:
-        """Decode a raw row. ``rename`` applies ``--columns``, and ``given`` is its result for the raw row.
+        """Decode a raw row. ``rename`` applies ``--columns``, and ``undecoded`` is ``rename(raw)``.
 
         Returns:
-            The row before and after renaming.
+            The decoded row before and after renaming.
         """
-        if not self.are_texts:
+        if not self.stores_strings:
             types = getattr(raw, "types", {})
-            raw = {name: self._from_type(str(name), value, types.get(name), rename) for name, value in raw.items()}
+            raw = {name: self._decode_typed(str(name), value, types.get(name), rename) for name, value in raw.items()}
             return raw, rename(raw)
         for name, text in raw.items():
-            if (
-                self._role(name, raw)
-                or plain_name(name) in KNOWN_COLUMNS
-                or name not in given
-                or self.readers.names(name)
-            ):
+            is_renamed = name not in undecoded
+            if self._role(name, raw) or plain_name(name) in KNOWN_COLUMNS or is_renamed or self.readers.names(name):
                 self._check_length(name, text, source)
-        before_renaming = raw | {
-            name: self._shown(name, name, raw[name], source) for name in raw if plain_name(name) in self.shown
-        }
+        in_prompt = [name for name in raw if plain_name(name) in self.shown]
+        before_renaming = raw | {name: self._decode_for_prompt(name, name, raw[name], source) for name in in_prompt}
         row = dict(rename(before_renaming))
-        for name, column in rename({name: name for name in raw}).items():
-            if column in raw and row.get(name) is raw[column]:
-                row[name] = self._from_text(name, column, row, source)
-            if column in raw and plain_name(name) not in (*_NEVER_TEXT, *_PAIR_COLUMNS, "prompt", "tools", "functions"):
-                self._warn_of_lists(name, column, raw[column])
+        name_in_file = rename({name: name for name in raw})
+        for name, column in name_in_file.items():
+            if column not in raw:  # the name joins several columns
+                continue
+            if row.get(name) is raw[column]:
+                row[name] = self._decode_text(name, column, row, source)
+            if plain_name(name) not in (*NEVER_TEXT_COLUMNS, *_ANY_PAIR_COLUMNS, "prompt", "tools", "functions"):
+                self._warn_of_lists_as_text(name, column, raw[column])
         return before_renaming, row
 
-    def for_rewards(self, row: Row, given: Columns, decoded: Columns) -> Row:
-        """Put the undecoded cells, ``given``, back into ``row.extra``, where rewards read them.
+    def for_rewards(self, row: Row, undecoded: Columns, decoded: Columns) -> Row:
+        """Put the undecoded cells back into ``row.extra``, where rewards read them.
 
         A cell stays decoded only if built-in code needs that, and the user's code does not read its column.
         """
         originals: Columns = {}
         for name, value in decoded.items():
-            if name not in given or value is given[name] or _is_same(value, given[name]):
+            if name not in undecoded or value is undecoded[name] or _is_same(value, undecoded[name]):
                 continue
-            role = self._role(str(name), given)
-            is_needed = self._asked(str(name)) or role is Role.STORED
-            is_respelled = self.are_texts and role in (Role.STRUCTURE, None)
-            if is_needed and self._is_own(str(name)):
-                self._warn_of_user_code(name)
-            if not (is_needed or is_respelled) or self._is_own(str(name)):
-                originals |= dict.fromkeys(row.extra.keys() & {name, plain_name(str(name))}, given[name])
+            role = self._role(str(name), undecoded)
+            is_needed = self._declared_role(str(name)) or role is Role.STORED
+            only_spelling_changed = self.stores_strings and role in (Role.STRUCTURE, None)
+            if is_needed and self._is_read_by_user_code(str(name)):
+                self._warn_undecoded_for_user_code(name)
+            if not (is_needed or only_spelling_changed) or self._is_read_by_user_code(str(name)):
+                originals |= dict.fromkeys(row.extra.keys() & {name, plain_name(str(name))}, undecoded[name])
         return replace(row, extra={**row.extra, **originals}) if originals else row
 
     @cached_property
     def _parent_columns(self) -> set[str]:
-        return {match[1] for path in self.named if (match := re.match(r"(.+?)[.\[]", path))} - {*self.shown}
+        """The columns that a flag reaches into, such as ``sizes`` for ``sizes.1`` or ``sizes[1]``."""
+        matches = (re.match(r"(.+?)[.\[]", path) for path in self.named)
+        return {match[1] for match in matches if match} - {*self.shown}
 
     @cached_property
-    def _texts(self) -> dict[str, set[str]]:
-        """The distinct cells of each column. The placeholder "text" replaces every cell that can only be plain text."""
-        texts: dict[str, set[str]] = {}
+    def _distinct_cells(self) -> dict[str, set[str]]:
+        """The distinct cells of each column. To save memory, "text" stands for every cell that cannot be a list."""
+        cells: dict[str, set[str]] = defaultdict(set)
         with redirect_stderr(StringIO()):  # the first pass has printed the notes on this file
             for raw in self.reread():
                 for column, text in raw.items():
-                    may_be_value = text.startswith(("[", "{")) or not text.strip() or _WHOLE_FLOAT.fullmatch(text)
-                    texts.setdefault(column, set()).add(text if may_be_value else "text")
-        return texts
+                    cells[column].add(text if text.startswith(("[", "{")) or not text.strip() else "text")
+        return cells
 
-    def _has_only(self, column: str, *forms: str) -> bool:
-        """Whether every cell in a column of the file has one of these forms: see :func:`_form_of`."""
+    def _has_only(self, column: str, forms: set[_Form]) -> bool:
+        """Whether every cell in a column of the file has one of these forms."""
         if column not in self._forms:
-            self._forms[column] = {*map(_form_of, self._texts.pop(column, ()))}
-        return self._forms[column] <= {*forms}
+            self._forms[column] = {*map(_form_of, self._distinct_cells.pop(column, ()))}
+        return self._forms[column] <= forms
 
     def _role(self, name: str, row: Mapping[str, Any]) -> Role | None:
         """Find a column's role: from flags and rewards, or else from its name."""
         if name in _SAMPLE_COLUMNS and "sample_id" in row:
             return Role.STORED
         by_name = Role.SHOWN if plain_name(name) in self.shown else _ROLE_BY_NAME.get(plain_name(name))
-        return by_name if self.trains else self._asked(name) or by_name
+        return by_name if self.trains else (self._declared_role(name) or by_name)
 
-    def _asked(self, name: str) -> Role | None:
+    def _declared_role(self, name: str) -> Role | None:
         """Return the role in which a built-in rule or sampler reads a column; None if none reads it."""
         return self.readers.roles.get(name) or self.readers.roles.get(plain_name(name))
 
-    def _is_own(self, name: str) -> bool:
-        """Whether the user's own code reads a column."""
+    def _is_read_by_user_code(self, name: str) -> bool:
+        """Whether code that the user wrote, such as a reward function, reads a column."""
         return self.readers.is_own(name) or self.readers.is_own(plain_name(name))
 
-    def _from_text(self, name: str, column: str, row: Columns, source: str) -> Any:
+    def _decode_text(self, name: str, column: str, row: Columns, source: str) -> Any:
         """Decode a string cell. ``column`` is the column's name in the file, ``name`` its name after ``--columns``."""
         text, role = row[name], self._role(name, row)
         if role is Role.NUMBER:
-            is_pair = any(plain_name(other).startswith(_PAIR_COLUMNS) for other in row)
+            is_pair = any(plain_name(other).startswith(_ANY_PAIR_COLUMNS) for other in row)
             return _with_decimal_point(text, name, source) if is_pair else text
         if role is Role.SHOWN and not (plain_name(name) == "context" and "instruction" in row):  # plain text in Dolly
-            return self._shown(name, column, text, source)
+            return self._decode_for_prompt(name, column, text, source)
         if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):
             if role is Role.INDEX:
                 return text.removesuffix(".0")
-            return text if self._is_own(name) else WholeFloat(text)
+            return text if self._is_read_by_user_code(name) else WholeFloat(text)
         if role in (Role.ANSWER, Role.ANSWERS, Role.INDEX, Role.RESPONSES):
             return self._decode_answers(name, column, text, role, source)
         if role in (Role.SETTING, Role.STORED, Role.STRUCTURE, Role.JSON) or self._has_objects(name, text):
             _refuse_abridged(name, text, source)
-            text = respelled(text)
-        if role is Role.SETTING and plain_name(name) not in _NEVER_TEXT:
+            text = as_python_literal(text)
+        if role is Role.SETTING and plain_name(name) not in NEVER_TEXT_COLUMNS:
             return False if text.strip().lower() == "false" else parse_nested(text)
         if role is Role.STORED:
             return parse_nested(text) if text.strip() else None
@@ -243,75 +275,85 @@ class Cells:
         """Whether a cell holds declared JSON, messages, or objects for a reward, such as a rubric."""
         if not text.startswith(("[", "{")):
             return False
-        if plain_name(name) in (*KNOWN_COLUMNS, *_PAIR_COLUMNS):
-            return self.holds_json(name) or bool(_SPEAKER.search(text))
-        return text.startswith(("{", "[{")) and not self._asked(name) and self.readers.reads(name)
+        if plain_name(name) in (*KNOWN_COLUMNS, *_ANY_PAIR_COLUMNS):
+            return self.holds_json(name) or bool(ROLE_KEY.search(text))
+        return text.startswith(("{", "[{")) and not self._declared_role(name) and self.readers.reads(name)
 
-    def _shown(self, name: str, column: str, text: str, source: str) -> Any:
+    def _decode_for_prompt(self, name: str, column: str, text: str, source: str) -> Any:
         """Decode a cell for the prompt. Lists of strings or messages are parsed, others are shown as JSON."""
-        if name == "context" and messages_in(value := printed(text)):
+        if name == "context" and messages_in(value := parse_printed(text)):
             return value
-        if not (text.startswith(("[", "{")) and self._has_only(column, *_LIST_FORMS, "object")):
+        if not (text.startswith(("[", "{")) and self._has_only(column, _LIST_FORMS | {_Form.OBJECT})):
             if plain_name(column) not in self.shown and _is_list_of(parse_nested(text), str):
                 self._warn(name, f"is shown as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
         _refuse_abridged(name, text, source)
-        if (value := printed(text)) != [] and not _is_list_of(value, str):
+        if (value := parse_printed(text)) != [] and not _is_list_of(value, str):
             value = json.dumps(value, ensure_ascii=False)
         if value != text:
             self._warn(name, f"is shown as lists or objects. If its cells are texts, save {_AS_JSONL}")
         return value
 
     def _decode_answers(self, name: str, column: str, text: str, role: Role, source: str) -> Any:
-        """Decode a reference, or recorded responses. ``[1, 3]`` may be an interval, and ``[1 2 3]`` a vector."""
-        if not isinstance(value := printed(text), list):
+        """Decode a reference answer or recorded responses as a list of alternatives, if the whole column has such."""
+        if not isinstance(value := parse_printed(text), list):
             return text
         if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
             return value
-        ambiguous_forms = ("blank", "empty", "numbers")
-        list_forms = ["strings"] if role is Role.ANSWER else ["strings", "array", "abridged"]
-        if role in (Role.ANSWER, Role.ANSWERS):  # rule:json checks a whole list, and a response may be one
-            list_forms.append("strings in JSON")
-        if self._has_only(column, *ambiguous_forms) or not self._has_only(column, *ambiguous_forms, *list_forms):
-            if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact has its own warning
+        ambiguous_forms = {_Form.BLANK, _Form.EMPTY_LIST, _Form.NUMBERS}  # [1, 3] may be an interval
+        list_forms = {_Form.STRINGS}
+        if role is not Role.ANSWER:  # in mathematics, [1 2 3] is one vector
+            list_forms |= {_Form.NUMPY_NUMBERS, _Form.ABRIDGED}
+        if role in (Role.ANSWER, Role.ANSWERS):  # a recorded response may be a JSON list
+            list_forms.add(_Form.JSON_STRINGS)
+        if self._has_only(column, ambiguous_forms) or not self._has_only(column, ambiguous_forms | list_forms):
+            if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact prints a warning itself
                 self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
         _refuse_abridged(name, text, source)
-        if not self._is_own(name):
+        if not self._is_read_by_user_code(name):
             self._warn(name, f"is read as lists of alternatives. If a whole list is one answer, save {_AS_JSONL}")
-        return [*value, text] if value and role is Role.ANSWERS else value
+        return [*value, text] if value and role is Role.ANSWERS else value  # rule:exact accepts the whole text too
 
-    def _from_type(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
-        """Decode a typed cell. ``column_type`` is its entry in ``raft.data.files.raw_rows.Types``."""
+    def _decode_typed(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
+        """Decode a typed cell. ``column_type`` is its entry in ``raft.data.files.raw_rows.ColumnTypes``."""
         if isinstance(value, list | dict) and not self._is_used(name):  # skip large cells such as embeddings
             return value
         if isinstance(value, datetime) and value.time() == time():
-            self._warn_of_samples(name, "dates with the time 00:00:00")
-        if isinstance(column_type, list):
-            renamed = rename({name: value})
-            if any(self._asked(new_name) is Role.INDEX or self._is_own(new_name) for new_name in renamed):
-                if any(self._asked(new_name) in (Role.ANSWER, Role.ANSWERS) for new_name in renamed):
-                    self._warn_of_user_code(name)
-                return value
-            roles = {self._role(new_name, renamed) or self._asked(new_name) for new_name in renamed}
-            if roles <= {None} or (self._is_scored_later and roles <= {None, Role.RESPONSE}):
-                self._warn_of_samples(name, "the numbers of its classes")
-                return value
-            self._warn(name, "is read as the names of its classes. For their numbers, cast it to int64")
+            self._warn_undecoded_in_samples(name, "dates with the time 00:00:00")
+        if isinstance(column_type, list) and self._keeps_class_numbers(name, rename({name: value})):
+            return value
         # Dates in tool calls and objects use JSON's "2026-01-31T12:00". Other dates have a space instead of the "T".
-        is_json = isinstance(value, list | dict) and self._asked(name) not in (Role.VALUE, Role.STRUCTURE)
+        is_json = isinstance(value, list | dict) and self._declared_role(name) not in (Role.VALUE, Role.STRUCTURE)
         try:
             return _untyped(value, column_type, "T" if is_json else " ")
         except RecursionError:  # the row parser rejects the value and reports the row
             return value
 
+    def _keeps_class_numbers(self, name: str, renamed: Columns) -> bool:
+        """Decide whether a ``ClassLabel`` cell stays a number instead of becoming its class name, and warn of that.
+
+        ``renamed`` has the cell under each name that ``--columns`` gives to it.
+        """
+        declared_roles = {*map(self._declared_role, renamed)}
+        if Role.INDEX in declared_roles or any(map(self._is_read_by_user_code, renamed)):
+            if declared_roles & {Role.ANSWER, Role.ANSWERS}:
+                self._warn_undecoded_for_user_code(name)
+            return True
+        roles = {self._role(new_name, renamed) or self._declared_role(new_name) for new_name in renamed}
+        if roles <= {None} or (self._is_scored_later and roles <= {None, Role.RESPONSE}):
+            self._warn_undecoded_in_samples(name, "the numbers of its classes")
+            return True
+        self._warn(name, "is read as the names of its classes. For their numbers, cast it to int64")
+        return False
+
     def _is_used(self, name: str) -> bool:
-        is_known = any(
-            plain_name(name) in names for names in (self.named, _ROLE_BY_NAME, _PAIR_COLUMNS, _SAMPLE_COLUMNS)
-        )
-        return is_known or bool(self._asked(name))
+        """Whether a flag, a format or a built-in rule reads a column."""
+        known_names = (self.named, _ROLE_BY_NAME, _ANY_PAIR_COLUMNS, _SAMPLE_COLUMNS)
+        return any(plain_name(name) in names for names in known_names) or bool(self._declared_role(name))
 
     def _check_length(self, name: str, text: str, source: str) -> None:
+        """Refuse or warn of a cell that Excel may have truncated. Excel counts an emoji as two characters."""
         if len(text) > EXCEL_LIMIT // 2 and EXCEL_LIMIT in (len(text), len(text.encode("utf-16-le", "replace")) // 2):
             problem = f"{EXCEL_LIMIT:,} characters, at which Excel truncates a cell"
             if self.suffix == ".xlsx":
@@ -323,42 +365,44 @@ class Cells:
         """Whether this command only samples, so that the rewards are not known yet."""
         return not (self.trains or self.readers.has_rewards)
 
-    def _warn_of_lists(self, name: str, column: str, text: str) -> None:
+    def _warn_of_lists_as_text(self, name: str, column: str, text: str) -> None:
         """Warn if the user's code, or a rule in a later command, gets a column of lists as text."""
         if self.trains or not text.startswith("["):
             return
-        if self._is_own(name) and self._has_only(column, *_LIST_FORMS):
-            self._warn_of_user_code(name)
-        elif self._is_scored_later and plain_name(name) == "answer" and self._has_only(column, *_LIST_FORMS):
-            self._warn_of_samples(name, "lists as text")
+        if self._is_read_by_user_code(name) and self._has_only(column, _LIST_FORMS):
+            self._warn_undecoded_for_user_code(name)
+        elif self._is_scored_later and plain_name(name) == "answer" and self._has_only(column, _LIST_FORMS):
+            self._warn_undecoded_in_samples(name, "lists as text")
 
-    def _warn_of_user_code(self, name: str) -> None:
-        form = "stays text" if self.are_texts else "keeps its class numbers, timestamps or float32 values"
+    def _warn_undecoded_for_user_code(self, name: str) -> None:
+        form = "stays text" if self.stores_strings else "keeps its class numbers, timestamps or float32 values"
         self._warn(name, f"{form} for all rewards, because your code reads it. For lists or names, write them in JSONL")
 
-    def _warn_of_samples(self, name: str, form: str) -> None:
+    def _warn_undecoded_in_samples(self, name: str, form: str) -> None:
         """Warn that stored samples keep a column undecoded, since no reward has yet declared how to read it."""
-        if self._is_scored_later and not self._asked(name):
+        if self._is_scored_later and not self._declared_role(name):
             self._warn(name, f"keeps {form} in samples. For a rule that checks it later, write texts or lists in JSONL")
 
     def _warn(self, name: str, remark: str) -> None:
         warn_once(f"{self.path}: the column {name} {remark}.")
 
 
-def _form_of(text: str) -> str:
-    """Classify a cell by the value that a library printed into it, such as "numbers" for ``[1, 2]``; else "text"."""
+def _form_of(text: str) -> _Form:
     if not text.strip():
-        return "blank"
+        return _Form.BLANK
     if not is_printed(text):
         with suppress(ValueError, RecursionError):
             if _is_list_of(json.loads(text), str):
-                return "strings in JSON"
-        return "whole" if _WHOLE_FLOAT.fullmatch(text) else "abridged" if is_abridged(text) else "text"
-    if isinstance(value := printed(text), dict):
-        return "object"
+                return _Form.JSON_STRINGS
+        return _Form.ABRIDGED if is_abridged(text) else _Form.TEXT
+    value = parse_printed(text)
+    if isinstance(value, dict):
+        return _Form.OBJECT
     if _is_list_of(value, int, float):
-        return "numbers" if repr(value) == text else "array"
-    return "strings" if _is_list_of(value, str, int, float, type(None)) else "nested" if value else "empty"
+        return _Form.NUMBERS if repr(value) == text else _Form.NUMPY_NUMBERS
+    if _is_list_of(value, str, int, float, type(None)):
+        return _Form.STRINGS
+    return _Form.NESTED if value else _Form.EMPTY_LIST
 
 
 def _refuse_abridged(name: str, text: str, source: str) -> None:
@@ -394,6 +438,7 @@ def _is_list_of(value: Any, *types: type) -> bool:
 
 
 def _with_decimal_point(text: str, name: str, source: str) -> str:
+    """Rewrite a number such as 1,5 as 1.5. Refuse 1,500, whose comma may separate thousands."""
     if re.fullmatch(r"\s*[-+]?[1-9]\d{0,2},\d{3}\s*", text):
         readings = f"{text.replace(',', '.')} or {text.replace(',', '')}"
         raise_field_error(source, name, f"{quote(text)}, whose comma is ambiguous", readings)
@@ -407,17 +452,6 @@ def truth_of(cell: object) -> bool | None:
     return {"true": True, "1": True, "false": False, "0": False}.get(str(cell).strip().lower().removesuffix(".0"))
 
 
-def role_of(turn: Any) -> str | None:
-    """Return the standard role of a message with a text; None for any other value."""
-    is_message = isinstance(turn, dict) and ("content" in turn or "value" in turn)
-    return ROLES.get(speaker(turn)) if is_message else None
-
-
-def speaker(turn: Mapping[str, Any]) -> str:
-    """Return a message's role in lower case, even if that is not a standard role."""
-    return str(turn.get("role") or turn.get("from")).strip().lower()
-
-
 def messages_in(cell: Any) -> list[Any]:
     """Return the messages that a cell holds, with calls and results; an empty list if it holds anything else."""
     value = parse_nested(cell)
@@ -428,44 +462,43 @@ def messages_in(cell: Any) -> list[Any]:
     return turns if are_messages else []
 
 
-def with_structures(row: Columns, source: str, takes_any_messages: Reads) -> Columns:
-    """Parse the texts that stand for messages, lists or numbers in a row with standard names.
-
-    Args:
-        takes_any_messages: whether to parse more than plain messages in a column, such as calls and results.
-    """
-    row = dict(row)
-    for name in _NEVER_TEXT:
-        if isinstance(text := row.get(name), str):
-            row[name] = parse_nested(text) if text.strip() else None
-    for name in ("tools", "functions"):  # as Python prints them; JSON stays text for rewards that parse it
-        if isinstance(text := row.get(name), str) and re.match(r"\s*\[\s*\{?'", text):
-            row[name] = parse_nested(text)
-    if isinstance(row.get("margin"), str):
-        with suppress(ValueError):
-            row["margin"] = float(row["margin"])
-    for name in ("prompt", "text", "input", *CANDIDATES, *REPLY_COLUMNS):
-        if not isinstance(text := row.get(name), str):
-            continue
-        if "\r\n" in text and parse_markup(unix := text.replace("\r\n", "\n")):
-            row[name] = unix
-        elif name not in ("text", "input") and text.lstrip().startswith(("[", "{")) and _SPEAKER.search(text):
-            row[name] = _text_or_messages(name, row, source, takes_any=takes_any_messages(name))
-    return row
+def as_text(name: str, value: Any) -> str:
+    """Format a column as a part of a prompt: choices with letters, passages as paragraphs, other values as JSON."""
+    if plain_name(name) in CHOICE_COLUMNS and (choices := choices_by_letter(parse_nested(value))):
+        return "\n".join(f"{letter}. {text}" for letter, text in choices.items())
+    if is_text(value):
+        return value if isinstance(value, str) else "\n\n".join(value)
+    return json.dumps(value, ensure_ascii=False, default=str)
 
 
-def _text_or_messages(name: str, row: Columns, source: str, *, takes_any: bool) -> Any:
-    """Parse a string cell as messages if it clearly holds some; otherwise return the string."""
-    text = row[name]
-    start, value = _MESSAGES_AS_TEXT.match(text), parse_nested(text)
-    # A plain question may ask for a conversation in JSON, so the response to such a question stays a string.
-    may_be_text = name in REPLY_COLUMNS and not isinstance(row.get("prompt"), list)
-    are_plain = start and all(map(role_of, value if isinstance(value, list) else [value]))
-    if (turns := messages_in(value)) and (takes_any or are_plain):
-        is_reply = isinstance(value, list) and ROLES.get(speaker(turns[0])) == "assistant"
-        return turns if is_reply or not may_be_text else text
-    if takes_any and name in CANDIDATES and isinstance(value, dict) and "prompt" not in row:  # LMFlow's pairs
-        return value if messages_in(value.get("messages")) else text
-    if value is text and start and "[" in start[0] and not may_be_text and re.search(r"""['"](role|from)['"]""", text):
-        raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
-    return text
+def cell_text(name: str, value: Any) -> str:
+    """Format a table cell like :func:`as_text`, but write NaN as "" and 3.0 as "3"."""
+    if value is None or value != value:
+        return ""
+    is_whole_number = isinstance(value, float) and value.is_integer()
+    return as_text(name, int(value) if is_whole_number else value)
+
+
+def is_text(value: Any) -> bool:
+    """Whether a value is a string or a list of strings."""
+    return isinstance(value, str) or (isinstance(value, list) and all(isinstance(item, str) for item in value))
+
+
+def choices_by_letter(value: Any) -> dict[str, str]:
+    """Read choices from a list, from ``{"A": ...}``, or from ``label`` and ``text`` as in ARC; {} for other values."""
+    if isinstance(value, dict) and all(isinstance(value.get(key), list) for key in ("label", "text")):
+        pairs = list(zip(value["label"], value["text"], strict=False))
+    elif isinstance(value, dict):
+        pairs = list(value.items()) if all(len(str(key)) == 1 for key in value) else []
+    elif isinstance(value, list):
+        letters = ascii_uppercase if len(value) <= len(ascii_uppercase) else range(1, len(value) + 1)
+        pairs = [
+            (item.get("label", letter), item.get("text")) if isinstance(item, dict) else (letter, item)
+            for letter, item in zip(letters, value, strict=False)
+        ]
+    else:
+        return {}
+    texts = {str(letter): str(text) for letter, text in pairs if text is not None}
+    # If every choice already starts with its letter, as in "(A) Mars", remove those prefixes.
+    unprefixed = {letter: re.sub(rf"(?i)^\(?{re.escape(letter)}[.):]\s*", "", text) for letter, text in texts.items()}
+    return unprefixed if all(unprefixed[letter] != texts[letter] for letter in texts) else texts

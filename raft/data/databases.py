@@ -1,4 +1,8 @@
-"""Find the SQLite databases of a prompt, for ``rule:sql,database=...``, and their schemas, for ``--sql_schema``."""
+"""Find the SQLite databases of a prompt, for ``rule:sql,database=...``, and their schemas, for ``--sql_schema``.
+
+Both flags take paths with commas between them. A path may name a column of the prompt, as in ``database/{db_id}``. If
+the path is only a column, as in ``{sql_context}``, that column may also hold the SQL that creates the database.
+"""
 
 import glob
 import re
@@ -19,6 +23,10 @@ COLUMN_PLACEHOLDER = re.compile(r"\{([\w.]+)\}")
 """A placeholder for a column in a database path, as in ``database/{db_id}``."""
 SUFFIXES = (".sqlite", ".sqlite3", ".db")
 _CREATE_TABLE = re.compile(r"\bCREATE\s+TABLE\b", re.IGNORECASE)
+_COMMENTS = r"(?:\s|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"  # white space and comments of SQL
+# A statement that creates a table or a view (group 1), after any comments.
+_CREATE = re.compile(_COMMENTS + r"(CREATE\s+(?:\w+\s+)?(?:TABLE|VIEW)\b.*)", re.IGNORECASE | re.DOTALL)
+_SCHEMA_QUERY = "SELECT sql FROM sqlite_master WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite!_%' ESCAPE '!'"
 
 
 @dataclass(frozen=True)
@@ -40,9 +48,9 @@ def databases_of(places: str, column: Callable[[str], object]) -> tuple[Database
         column: returns the prompt's value in the named column, or None.
     """
 
-    def column_value(found: re.Match[str]) -> str:
-        if (text := column(found[1])) is None:
-            raise UserError(f"a prompt has no {found[1]}, which the database {places} needs")
+    def column_value(placeholder: re.Match[str]) -> str:
+        if (text := column(placeholder[1])) is None:
+            raise UserError(f"a prompt has no {placeholder[1]}, which the database {places} needs")
         return str(text)
 
     databases = list[Database]()
@@ -63,8 +71,10 @@ def databases_at(place: str) -> tuple[Database, ...]:
     path = Path(place).expanduser()
     if path.is_dir():  # Spider's folders also have the scripts from which their databases were made
         files = [file for file in path.iterdir() if file.suffix.lower() in SUFFIXES] or [*path.glob("*.[sS][qQ][lL]")]
+    elif path.is_file():
+        files = [path]
     else:
-        files = [path] if path.is_file() else [Path(name) for name in glob.glob(str(path)) if Path(name).is_file()]
+        files = [Path(name) for name in glob.glob(str(path)) if Path(name).is_file()]
     if not files:
         raise UserError(f"no database found at {place}, expected a file of SQLite, a .sql file, or a folder with some")
     return tuple(
@@ -79,21 +89,12 @@ def _read_script(file: Path) -> str:
         raise UserError(f"{file}: cannot be read as UTF-8 text: {error}") from error
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Describe the tables of a row's database for its prompt: ``--sql_schema``.
-
-SCHEMA_FLAG = "--sql_schema"
-_COMMENTS = r"(?:\s|--[^\n]*\n|/\*(?:[^*]|\*(?!/))*\*/)*"
-_CREATE = re.compile(_COMMENTS + r"(CREATE\s+(?:\w+\s+)?(?:TABLE|VIEW)\b.*)", re.IGNORECASE | re.DOTALL)
-_SCHEMA_QUERY = "SELECT sql FROM sqlite_master WHERE type IN ('table', 'view') AND name NOT LIKE 'sqlite!_%' ESCAPE '!'"
-
-
 def schema_of(places: str, row: Mapping[str, Any], source: str) -> str:
     """Return the CREATE statements of the first database that ``places`` names for a row, without any data."""
     try:
         return _schema(databases_of(places, partial(field_at, row))[0])
     except UserError as error:
-        raise UserError(f"{source}: {SCHEMA_FLAG}: {error}") from error
+        raise UserError(f"{source}: --sql_schema: {error}") from error
 
 
 @until_next_command

@@ -1,6 +1,10 @@
 """Parse the tool calls that a row expects, check calls against their tools, and convert tools to JSON Schema.
 
-Expected calls are the reference answer of a tool-use row. They may be in the format of OpenAI, xLAM or BFCL.
+Expected calls are the reference answer of a tool-use row. They may be in the format of OpenAI, or of these data sets:
+
+* xLAM lists a tool's arguments directly, not as a JSON Schema, with types such as ``List[int], optional``.
+* BFCL (the Berkeley Function Calling Leaderboard) lists the accepted values of each argument, as in
+  ``{"tide": {"port": ["Ayr", "AYR"], "unit": ["m", ""]}}``. Its schemas have types such as ``dict`` and ``any``.
 """
 
 import json
@@ -27,8 +31,24 @@ CALLS_COLUMN = "expected_calls"
 """The column from which rewards read the expected calls as JSON text, whichever column had them in the file."""
 OMITTED = ""
 """In BFCL's list of accepted values, this marks an optional argument."""
-_ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
-_CALL_KEYS = {"name", "id", "type", "call_id", *_ARGUMENT_KEYS}
+ARGUMENT_KEYS = ("arguments", "parameters", "args", "input")
+_CALL_KEYS = {"name", "id", "type", "call_id", *ARGUMENT_KEYS}
+NOT_OFFERED = "call of a tool that the row does not offer"
+WRONG_VALUE = "call with a value that its tool does not allow"
+_JSON_TYPES = ("string", "integer", "number", "boolean", "array", "object", "null")
+_TYPES = {
+    **{name: name for name in _JSON_TYPES},
+    **dict.fromkeys(("str", "char"), "string"),
+    **dict.fromkeys(("int", "long"), "integer"),
+    **dict.fromkeys(("float", "double"), "number"),
+    **dict.fromkeys(("list", "tuple", "set", "arraylist"), "array"),
+    **dict.fromkeys(("dict", "hashmap"), "object"),
+    "bool": "boolean",
+}
+_ANNOTATION = re.compile(r"\s*(\w*)\s*(?:\[(.*)\])?", re.DOTALL)  # List[int] -> List, int
+# The value in a type such as "str, default='m'": quoted, in brackets, or up to the next comma; but not None.
+_DEFAULT = re.compile(r"""(?i)\bdefault\s*=(?!\s*None\b)\s*('[^']*'|"[^"]*"|[\[({].*[\])}]|[^,]+)""")
+_OPTIONAL = re.compile(r"optional|default", re.IGNORECASE)
 
 
 @dataclass(frozen=True)
@@ -53,10 +73,15 @@ class Expected:
 
 
 def expected_in(cell: Any, tools: Collection[str]) -> list[Expected] | None:
-    """Read a call, a list of calls, or an answer with calls, also as text. Return None for any other value."""
+    """Read a call, a list of calls, or an answer with calls, also as text. Return None for any other value.
+
+    Args:
+        tools: the names of the row's tools, which tell an ambiguous call from an ordinary object.
+    """
     value = parse_nested(cell)
     if isinstance(value, str):
-        return of_calls(split_calls(value)[1]) or None if CALL_OPENER.search(value) else None
+        calls = split_calls(value)[1] if CALL_OPENER.search(value) else []
+        return expecting(calls) or None
     expected: list[Expected] = []
     for item in map(parse_nested, value if isinstance(value, list) else [value]):
         if not isinstance(item, dict):
@@ -71,7 +96,7 @@ def expected_in(cell: Any, tools: Collection[str]) -> list[Expected] | None:
     return expected
 
 
-def of_calls(calls: Iterable[Call]) -> list[Expected]:
+def expecting(calls: Iterable[Call]) -> list[Expected]:
     """Expect exactly these calls."""
     return [Expected(call.name, call.arguments) for call in calls]
 
@@ -82,8 +107,9 @@ def as_cell(expected: Iterable[Expected]) -> str:
 
 
 def _parse_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] | None:
+    """Parse ``{"name": ..., "arguments": ...}`` or BFCL's ``{name: arguments}`` as a list of one; else return None."""
     item = {key: value for key, value in item.items() if value is not None}  # Arrow adds missing keys as null
-    name, key = item.get("name"), next((key for key in _ARGUMENT_KEYS if key in item), None)
+    name, key = item.get("name"), next((key for key in ARGUMENT_KEYS if key in item), None)
     if isinstance(name, str) and (key or (name in tools and item.keys() <= _CALL_KEYS)):
         arguments = parse_nested(item[key] or {}) if key else {}
         return [Expected(name, arguments if isinstance(arguments, dict) else str(arguments))]
@@ -104,19 +130,13 @@ def choices_in(values: Any) -> list[Any]:
 
 
 def _first_choice(value: Any) -> Any:
+    """Replace each of BFCL's lists of accepted values by its first value, and drop the optional arguments."""
     if isinstance(value, list):
         return [*map(_first_choice, value)]
     if not isinstance(value, dict):
         return value
     firsts = {key: next(iter(choices_in(values)), OMITTED) for key, values in value.items()}
     return {key: _first_choice(first) for key, first in firsts.items() if first not in (OMITTED, None)}
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Check a call against the schema of its tool, for training rows and for ``rule:calls``.
-
-NOT_OFFERED = "call of a tool that the row does not offer"
-WRONG_VALUE = "call with a value that its tool does not allow"
 
 
 class Misfit(NamedTuple):
@@ -127,7 +147,7 @@ class Misfit(NamedTuple):
 
 
 def misfit_of(call: Call, tools: Sequence[Schema], *, is_data: bool = False) -> Misfit | None:
-    """Find the fault of a call whose arguments are an object. An optional argument may be null.
+    """Find why a call does not fit its tool's schema; None if it fits. An optional argument may be null.
 
     Args:
         is_data: the call is from a data set, whose tools may omit their arguments and whose tables add nested nulls.
@@ -150,7 +170,7 @@ def misfit_of(call: Call, tools: Sequence[Schema], *, is_data: bool = False) -> 
     return Misfit(WRONG_VALUE, f"{call.name}: {error:.200}") if error else None
 
 
-def without_added_nulls(value: Any, schema: ResolvedSchema, *, keeps_own: bool = False) -> Any:
+def without_added_nulls(value: Any, schema: ResolvedSchema, *, keeps_overrides: bool = False) -> Any:
     """Remove the null keys that Arrow may have added, at any depth. Keep the keys that are required and nullable.
 
     Args:
@@ -160,13 +180,16 @@ def without_added_nulls(value: Any, schema: ResolvedSchema, *, keeps_own: bool =
         return value
     schema = schema.narrowed(value)
     if isinstance(value, list):
-        return [without_added_nulls(item, schema.at_index(i), keeps_own=keeps_own) for i, item in enumerate(value)]
+        return [
+            without_added_nulls(item, schema.at_index(i), keeps_overrides=keeps_overrides)
+            for i, item in enumerate(value)
+        ]
 
     def keeps_null(key: str, inner: ResolvedSchema) -> bool:
-        return (key in schema.required and "null" in inner.types) or (keeps_own and inner.has_own_null)
+        return (key in schema.required and "null" in inner.types) or (keeps_overrides and inner.has_own_null)
 
     return {
-        key: without_added_nulls(item, schema.at_key(key), keeps_own=keeps_own)
+        key: without_added_nulls(item, schema.at_key(key), keeps_overrides=keeps_overrides)
         for key, item in value.items()
         if item is not None or keeps_null(key, schema.at_key(key))
     }
@@ -181,27 +204,6 @@ def _validation_error(arguments: dict[str, Any], schema: Schema, name: str) -> s
         return validation_fault(schema, arguments)
     except InvalidSchemaError as error:
         raise InvalidSchemaError(f"{name}: {error}") from error
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Rewrite the parameters of a tool as a JSON Schema, which is what clients send and what chat templates expect.
-#
-# xLAM lists the arguments directly, with types such as ``List[int], optional``. BFCL has ``dict``, ``float`` and
-# ``any``.
-
-_JSON_TYPES = ("string", "integer", "number", "boolean", "array", "object", "null")
-_TYPES = {
-    **{name: name for name in _JSON_TYPES},
-    **dict.fromkeys(("str", "char"), "string"),
-    **dict.fromkeys(("int", "long"), "integer"),
-    **dict.fromkeys(("float", "double"), "number"),
-    **dict.fromkeys(("list", "tuple", "set", "arraylist"), "array"),
-    **dict.fromkeys(("dict", "hashmap"), "object"),
-    "bool": "boolean",
-}
-_ANNOTATION = re.compile(r"\s*(\w*)\s*(?:\[(.*)\])?", re.DOTALL)
-_DEFAULT = re.compile(r"""(?i)\bdefault\s*=(?!\s*None\b)\s*('[^']*'|"[^"]*"|[\[({].*[\])}]|[^,]+)""")
-_OPTIONAL = re.compile(r"optional|default", re.IGNORECASE)
 
 
 class _DeepTypeError(Exception):

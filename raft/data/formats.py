@@ -1,27 +1,30 @@
 """Recognise a raw row by its columns and convert it to a ``Row``.
 
 ``raft.data.rows`` lists the known sets of columns. A row with an invalid *structure* is a ``UserError`` that names
-the field. A valid row with *nothing to train on* is skipped and counted by reason. For example, nine of Anthropic's
-2,012 harmless-base test pairs are skipped.
+the field. A valid row with *nothing to train on*, such as a pair of identical replies, is skipped and counted.
 """
 
+import difflib
 import math
 import re
-from collections.abc import Sequence
-from dataclasses import replace
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import lru_cache
+from itertools import islice
 from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.text_files import type_name
+from raft.data.cells import messages_in, truth_of
 from raft.data.chat.tool_calls import split_calls, uses_tools
 from raft.data.dialects import with_openai_messages
 from raft.data.messages import (
-    FLAG_COLUMNS,
     JSON_REMEDY,
+    LOSS_FLAG_COLUMNS,
     UNSUPPORTED_COLUMNS,
     Message,
     assistant,
-    changed,
     check_encodable,
     check_text_only,
     describe_value,
@@ -29,17 +32,31 @@ from raft.data.messages import (
     parse_messages,
     parse_prompt,
     parse_reply,
+    pop_loss_flags,
     quote,
     raise_field_error,
-    string,
-    take_flags,
+    require_string,
+    role_of,
     user,
-    with_flags,
+    with_loss_flags,
     with_settings_column,
     with_system,
     with_tool_column,
 )
-from raft.data.rows import PAIR_PROMPTS, ColumnFormat, Row, Tally, check_pair_is_complete, describe_unknown, format_of
+from raft.data.nested_values import MAX_NAMED, parse_nested
+from raft.data.rows import (
+    DIALOGUE_COLUMNS,
+    FORMATS,
+    PAIR_PROMPT_COLUMNS,
+    PROMPT_COLUMNS,
+    ColumnFormat,
+    Columns,
+    Row,
+    Tally,
+    fast_replace,
+    format_of,
+    plain_name,
+)
 from raft.data.tokens.prefix_tree import common_prefix_length
 
 LMFLOW_TYPES = ("text_only", "text2text", "conversation", "paired_conversation", "paired_text_to_text")
@@ -47,9 +64,8 @@ LMFLOW_TYPES = ("text_only", "text2text", "conversation", "paired_conversation",
 _PAIR_TOKENS = ("chosen_tokens", "rejected_tokens")
 # Reference answers, which reward functions receive unchanged when a conversation is used as a prompt.
 _REFERENCE_COLUMNS = {"answer", "output", "completion", "response"}
+# Columns that the parser consumes, so that ``Row.extra`` omits them.
 _MODIFIERS = {"system", "system_prompt", "margin", "response_tokens", *_PAIR_TOKENS, *UNSUPPORTED_COLUMNS}
-# Columns that label a response as good or bad: TRL (label), LLaMA-Factory (kto_tag), others.
-_QUALITY_COLUMNS = ("label", "kto_tag", "desirable", "is_desirable")
 # Words in the names of columns that describe a pair, as opposed to its prompt.
 _METADATA = re.compile(
     r"(^|[_\W])(id|idx|index|uuid|hash|name|source|origin|dataset|subset|split|category|tag|label|type|task|topic|domain|"
@@ -57,6 +73,25 @@ _METADATA = re.compile(
     r"reason|feedback|comment|critique|explanation|rating|score|rank|margin|chosen|rejected|system|prompt_id)s?($|[_\W])"
 )
 _INSTRUCTION_PARTS = {"input", "context", "history"}
+# The initials of the roles after a pair's prompt: answers (a) alternate with a user turn (u) or tool results (t).
+_BRANCH_ROLES = re.compile("a((u|t+)a)*(u|t*)")
+_SIDE = re.compile(r"(response|answer|completion|output|conversation)_?([abc]|\d)")  # such as response_a
+# The columns label and preference are not among these, because their 1 means either side, depending on the data set.
+_WINNER_COLUMNS = ("winner", "better_response_id", "better_response", "preferred", "preferred_response")
+_WINNER_FLAGS = ("winner_model_a", "winner_model_b")  # Chatbot Arena has a flag for each side
+_NO_WINNER = re.compile(r"(tie(_?\(.*\))?|tied|draw|equal|same|both(_?(bad|good))?|neither|none|nan)?")
+
+SKIPPED_EMPTY_PROMPT = "empty prompt"
+SKIPPED_EMPTY_ANSWER = "empty assistant turn within a conversation"
+SKIPPED_UNWANTED = "response marked as a bad one"
+SKIPPED_NO_LOSS = "no assistant turn to train on: all are flagged"
+SKIPPED_IDENTICAL = "identical chosen and rejected replies"
+SKIPPED_NO_COMMON_PROMPT = "chosen and rejected share no prompt that ends with a user turn"
+SKIPPED_NO_WINNER = "two responses with a tie or without a vote"
+
+
+class SkipRow(Exception):
+    """Raised for a row with nothing to train on; the argument is the reason."""
 
 
 def instances_of(raw: object, source: str) -> list[tuple[object, str]]:
@@ -93,29 +128,72 @@ def _parse(raw: object, source: str, has_added_nulls: bool) -> Row:
     columns = {key: value for key, value in raw.items() if value is not None}
     if raw and not columns:
         raise SkipRow("empty row")
-    layout = format_of(frozenset(columns))
+    layout = format_of(columns)
     is_pair = layout is not None and len(layout.replies) == 2
     if not is_pair:
-        check_pair_is_complete(raw, source)
+        _refuse_half_pair(raw, source)
     if layout is None:
-        raise UserError(f"{source}: {describe_unknown(raw)}")
+        raise UserError(f"{source}: {_describe_unknown(raw)}")
     if not is_pair and layout.prompt and columns[layout.prompt] == []:
         raise SkipRow(SKIPPED_EMPTY_PROMPT)
 
-    tidy = with_openai_messages(columns, layout.columns, source, has_added_nulls=has_added_nulls)
+    converted = with_openai_messages(columns, layout.columns, source, has_added_nulls=has_added_nulls)
     if is_pair:
-        row = _parse_preference(layout, tidy, source)
+        row = _parse_preference(layout, converted, source)
     elif layout.prompt == "text":
-        row = _text(tidy, source)
+        row = _parse_text(converted, source)
     else:
-        row = _parse_reply_or_prompt(layout, tidy, source)
+        row = _parse_reply_or_prompt(layout, converted, source)
     # Reward functions get the columns as the file has them.
-    return changed(row, extra={name: columns.get(name, value) for name, value in row.extra.items()})
+    return fast_replace(row, extra={name: columns.get(name, value) for name, value in row.extra.items()})
 
 
-def _text(columns: dict[str, Any], source: str) -> Row:
+def _refuse_half_pair(raw: Columns, source: str) -> None:
+    """Raise UserError for half a pair, which could otherwise pass for a prompt with an extra column."""
+    for names in (("chosen", "rejected"), ("positive", "negative")):
+        present = [name for name in names if isinstance(raw.get(name), (str, list, dict))]
+        if len(present) == 1:
+            missing = names[1] if present[0] == names[0] else names[0]
+            found = type_name(raw[missing]) if missing in raw else "nothing"
+            raise_field_error(source, missing, found, f'the other reply of the pair, in addition to "{present[0]}"')
+
+
+def _describe_unknown(raw: Columns) -> str:
+    """Describe a row of no known format, with suggestions for misspelt columns."""
+    lengths = {str(key): len(value) for key, value in raw.items() if isinstance(value, str)}
+    likely_prompt = max(lengths, key=lengths.__getitem__, default="My Question")
+    keys_and_nulls = tuple((str(key), value is None) for key, value in islice(raw.items(), MAX_NAMED))
+    return _describe_keys(keys_and_nulls, likely_prompt)
+
+
+@lru_cache(maxsize=64)  # the search for similar names is slow, and every row of a file may be unknown
+def _describe_keys(keys_and_nulls: tuple[tuple[str, bool], ...], likely_prompt: str) -> str:
+    listing = ", ".join(quote(key) + (" (null)" if is_null else "") for key, is_null in keys_and_nulls)
+    keys = [key[:100] for key, _ in keys_and_nulls]
+    names = sorted({name for layout in FORMATS for name in layout.columns} | {"instances"})
+    hints = []
+    for key in keys:
+        if key not in names and (similar := difflib.get_close_matches(key.lower(), names, n=1, cutoff=0.7)):
+            hints.append(f'"{similar[0]}" for {quote(key)}')
+    hint = f" (did you mean {', '.join(hints)}?)" if hints else ""
+
+    expected = "known columns."
+    if any(key.isdecimal() or len(key.split()) > 5 for key in keys):
+        expected += " If these are values, the table needs a first line with the names of its columns."
+    if PROMPT_COLUMNS.isdisjoint(keys):
+        flags = f'--columns {quote(f"prompt={likely_prompt}")} "answer=COLUMN"'
+        expected += f" Name yours, as in {flags}, or join several with --prompt_template."
+    prompts_by_replies: dict[tuple[str, ...], list[str]] = defaultdict(list)
+    for layout in FORMATS:
+        prompts_by_replies[layout.replies].append(layout.prompt or "(nothing)")
+    formats = "; ".join(" + ".join(["|".join(prompts), *replies]) for replies, prompts in prompts_by_replies.items())
+    expected += f" The formats are: {formats}; type + instances"
+    return f"found a row with the keys {listing or '(none)'}{hint}, expected {expected}"
+
+
+def _parse_text(columns: dict[str, Any], source: str) -> Row:
     """Parse a text column: a document, or a dialogue with markup."""
-    text = string(columns.pop("text"), source, "text")
+    text = require_string(columns.pop("text"), source, "text")
     check_encodable(columns, source)
     turns = parse_markup(text)
     if turns is not None:
@@ -128,10 +206,12 @@ def _text(columns: dict[str, Any], source: str) -> Row:
 
 
 def _parse_reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str) -> Row:
+    """Parse a whole conversation, or a prompt with at most one reply column."""
     check_text_only(columns, source)
-    messages = _prompt(layout, columns, source)
+    messages = _parse_prompt_column(layout, columns, source)
     tokens = error = None
-    is_dialogue = layout.prompt in ("messages", "conversations")
+    is_dialogue = layout.prompt in DIALOGUE_COLUMNS
+    # A prompt column whose messages end with an assistant turn gives the start of the answer.
     may_have_prefill = not is_dialogue and isinstance(columns.get(str(layout.prompt)), list)
     roles = [message["role"] for message in messages[-2:]]
     prefill = messages[-1]["content"] if may_have_prefill and roles == ["user", "assistant"] else ""
@@ -145,19 +225,18 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source
         else:
             messages = parse_reply(columns[name], source, name, messages, is_marked_up=_is_markup(layout, columns))
             tokens = _token_ids(columns, "response_tokens", source)
-    for name in FLAG_COLUMNS:
+    for name in LOSS_FLAG_COLUMNS:
         flags = columns.get(name)
         if flags is False or isinstance(flags, list):
-            messages = with_flags(messages, flags or [False] * len(messages), source, name)
+            messages = with_loss_flags(messages, flags or [False] * len(messages), source, name)
     messages = _with_system_column(messages, columns, source)
     row = _conversation(messages, source, _extra_columns(layout, columns, source), tokens)
-    return changed(
+    return fast_replace(
         row,
         columns=layout.columns,
         is_dialogue=is_dialogue,
-        is_unwanted=_is_unwanted(columns, has_reply=bool(layout.replies)),
         reply_error=error,
-        prefill="" if uses_tools(messages) and split_calls(prefill)[1] else prefill,
+        prefill="" if uses_tools(messages) and split_calls(prefill)[1] else prefill,  # a tool call is a whole answer
     )
 
 
@@ -168,12 +247,6 @@ def _is_reference(value: object) -> bool:
     if isinstance(value, dict):
         return not {"role", "from", "content", "value", "messages", "conversations"}.intersection(value)
     return not isinstance(value, str)
-
-
-def _is_unwanted(columns: dict[str, Any], *, has_reply: bool) -> bool:
-    """Whether a row's response is labelled as bad: by false, or by 0 if the row has a separate reply column."""
-    flags = [columns[name] for name in _QUALITY_COLUMNS if name in columns]
-    return any(str(flag).lower() == "false" or (has_reply and flag == 0) for flag in flags)
 
 
 def _conversation(
@@ -192,7 +265,7 @@ def _conversation(
         raise SkipRow(SKIPPED_EMPTY_PROMPT)
     if messages[-1]["role"] == "system":
         raise UserError(f"{source}: found a system turn at the end of a conversation, expected it at the start")
-    messages, no_loss = take_flags(messages)
+    messages, no_loss = pop_loss_flags(messages)
     return Row(source, messages=tuple(messages), response_tokens=tokens, extra=extra, no_loss=no_loss)
 
 
@@ -200,18 +273,18 @@ def _parse_preference(layout: ColumnFormat, columns: dict[str, Any], source: str
     check_text_only(columns, source)
     better, worse = (columns[name] for name in layout.replies)
     if layout.prompt is None and isinstance(better, str) and isinstance(worse, str):
-        texts = [string(columns[name], source, name) for name in layout.replies]
+        texts = [require_string(columns[name], source, name) for name in layout.replies]
         if any(parse_markup(text) is None for text in texts):
             _check_no_unknown_prompt(columns, layout.replies, source)
         prompt, better, worse = split_common_words(*texts)
     else:
-        prompt = [] if layout.prompt is None else _prompt(layout, columns, source)
+        prompt = [] if layout.prompt is None else _parse_prompt_column(layout, columns, source)
     is_marked_up = _is_markup(layout, columns)
     dialogues = []
     for name, value in zip(layout.replies, (better, worse), strict=True):
         # Some files repeat the prompt in each reply, others do not.
         turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_candidate=True)
-        dialogues.append(take_flags(_with_system_column(turns, columns, source))[0])
+        dialogues.append(pop_loss_flags(_with_system_column(turns, columns, source))[0])
     branches = take_branches(dialogues)
     messages, chosen, rejected = split_common_turns(*dialogues, has_branches=any(branches))
     margin = _parse_margin(columns.get("margin"), source)
@@ -230,7 +303,7 @@ def _check_no_unknown_prompt(columns: dict[str, Any], replies: Sequence[str], so
         if is_text and name not in replies and not _METADATA.search(name.lower()):
             raise UserError(
                 f"{source}: found the column {quote(name)} next to {quote(replies[0])} and {quote(replies[1])}, "
-                f"expected the prompt in one of {', '.join(PAIR_PROMPTS)}. Rename the column, or "
+                f"expected the prompt in one of {', '.join(PAIR_PROMPT_COLUMNS)}. Rename the column, or "
                 "remove it if both replies start with their prompt."
             )
 
@@ -239,21 +312,22 @@ def _is_messages(value: list[Any]) -> bool:
     return bool(value) and all(isinstance(item, dict) and ("content" in item or "value" in item) for item in value)
 
 
-def _prompt(layout: ColumnFormat, columns: dict[str, Any], source: str) -> list[Message]:
+def _parse_prompt_column(layout: ColumnFormat, columns: dict[str, Any], source: str) -> list[Message]:
     name = layout.prompt
     assert name is not None
     value = columns[name]
-    if name in ("messages", "conversations"):
+    if name in DIALOGUE_COLUMNS:
         return parse_messages(value, source, name)
     if name == "instruction":
         return _parse_instruction(columns, source)
     if name == "context" and isinstance(value, list) and value and isinstance(value[0], str):
-        texts = [string(text, source, f"context[{i}]") for i, text in enumerate(value)]
+        texts = [require_string(text, source, f"context[{i}]") for i, text in enumerate(value)]
         # Turns without roles alternate, and the replies answer the last one.
         return [(assistant if (len(texts) - i) % 2 == 0 else user)(text) for i, text in enumerate(texts)]
     history = columns.get("history")
-    is_dialogue = isinstance(value, str) and isinstance(history, list) and all(map(_is_exchange, history))
-    return [*(_parse_history(columns, source) if is_dialogue else ()), *parse_prompt(value, source, name)]
+    has_history = isinstance(value, str) and isinstance(history, list) and all(map(_is_exchange, history))
+    earlier_turns = _parse_history(columns, source) if has_history else []
+    return [*earlier_turns, *parse_prompt(value, source, name)]
 
 
 def _is_exchange(value: Any) -> bool:
@@ -269,8 +343,8 @@ def _parse_history(columns: dict[str, Any], source: str) -> list[Message]:
     for i, pair in enumerate(history):
         if not isinstance(pair, (list, tuple)) or len(pair) != 2:
             raise_field_error(source, f"history[{i}]", type_name(pair), "a [question, answer] pair")
-        messages.append(user(string(pair[0], source, f"history[{i}][0]")))
-        messages.append(assistant(string(pair[1], source, f"history[{i}][1]")))
+        messages.append(user(require_string(pair[0], source, f"history[{i}][0]")))
+        messages.append(assistant(require_string(pair[1], source, f"history[{i}][1]")))
     return messages
 
 
@@ -281,14 +355,14 @@ def _parse_instruction(columns: dict[str, Any], source: str) -> list[Message]:
     because it would be lost.
     """
     messages = _parse_history(columns, source)
-    text = string(columns.get("input", ""), source, "input")
+    text = require_string(columns.get("input", ""), source, "input")
     context = columns.get("context", "")
     if not text.strip():
-        text = string(context, source, "context")
+        text = require_string(context, source, "context")
     elif isinstance(context, str) and context.strip() not in ("", text.strip()):
         expected = "one of the two (write both into the input)"
         raise_field_error(source, "context", 'a text in addition to "input"', expected)
-    parts = [string(columns["instruction"], source, "instruction"), text]
+    parts = [require_string(columns["instruction"], source, "instruction"), text]
     return [*messages, user("\n".join(part for part in parts if part.strip()))]
 
 
@@ -299,13 +373,15 @@ def _is_markup(layout: ColumnFormat, columns: dict[str, Any]) -> bool:
 
 
 def _with_system_column(messages: list[Message], columns: dict[str, Any], source: str) -> list[Message]:
+    """Attach the columns that apply to a whole conversation: system message, tools and chat template settings."""
     name = "system" if "system" in columns else "system_prompt"
     messages = with_tool_column(with_system(messages, columns.get(name), source, name), columns, source)
     return with_settings_column(messages, columns, source)
 
 
 def _extra_columns(layout: ColumnFormat, columns: dict[str, Any], source: str) -> dict[str, Any]:
-    used = set(layout.columns) - _REFERENCE_COLUMNS | _MODIFIERS
+    """Return the columns for ``Row.extra``: all that parsing has not consumed, and the reference answer."""
+    used = (set(layout.columns) - _REFERENCE_COLUMNS) | _MODIFIERS
     if layout.prompt == "instruction":
         used |= {name for name in _INSTRUCTION_PARTS if name != "context" or isinstance(columns.get(name), str)}
     return check_encodable({key: value for key, value in columns.items() if key not in used}, source)
@@ -338,21 +414,6 @@ def _token_ids(columns: dict[str, Any], name: str, source: str) -> tuple[int, ..
     return tuple(value)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Reasons to skip a row, and the split of a preference pair into its shared prompt and two replies.
-
-SKIPPED_EMPTY_PROMPT = "empty prompt"
-SKIPPED_EMPTY_ANSWER = "empty assistant turn within a conversation"
-SKIPPED_UNWANTED = "response marked as a bad one"
-SKIPPED_NO_LOSS = "no assistant turn to train on: all are flagged"
-SKIPPED_IDENTICAL = "identical chosen and rejected replies"
-SKIPPED_NO_COMMON_PROMPT = "chosen and rejected share no prompt that ends with a user turn"
-
-
-class SkipRow(Exception):
-    """Raised for a row with nothing to train on; the argument is the reason."""
-
-
 def split_common_turns(
     chosen: list[Message], rejected: list[Message], *, has_branches: bool = False
 ) -> tuple[list[Message], str, str]:
@@ -380,8 +441,8 @@ def take_branches(dialogues: list[list[Message]]) -> tuple[tuple[Message, ...], 
     """
     start = next((i for i, (left, right) in enumerate(zip(*dialogues, strict=False)) if left != right), None)
     role_strings = ["".join(turn["role"][0] for turn in turns[start:]) for turns in dialogues]
-    # Each branch must start with an answer (a), and then alternate with a user turn (u) or tool results (t).
-    if start is None or not all(re.fullmatch("a((u|t+)a)*(u|t*)", initials) for initials in role_strings):
+
+    if start is None or not all(map(_BRANCH_ROLES.fullmatch, role_strings)):
         return (), ()
     branches = []
     for turns, initials in zip(dialogues, role_strings, strict=True):
@@ -405,3 +466,118 @@ def split_common_words(chosen: str, rejected: str) -> tuple[list[Message], str, 
     if not chosen[:end].strip():
         raise SkipRow(SKIPPED_NO_COMMON_PROMPT)
     return [user(chosen[:end])], chosen[end:], rejected[end:]
+
+
+@dataclass(frozen=True)
+class VoteColumns:
+    """The columns of a vote between two responses, such as ``response_a``, ``response_b`` and ``winner``.
+
+    Attributes:
+        sides: the two columns with the responses, as the file spells them.
+        suffixes: the endings of those columns, such as ``a`` and ``b``.
+        verdicts: one column that names the winner, or a flag for each side. Empty if the row has neither.
+    """
+
+    sides: tuple[str, str]
+    suffixes: tuple[str, str]
+    verdicts: tuple[str, ...]
+
+    def winner(self, row: Mapping[str, Any], source: str) -> int | None:
+        """Return the index of the better side, or None for a tie or a blank. Raise UserError for any other value."""
+        if len(self.verdicts) == 2:
+            wins = [truth_of(row[name]) for name in self.verdicts]
+            return wins.index(True) if wins.count(True) == 1 else None
+        (column,) = self.verdicts
+        vote = _plain_value(row[column])
+        if _NO_WINNER.fullmatch(vote):
+            return None
+        winners = [side for side in (0, 1) if vote in self._names_of(side, row)]
+        if len(winners) != 1:
+            expected = f"{', '.join(self.suffixes)} or tie, to choose between {' and '.join(self.sides)}"
+            raise_field_error(source, column, describe_value(row[column]), expected)
+        return winners[0]
+
+    def _names_of(self, side: int, row: Mapping[str, Any]) -> set[str]:
+        """List the values that name a side: its suffix, its column, and the model that wrote it."""
+        suffix = self.suffixes[side]
+        models = (_plain_value(value) for name, value in row.items() if plain_name(str(name)) == f"model_{suffix}")
+        return {suffix, f"model_{suffix}", f"response_{suffix}", plain_name(self.sides[side]), *models}
+
+    def has_lists_of_turns(self, row: Mapping[str, Any]) -> bool:
+        """Whether the prompt and both sides are lists with a text per turn."""
+        return all(_interleaved(row.get("prompt"), row[side]) for side in self.sides)
+
+    def as_pair(self, row: Mapping[str, Any], winner: int, source: str) -> dict[str, Any]:
+        """Replace the columns of the vote by ``chosen`` and ``rejected``."""
+        others = {name: value for name, value in row.items() if name not in (*self.sides, *self.verdicts)}
+        pair = {"chosen": row[self.sides[winner]], "rejected": row[self.sides[1 - winner]]}
+        if self.has_lists_of_turns(row):
+            pair = {name: _interleaved(row["prompt"], answers) for name, answers in pair.items()}
+            others["prompt"] = None
+        turn = next((value for name, value in row.items() if plain_name(str(name)) == "turn"), None)
+        return others | {
+            name: "" if side is None else _up_to_judged_turn(turn, side, source) for name, side in pair.items()
+        }
+
+
+def _up_to_judged_turn(turn: object, side: Any, source: str) -> Any:
+    """End a dialogue with the exchange that was judged. MT-Bench stores both exchanges with a vote on the first."""
+    if turn is None:
+        return side
+    messages, number = messages_in(side), _plain_value(turn)
+    roles = [*map(role_of, messages)]
+    exchange_starts = [i for i, role in enumerate(roles) if role == "user" and (i == 0 or roles[i - 1] != "user")]
+    if messages and number == "0":  # the other votes of this file would go to the wrong exchange
+        raise_field_error(source, "turn", "0", "the number of the judged exchange, counted from 1")
+    ends = {str(exchange): end for exchange, end in enumerate(exchange_starts[1:], 1)}
+    return messages[: ends[number]] if number in ends else side
+
+
+def rival_response_columns(columns: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Group the columns of rival responses, as in ``{"response": {"a": "Response A", "b": "Response B"}}``."""
+    by_stem: dict[str, dict[str, str]] = {}
+    for column in columns:
+        if match := _SIDE.fullmatch(plain_name(str(column))):
+            by_stem.setdefault(match[1], {})[match[2]] = column
+    return by_stem
+
+
+@lru_cache(maxsize=256)
+def vote_columns_in(columns: tuple[str, ...]) -> VoteColumns | None:
+    """Find two columns such as ``response_a`` and ``response_b``, and those that say which is better."""
+    names = {plain_name(str(column)): column for column in columns}
+    verdicts = tuple(names[name] for name in _WINNER_COLUMNS if name in names)[:1]
+    by_stem = rival_response_columns(columns)
+    for stem in sorted(by_stem, key=lambda stem: stem != "response"):  # first the names that --columns gives
+        sides = by_stem[stem]
+        if "".join(sorted(sides)) not in ("ab", "01", "12"):
+            continue
+        first, second = sorted(sides)
+        if not verdicts and first == "a" and names.keys() >= {*_WINNER_FLAGS}:
+            verdicts = tuple(names[name] for name in _WINNER_FLAGS)
+        return VoteColumns((sides[first], sides[second]), (first, second), verdicts)
+    return None
+
+
+def _interleaved(questions: Any, answers: Any) -> list[Any]:
+    """Build a dialogue from two lists with a text per turn, as in Arena's tables; [] for other values."""
+    questions = parse_nested(questions)
+    if not (isinstance(questions, list) and all(isinstance(text, str) for text in questions)):
+        return []
+    answers = parse_nested(answers)
+    if not isinstance(answers, list) or len(answers) != len(questions):
+        return []
+    exchanges = zip(questions, answers, strict=True)
+    return [turn for question, answer in exchanges for turn in (user(question), assistant(answer or ""))]
+
+
+def _plain_value(value: object) -> str:
+    return plain_name(str(value)).removesuffix(".0")
+
+
+def advice_on_chosen(row: Mapping[str, Any]) -> str:
+    """Suggest ``--columns winner=chosen`` if ``chosen`` may hold a vote instead of a response; "" otherwise."""
+    vote = vote_columns_in(tuple(row))
+    if vote and "chosen" in row and "rejected" not in row:
+        return f"if chosen is the vote between {' and '.join(vote.sides)}, add --columns winner=chosen"
+    return ""

@@ -1,5 +1,6 @@
 """Load ``--dataset_path`` as rows of the kinds that a stage uses; skipped rows are counted by reason."""
 
+import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -13,12 +14,11 @@ from raft.core.terminal import note
 from raft.data.cells import NO_READERS, Readers
 from raft.data.files.locations import HELD_OUT, advice_on_unsplit_file, find_files
 from raft.data.formats import SKIPPED_EMPTY_ANSWER, SKIPPED_NO_LOSS, SKIPPED_UNWANTED
-from raft.data.messages import changed
-from raft.data.reading import ReadingConfig, reason
-from raft.data.response_checks import BY_SCORES, advice_on_votes, had_only_an_end
+from raft.data.reading import ReadingConfig
+from raft.data.response_checks import SCORE_FAULT_PREFIX, advice_on_votes, had_only_an_end_token
 from raft.data.row_reader import RowReader
-from raft.data.rows import Row, Tally, format_counts
-from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out, split_rows
+from raft.data.rows import Row, Tally, fast_replace, format_counts
+from raft.data.split import ROWS_THAT_SUFFICE, enough_to_hold_out, in_file_order, split_rows
 
 SKIPPED_NO_RESPONSE = "prompt without a response"
 CUT_UNANSWERED = "end of a conversation without an answer"
@@ -36,35 +36,38 @@ _COMMAND_HINTS = {
     "preference": "raft reward trains on preference pairs",
     "prompt": "raft align takes prompts",
 }
-OF_THE_TASK = ("--dataset_path", "--eval_dataset_path")  # the flags whose data has the task's own prompts
+_TASK_FLAGS = ("--dataset_path", "--eval_dataset_path")  # unlike a benchmark, their rows have the task's prompts
 DEFAULT_READING = ReadingConfig()
-MAX_INVALID = 1000
+MAX_INVALID = 1000  # invalid rows after which reading stops
 ROWS_AFTER_INVALID = 10_000  # read after an invalid row, to report others at the same time
 
 
 @dataclass(frozen=True)
 class Dataset:
-    """The result of ``load_rows``."""
+    """The result of :func:`load_rows` and :func:`load_split`."""
 
     rows: list[Row]
     files: list[str]  # paths and hub names that were read
-    skipped: Tally  # skipped rows, and remarks on kept ones
+    skipped: Tally  # skipped rows, and remarks on the others
     held_out: list[Row] = field(default_factory=list)  # set only by load_split
     ambiguity: str = ""  # error for a new run: a column next to "text" may hold the responses
     held_out_percentage: float | None = None  # set if load_split has split the rows
     num_trained: int = 0  # held-out rows that were skipped, because the model is trained on them
     wrong: list[Row] = field(default_factory=list)  # the rows that load_rows skipped because of their Row.fault
+    digests: Any = None  # digests of the training prompts, once computed: see raft.data.seen_prompts
 
     @property
     def all_rows_in_order(self) -> list[Row]:
         """``rows`` and ``wrong`` together, in file order."""
-        return sorted([*self.rows, *self.wrong], key=lambda row: row.number or 0) if self.wrong else self.rows
-
-    digests: Any = None  # digests of the training prompts, once computed: see raft.data.seen_prompts
+        return in_file_order([*self.rows, *self.wrong]) if self.wrong else self.rows
 
 
 class HeldOutConfig(Protocol):
-    """The flags that name held-out rows. If it also has a true ``is_split_open``, the percentage is only the least."""
+    """The flags that name held-out rows.
+
+    The config may also have ``is_split_open``. If that is true, the user has not set the percentage, and a small file
+    raises it to hold out enough rows.
+    """
 
     @property
     def eval_dataset_path(self) -> str | None: ...
@@ -91,11 +94,11 @@ def load_rows(
             prompts without a response, turns after the last answer and conversations with an empty answer are skipped
             and counted.
         reading: renames columns, and decides about invalid rows.
-        flag: the flag that named the path, for errors. The prompt template applies only to ``OF_THE_TASK`` flags.
+        flag: the flag that named the path, for errors. The prompt template applies only to ``_TASK_FLAGS``.
         max_rows: stop reading after this many rows, unless all of them are wrong.
         splits: in order of preference. The first one that exists is read from a hub data set, or from a directory
             whose files are named after splits; a directory without any is read completely.
-        say: gets the notes on columns that join the prompt or are not used.
+        say: prints the notes, such as on columns that join the prompt or are not used.
         only: if given, read only the rows at these places, such as ``data.jsonl:12``.
         readers: describes which columns the task's rewards read.
 
@@ -104,7 +107,7 @@ def load_rows(
     """
     if max_rows is not None and max_rows < 1:
         raise UserError(f"--num_rows: got {max_rows}, expected an integer >= 1.")
-    if flag not in OF_THE_TASK:
+    if flag not in _TASK_FLAGS:
         reading = replace(reading, prompt_template=None, reference_columns=[], sql_schema=None)
     reader = RowReader(reading, kinds, readers)
     files: list[str] = []
@@ -112,7 +115,7 @@ def load_rows(
     def values() -> Iterator[tuple[str, object]]:
         for path in find_files(dataset_path, flag, splits, reading):
             files.append(path)
-            yield from reader.values(path, flag, splits)
+            yield from reader.raw_rows(path, flag, splits)
 
     # Only --dataset_path must have all the columns that --columns names.
     checked_path = dataset_path if flag == "--dataset_path" and not only else None
@@ -124,7 +127,11 @@ def load_rows(
         if files and "train" in splits and (advice := advice_on_unsplit_file(str(error), dataset_path, flag)):
             raise UserError(f"{advice} The invalid file: {error}") from error
         raise
-    rows = reader.finished(rows)[:max_rows]
+    rows = reader.without_bad_labels(rows)
+    wrong = [row for row in rows if row.fault]
+    for row in wrong:
+        reader.skipped.add(row.fault, row.source)
+    rows = _without_faults(rows)[:max_rows]
     if not rows and max_rows and len(parsed) >= max_rows:  # the first rows are wrong, but later ones may be usable
         options: dict[str, Any] = {"flag": flag, "splits": splits, "say": say, "only": only, "readers": readers}
         larger_load = load_rows(dataset_path, kinds=kinds, reading=reading, max_rows=10 * max_rows, **options)
@@ -132,7 +139,7 @@ def load_rows(
     ambiguity = _report_columns(reader, rows, named(dataset_path), say)
     if not rows:
         _refuse_empty(f"{flag} {dataset_path}", kinds, reader.skipped)
-    return Dataset(rows, files, reader.skipped, ambiguity=ambiguity, wrong=reader.wrong)
+    return Dataset(rows, files, reader.skipped, ambiguity=ambiguity, wrong=wrong)
 
 
 def _parse_all(
@@ -159,14 +166,15 @@ def _parse_all(
         if only and source not in only:
             continue
         if reading.columns and isinstance(raw, dict):
-            columns |= reading.found_in(raw)
+            columns |= {*raw, *reading.source_values(raw)}
             examples = {name: value for name, value in raw.items() if value not in (None, "")} | examples
         try:
-            parsed = [changed(row, number=number) for row in reader.rows(raw, source)]
-            rows += [(row, converted) for row in parsed if (converted := _as_kind(row, kinds, skipped))]
+            parsed = [fast_replace(row, number=number) for row in reader.rows(raw, source)]
+            conversions = [(row, _as_kind(row, kinds, skipped)) for row in parsed]
+            rows += [(row, converted) for row, converted in conversions if converted]
         except UserError as error:
             if reading.invalid_rows == "skip":
-                skipped.add(reason(error, source), source)
+                skipped.add(_reason_of(error, source), source)
             else:
                 invalid[source] = error
         if invalid:
@@ -174,7 +182,7 @@ def _parse_all(
         has_enough_errors = num_after_invalid == ROWS_AFTER_INVALID or len(invalid) > MAX_INVALID
         if has_enough_errors or (max_rows is not None and len(rows) >= max_rows):
             break
-    else:
+    else:  # only the whole data set shows that a column is missing
         if checked_path is not None:
             reading.check_found(columns, checked_path, examples)
     if invalid:
@@ -182,15 +190,27 @@ def _parse_all(
     return rows
 
 
+def _reason_of(error: UserError, source: str) -> str:
+    """Return why a row is invalid, without its location and contents, so that equal reasons are counted together."""
+    text = str(error).removeprefix(f"{source}: ")
+    if invalid_field := re.match(r'field "([^"]*)"', text):
+        return "invalid " + re.sub(r"\[\d+\]", "[]", invalid_field[1])  # messages[3].role -> messages[].role
+    return text.partition(", expected")[0][:80]
+
+
+def _without_faults(rows: Iterable[Row]) -> list[Row]:
+    return [row for row in rows if not row.fault]
+
+
 def _apply_file_fixes(
     parsed: Sequence[tuple[Row, Row]], reader: RowReader, kinds: Collection[str], say: Callable[[str], object]
 ) -> list[Row]:
     """Apply the reader's whole-file fixes, convert the changed rows to ``kinds`` again, and add the system message."""
-    fixed_rows = reader.as_meant([original for original, _ in parsed], say)
+    fixed_rows = reader.with_checked_responses([original for original, _ in parsed], say)
     rows = []
     for (original, converted), row in zip(parsed, fixed_rows, strict=True):
         usable = converted if row is original else _as_kind(row, kinds, Tally())
-        if usable is None or (reader.trains and had_only_an_end(row)):
+        if usable is None or (reader.trains and had_only_an_end_token(row)):
             reader.skipped.add("response with nothing but an end token", row.source)
         else:
             rows.append(usable.with_system(reader.reading.system_message))
@@ -199,17 +219,17 @@ def _apply_file_fixes(
 
 def _report_columns(reader: RowReader, rows: Sequence[Row], name: str, say: Callable[[str], object]) -> str:
     """Report how the other columns were used. Return the value of ``Dataset.ambiguity``."""
-    is_bundled = all(part.startswith(PREFIX) for part in name.split(","))
-    is_guess = reader.takes_documents and not is_bundled and not reader.reading.names("text")
+    is_bundled = all(part.startswith(PREFIX) for part in name.split(","))  # such as raft:sums
+    is_guess = reader.takes_documents and not is_bundled and not reader.reading.renames_to("text")
     for line in reader.other_columns.notes(lists_unused=not is_bundled):
         say(f"{name}: {line}")
-    return reader.other_columns.two_readings(name) if is_guess and any(row.kind == "text" for row in rows) else ""
+    return reader.other_columns.ambiguity_error(name) if is_guess and any(row.kind == "text" for row in rows) else ""
 
 
 def _refuse_empty(where: str, kinds: Collection[str], skipped: Tally) -> NoReturn:
     contents = f"only skipped rows ({format_counts(skipped)})" if skipped else "no rows"
     message = f"{where}: found {contents}, expected {_describe_kinds(kinds)}"
-    if any(skip_reason.startswith(BY_SCORES) for skip_reason in skipped):
+    if any(skip_reason.startswith(SCORE_FAULT_PREFIX) for skip_reason in skipped):
         message = f"{where}: found {contents}, expected pairs whose chosen response has the higher score. Correct the "
         message += "pairs, or remove the columns with the scores to train on them as they are"
     elif skipped[SKIPPED_NO_RESPONSE]:
@@ -234,7 +254,7 @@ def _refuse_invalid(invalid: Mapping[str, UserError], *, has_valid: bool) -> NoR
 
 
 def longest_and_sampled_rows(rows: Sequence[Row]) -> list[Row]:
-    """Pick the longest rows and a sample of a large data set, to find errors before all are tokenised."""
+    """Pick the 10 longest rows and about 200 others, to find errors before all are tokenised; [] for a small set."""
 
     def size(row: Row) -> int:
         return sum(len(text or "") for text in (row.text, row.chosen, *(turn["content"] for turn in row.messages)))
@@ -264,24 +284,22 @@ def load_split(
     """
     load = partial(load_rows, kinds=kinds, reading=reading, readers=readers)
     data = load(dataset_path, max_rows=max_rows)
-    if held_out.eval_dataset_path is None:
-        percentage = held_out.validation_split_percentage
-        if getattr(held_out, "is_split_open", False):  # the percentage is a minimum, raised for a small file
-            counted_rows = data.all_rows_in_order
-            if max_rows == len(counted_rows) < ROWS_THAT_SUFFICE:  # use the size of the whole file, despite max_rows
-                skipping = replace(reading, invalid_rows="skip")
-                larger_load = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None)
-                counted_rows = larger_load.all_rows_in_order
-            percentage = enough_to_hold_out(counted_rows, percentage)
-        # Split the wrong rows too, so that a command that keeps them holds out the same prompts.
-        rows, held_out_rows = (
-            [row for row in side if not row.fault] for side in split_rows(data.all_rows_in_order, percentage)
-        )
-        if not rows:
-            _refuse_empty(f"the training rows of --dataset_path {dataset_path}", kinds, data.skipped)
-        return replace(data, rows=rows, held_out=held_out_rows, held_out_percentage=percentage)
-    evaluation = load(held_out.eval_dataset_path, flag="--eval_dataset_path", splits=HELD_OUT)
-    return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))
+    if held_out.eval_dataset_path is not None:
+        evaluation = load(held_out.eval_dataset_path, flag="--eval_dataset_path", splits=HELD_OUT)
+        return replace(data, held_out=evaluation.rows, skipped=data.skipped.merged(evaluation.skipped))
+
+    # The wrong rows are split too, so that a command that keeps them holds out the same prompts.
+    all_rows, percentage = data.all_rows_in_order, held_out.validation_split_percentage
+    if getattr(held_out, "is_split_open", False):
+        whole_file = data
+        if max_rows == len(all_rows) < ROWS_THAT_SUFFICE:  # the percentage must not depend on max_rows
+            skipping = replace(reading, invalid_rows="skip")
+            whole_file = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None)
+        percentage = enough_to_hold_out(whole_file.all_rows_in_order, percentage)
+    rows, held_out_rows = map(_without_faults, split_rows(all_rows, percentage))
+    if not rows:
+        _refuse_empty(f"the training rows of --dataset_path {dataset_path}", kinds, data.skipped)
+    return replace(data, rows=rows, held_out=held_out_rows, held_out_percentage=percentage)
 
 
 def _as_kind(row: Row, kinds: Collection[str], skipped: Tally) -> Row | None:
@@ -318,7 +336,7 @@ def _reason_to_skip(row: Row) -> str | None:
         return SKIPPED_UNWANTED
     if row.has_empty_answer:
         return SKIPPED_EMPTY_ANSWER
-    if not row.has_loss:
+    if not row.trained_answers:
         return SKIPPED_NO_LOSS
     return None
 

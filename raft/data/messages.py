@@ -1,13 +1,19 @@
-"""Parse messages: role/content or from/value objects, or a dialogue with markup in one string.
+"""Parse the messages in a raw row, and raise errors that name the invalid field.
 
-The markups are Anthropic's ``\\n\\nHuman: ...\\n\\nAssistant: ...`` and ``###Human: ... ###Assistant: ...``.
-A string is a dialogue only if it *starts* with a marker, so a document that quotes one stays plain text.
+A message is an object with ``role`` and ``content`` (OpenAI), or with ``from`` and ``value`` (ShareGPT). A whole
+dialogue can also be one string with *markup*: Anthropic's ``\\n\\nHuman: ...\\n\\nAssistant: ...``, or
+``###Human: ... ###Assistant: ...``. A string is a dialogue only if it *starts* with a marker, so a document that quotes
+one stays plain text.
+
+Most functions take ``source``, the location of the row, and ``field``, a path such as ``messages[2].content``. They use
+both only for errors.
 """
 
 import difflib
 import json
 import re
 import sys
+from collections.abc import Mapping
 from typing import Any, NoReturn, TypeGuard
 
 from raft.core.errors import UserError
@@ -21,9 +27,9 @@ PROMPT_PLACEHOLDER = "(the text of reset)"  # placeholder content, replaced by t
 
 # Keys that enable or disable the loss of a turn: axolotl (train, training), ms-swift (loss), OpenAI (weight), others.
 LOSS_KEYS = ("loss", "train", "training", "train_on_turn", "trainable", "weight")
-FLAG_COLUMNS = (*LOSS_KEYS, "weights", "loss_mask", "train_mask")  # columns with one loss flag per turn
+LOSS_FLAG_COLUMNS = (*LOSS_KEYS, "weights", "loss_mask", "train_mask")  # columns with one loss flag per turn
 PARTIAL_LOSS_KEYS = ("train_detail", "training_detail", "loss_scale")  # parts of a turn, or weights between 0 and 1
-_NO_LOSS = "no loss"  # key of a parsed message without a loss; see ``take_flags``
+_NO_LOSS = "no loss"  # marks a parsed message without a loss, until ``pop_loss_flags`` removes the key
 
 UNREADABLE_CALL = "call that cannot be read"
 JSON_REMEDY = "To train on the column as JSON, pass --reference_columns COLUMN:json"
@@ -41,7 +47,7 @@ UNSUPPORTED_COLUMNS = {
 """Column -> a description of its contents, for errors. Ignoring such a column would change the task."""
 TOOL_ROLES = {"tool", "function", "function_call", "function_response", "observation", "ipython"}
 
-_HH_MARKER = re.compile(r"\n\n(Human|Assistant):")
+_HH_MARKER = re.compile(r"\n\n(Human|Assistant):")  # as in Anthropic's HH-RLHF
 _HASH_MARKER = re.compile(r"###[ \t]*(Human|Assistant)[ \t]*:")
 
 
@@ -59,10 +65,11 @@ def describe_value(value: object) -> str:
 
 
 def raise_field_error(source: str, field: str, found: str, expected: str) -> NoReturn:
+    """Raise a UserError such as ``rows.jsonl:3: field "prompt": found int, expected a string``."""
     raise UserError(f'{source}: field "{field}": found {found}, expected {expected}')
 
 
-def string(value: object, source: str, field: str) -> str:
+def require_string(value: object, source: str, field: str) -> str:
     """Return ``value`` if it is a string that UTF-8 can encode (JSON escapes can spell half a surrogate pair)."""
     if not isinstance(value, str):
         raise_field_error(source, field, type_name(value), "a string")
@@ -77,13 +84,13 @@ def string(value: object, source: str, field: str) -> str:
 def check_encodable(columns: dict[str, Any], source: str) -> dict[str, Any]:
     """Return ``columns``; raise UserError for invalid Unicode or deep nesting, which break HTTP and files."""
     for column, value in columns.items():
-        string(column, source, quote(column).strip('"'))
+        require_string(column, source, quote(column).strip('"'))
         level = [value]
         for _ in range(MAX_DEPTH):
             next_level: list[Any] = []
             for item in level:
                 if isinstance(item, str):
-                    string(item, source, column)
+                    require_string(item, source, column)
                 elif isinstance(item, dict):
                     next_level += [*item.keys(), *item.values()]
                 elif isinstance(item, list):
@@ -96,7 +103,7 @@ def check_encodable(columns: dict[str, Any], source: str) -> dict[str, Any]:
 
 
 def check_text_only(columns: dict[str, Any], source: str, within: str = "") -> None:
-    """Raise UserError for images and the like, which would be lost."""
+    """Raise UserError for images and the like, which would be lost. ``within`` is the path of a nested object."""
     for name, content in UNSUPPORTED_COLUMNS.items():
         is_supported = name in ("tools", "functions") and not within
         if not (is_supported or is_blank(columns.get(name))):
@@ -116,6 +123,29 @@ def user(content: str) -> Message:
 
 def assistant(content: str) -> Message:
     return {"role": "assistant", "content": content}
+
+
+def is_plain_message(value: object) -> TypeGuard[dict[str, str]]:
+    """Whether a value has a standard role, a text, and nothing else. Such messages take a fast path."""
+    if type(value) is not dict or len(value) != 2:
+        return False
+    return type(value.get("content")) is str and value.get("role") in ("user", "assistant", "system")
+
+
+def speaker(turn: Mapping[str, Any]) -> str:
+    """Return a raw message's role in lower case, even if that is not a standard role."""
+    return str(turn.get("role") or turn.get("from")).strip().lower()
+
+
+def role_of(turn: Any) -> str | None:
+    """Return the standard role of a raw message with a text; None for any other value."""
+    is_message = isinstance(turn, dict) and ("content" in turn or "value" in turn)
+    return ROLES.get(speaker(turn)) if is_message else None
+
+
+def content_key_of(message: Mapping[str, Any]) -> str:
+    """Return the key of a raw message's text: "content", or ShareGPT's "value"."""
+    return "content" if message.get("content") is not None or "value" not in message else "value"
 
 
 def parse_markup(text: str) -> list[Message] | None:
@@ -138,14 +168,14 @@ def parse_markup(text: str) -> list[Message] | None:
         return None
     pieces = marker.split(body)
     turns = zip(pieces[1::2], pieces[2::2], strict=True)
-    return [{"role": ROLES[speaker.lower()], "content": content.strip()} for speaker, content in turns]
+    return [{"role": ROLES[name.lower()], "content": content.strip()} for name, content in turns]
 
 
 def parse_prompt(value: object, source: str, field: str) -> list[Message]:
     """Parse a prompt column: messages, a dialogue with markup (without its open last turn) or a user message."""
     if isinstance(value, list):
         return parse_messages(value, source, field)
-    text = string(value, source, field)
+    text = require_string(value, source, field)
     turns = parse_markup(text) or [user(text)]
     return turns[:-1] if turns[-1] == assistant("") else turns
 
@@ -166,7 +196,7 @@ def parse_reply(
         is_candidate: the reply belongs to a preference pair, whose replies may be dialogues that repeat the prompt.
     """
     if isinstance(value, str):
-        text = string(value, source, field)
+        text = require_string(value, source, field)
         turns = parse_markup(text) if is_marked_up or is_candidate else None
         dialogue = None if turns is None else _continued(prompt, turns, is_marked_up)
         # Any other dialogue is text that the assistant was asked to write.
@@ -179,7 +209,7 @@ def parse_reply(
         raise UserError(f"{error}. {JSON_REMEDY}") from None
     if turns[0]["role"] == "assistant":
         return [*prompt, *turns]
-    if is_candidate:  # it repeats the prompt, or only its last turns
+    if is_candidate:  # the reply repeats the prompt, or only the prompt's last turns
         start = next((i for i in range(len(prompt)) if _repeats(prompt[i:], turns)), 0)
         return [*prompt[:start], *turns]
     system = [message for message in prompt if message["role"] == "system" and turns[0]["role"] != "system"]
@@ -235,14 +265,19 @@ def parse_messages(value: object, source: str, field: str) -> list[Message]:
 def parse_message(value: object, source: str, field: str) -> Message:
     """Parse a message with ``role`` or ``from``, and ``content`` or ``value``."""
     if is_plain_message(value):
-        return {"role": sys.intern(value["role"]), "content": string(value["content"], source, f"{field}.content")}
+        return {
+            "role": sys.intern(value["role"]),
+            "content": require_string(value["content"], source, f"{field}.content"),
+        }
     if not isinstance(value, dict):
         raise_field_error(source, field, type_name(value), 'an object with "role" and "content"')
     role_key = "role" if value.get("role") is not None or "from" not in value else "from"
-    content_key = "content" if value.get("content") is not None or "value" not in value else "value"
-    if with_tool := _tool_message(value, role_key, content_key, source, field):
-        return with_tool
-    check_no_reasoning(value, source, field)
+    content_key = content_key_of(value)
+    if tool_message := _tool_message(value, role_key, content_key, source, field):
+        return tool_message
+    for key in ("reasoning_content", "reasoning", "thinking"):  # valid reasoning has been moved into the content
+        if not is_blank(value.get(key)):
+            raise_field_error(source, f"{field}.{key}", describe_value(value[key]), "a string, from the assistant")
     for key in (role_key, content_key):
         if key not in value:
             keys = ", ".join(map(quote, list(value)[:20])) or "none"
@@ -251,23 +286,25 @@ def parse_message(value: object, source: str, field: str) -> Message:
     message = {"role": role, "content": parse_content(value[content_key], source, f"{field}.{content_key}")}
     for key in (SETTINGS_KEY, PREFILL):  # the messages of stored samples have these
         if isinstance(value.get(key), str):
-            message[key] = string(value[key], source, f"{field}.{key}")
+            message[key] = require_string(value[key], source, f"{field}.{key}")
     return message if _has_loss(value, role, source, field) else {**message, _NO_LOSS: "true"}
 
 
 def _tool_message(value: dict[str, Any], role_key: str, content_key: str, source: str, field: str) -> Message | None:
-    """Parse a message with calls, a result or tools: see ``raft.data.chat.tool_calls``. None for any other."""
+    """Parse a message with tool calls, a tool's result or a list of tools. Return None for any other message.
+
+    Calls become a part of the content, and the key "tools" marks that the conversation uses tools: see
+    ``raft.data.chat.tool_calls``.
+    """
     role, content = str(value.get(role_key)).strip().lower(), value.get(content_key)
     calls = next((value[name] for name in ("tool_calls", "function_call") if not is_blank(value.get(name))), None)
     other_fields = {name: item for name, item in value.items() if name not in ("tool_calls", "function_call", "tools")}
     if role in ("function_call", "tool_call"):
         calls, content = content or "", ""
     elif role in (*TOOL_ROLES, "tool_response"):
-        is_text = isinstance(content, str) or (isinstance(content, list) and "'type': 'text'" in str(content))
-        text = (
-            parse_content(content, source, field) if is_text else json.dumps(content, ensure_ascii=False, default=str)
-        )
-        return {"role": "tool", "content": text}
+        if isinstance(content, str) or (isinstance(content, list) and "'type': 'text'" in str(content)):
+            return {"role": "tool", "content": parse_content(content, source, field)}
+        return {"role": "tool", "content": json.dumps(content, ensure_ascii=False, default=str)}
     if calls is None:
         if value.get("tools") is None:
             return None
@@ -290,7 +327,7 @@ def with_tool_column(messages: list[Message], columns: dict[str, Any], source: s
         messages = with_tools(messages, objects_in(value))
     except ValueError, RecursionError:
         raise_field_error(source, name, describe_value(value), 'a list of tools with "name" and "parameters"')
-    string(messages[0]["tools"], source, name)
+    require_string(messages[0]["tools"], source, name)
     return messages
 
 
@@ -303,7 +340,7 @@ def with_settings_column(messages: list[Message], columns: dict[str, Any], sourc
 
 
 def _has_loss(message: dict[str, Any], role: str, source: str, field: str) -> bool:
-    """Whether a turn's own flags enable its loss."""
+    """Whether the flags in a message, such as ``"train": false``, leave its loss enabled."""
     for key in PARTIAL_LOSS_KEYS:
         if message.get(key) is not None:
             expected = "none (a turn is trained on as a whole, or not at all)"
@@ -318,30 +355,27 @@ def parse_flag(value: object, source: str, field: str, role: str) -> bool:
     if not isinstance(value, bool | int | float) or value not in (0, 1):
         expected = "true or false (or 1 or 0): turns are trained on as a whole, or not at all"
         raise_field_error(source, field, describe_value(value), expected)
-    if value and role != "assistant" and not field.endswith("weight"):
+    if value and role != "assistant" and not field.endswith("weight"):  # files often have a weight of 1 on every turn
         expected = "false or none (only the assistant's turns are trained on)"
         raise_field_error(source, field, f"{describe_value(value)} on a {role} turn", expected)
     return bool(value)
 
 
-def with_flags(messages: list[Message], value: object, source: str, field: str) -> list[Message]:
+def with_loss_flags(messages: list[Message], flags: list[Any], source: str, field: str) -> list[Message]:
     """Apply a column of flags to messages: one flag per message, or one per assistant turn."""
-    if not isinstance(value, list):
-        raise_field_error(source, field, type_name(value), "a list with one flag per turn")
-    answers = [message for message in messages if message["role"] == "assistant"]
-    flagged = {len(messages): messages, len(answers): answers}.get(len(value))
-    if flagged is None:
+    answers = [i for i, message in enumerate(messages) if message["role"] == "assistant"]
+    if len(flags) not in (len(messages), len(answers)):
         expected = f"{len(messages)}, one per message, or {len(answers)}, one per assistant turn"
-        raise_field_error(source, field, f"{len(value)} flags", expected)
-    no_loss_ids = [
-        id(message)
-        for i, (flag, message) in enumerate(zip(value, flagged, strict=True))
-        if not parse_flag(flag, source, f"{field}[{i}]", message["role"])
-    ]
-    return [{**message, _NO_LOSS: "true"} if id(message) in no_loss_ids else message for message in messages]
+        raise_field_error(source, field, f"{len(flags)} flags", expected)
+    indices = answers if len(flags) == len(answers) else range(len(messages))
+    messages = [*messages]
+    for number, (flag, i) in enumerate(zip(flags, indices, strict=True)):
+        if not parse_flag(flag, source, f"{field}[{number}]", messages[i]["role"]):
+            messages[i] = messages[i] | {_NO_LOSS: "true"}
+    return messages
 
 
-def take_flags(messages: list[Message]) -> tuple[list[Message], frozenset[int]]:
+def pop_loss_flags(messages: list[Message]) -> tuple[list[Message], frozenset[int]]:
     """Return the messages without flags, and the indices of the assistant turns without a loss."""
     no_loss = frozenset(
         i for i, message in enumerate(messages) if _NO_LOSS in message and message["role"] == "assistant"
@@ -349,16 +383,9 @@ def take_flags(messages: list[Message]) -> tuple[list[Message], frozenset[int]]:
     return [{key: value for key, value in message.items() if key != _NO_LOSS} for message in messages], no_loss
 
 
-def check_no_reasoning(message: dict[str, Any], source: str, field: str) -> None:
-    """Raise UserError for a reasoning field that was not merged into the content, since it would be lost."""
-    for key in ("reasoning_content", "reasoning", "thinking"):
-        if not is_blank(message.get(key)):
-            raise_field_error(source, f"{field}.{key}", describe_value(message[key]), "a string, from the assistant")
-
-
 def parse_role(value: object, source: str, field: str) -> str:
     """Normalise a role to "system", "user" or "assistant"."""
-    name = string(value, source, field).strip().lower()
+    name = require_string(value, source, field).strip().lower()
     if name in ROLES:
         return ROLES[name]
     if name in TOOL_ROLES:
@@ -372,7 +399,7 @@ def parse_content(value: object, source: str, field: str) -> str:
     """Return the text of a message, "" for null; text parts are concatenated, as chat templates do."""
     if isinstance(value, list):
         return "".join(_text_part(part, source, f"{field}[{i}]") for i, part in enumerate(value))
-    return "" if value is None else string(value, source, field)
+    return "" if value is None else require_string(value, source, field)
 
 
 def _text_part(part: Any, source: str, field: str) -> str:
@@ -381,12 +408,12 @@ def _text_part(part: Any, source: str, field: str) -> str:
     if part.get("type") != "text":
         expected = '"text" (images and audio are not supported)'
         raise_field_error(source, f"{field}.type", describe_value(part.get("type")), expected)
-    return string(part.get("text"), source, f"{field}.text")
+    return require_string(part.get("text"), source, f"{field}.text")
 
 
 def with_system(messages: list[Message], value: object, source: str, field: str) -> list[Message]:
     """Prepend the text of a system column to ``messages``, if there is any."""
-    text = "" if value is None else string(value, source, field)
+    text = "" if value is None else require_string(value, source, field)
     if not text.strip():
         return messages
     if messages and messages[0]["role"] == "system":
@@ -394,21 +421,3 @@ def with_system(messages: list[Message], value: object, source: str, field: str)
             raise_field_error(source, field, "a second system text", "the same text as the system message, or none")
         return messages
     return [{"role": "system", "content": text}, *messages]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Fast paths for code that runs once per message or row, and so millions of times for a large file.
-
-
-def is_plain_message(value: object) -> TypeGuard[dict[str, str]]:
-    """Whether a value has a standard role, a text, and nothing else."""
-    if type(value) is not dict or len(value) != 2:
-        return False
-    return type(value.get("content")) is str and value.get("role") in ("user", "assistant", "system")
-
-
-def changed[T](row: T, **fields: Any) -> T:
-    """Copy a dataclass like ``dataclasses.replace``, but several times faster. Skips ``__init__`` and its checks."""
-    new = object.__new__(type(row))
-    vars(new).update(vars(row), **fields)
-    return new

@@ -1,7 +1,10 @@
-"""Parse a list or an object from the text that JSON, Python or NumPy has printed for it.
+"""Read lists and objects in a row's columns: parse them if they are stored as text, and reach a field by its path.
 
-Stored runs of every version depend on :func:`parse_nested`, so it must not start to accept more inputs. Only
-``raft.data.cells`` uses the more lenient :func:`printed`.
+Tables store a list as the text that JSON, Python or NumPy printed for it: ``["a", "b"]``, ``['a', 'b']`` or
+``['a' 'b']``. A path such as ``reward_model.ground_truth`` or ``tests.0`` names a field inside a column.
+
+Stored runs depend on the inputs that :func:`parse_nested` accepts, so it must not become more lenient. Only
+``raft.data.cells`` uses the more lenient :func:`parse_printed`.
 """
 
 import ast
@@ -19,10 +22,19 @@ from raft.core.errors import UserError, brief
 from raft.data.messages import quote
 from raft.data.rows import plain_name
 
+AS_JSON = ":json"
+"""Suffix in ``reference_columns``, as in ``answer:json``: the column holds JSON values, never messages."""
+MAX_NAMED = 20  # columns or fields that one message lists
+
 _STRING = r"""'(?:[^'\\]|\\.)*'?|"(?:[^"\\]|\\.)*"?"""  # also matches unclosed strings, to avoid quadratic time
-_STRING_END = re.compile(rf"""({_STRING}|\}})(\s+(?=['"{{]))?""")
-_ITEM_END = re.compile(rf"""({_STRING}|[\w.\])}}])(\s+(?=[\w.'"\[{{]|-\d))?""")
-_WRAPPERS = re.compile(r"array|list|np\.(str_|u?int\d+|float\d+)")
+# NumPy prints no commas. In these two patterns, group 1 ends an item, and group 2 is the space before the next item.
+_STRING_END = re.compile(rf"""({_STRING}|\}})(\s+(?=['"{{]))?""")  # only between strings and objects
+_ITEM_END = re.compile(rf"""({_STRING}|[\w.\])}}])(\s+(?=[\w.'"\[{{]|-\d))?""")  # between any items
+# Items without a comma between them, a call such as array(, nan, or a float such as 1. or 1.e+20.
+_NUMPY_SYNTAX = re.compile(r"[\w'.\])}]\s+[-\w'\[{]|\w\(|nan|\d\.[e\]]")
+# Dots between items, as in [0 1 ... 8 9], or the shape that NumPy adds to a shortened array.
+_NUMPY_ELLIPSIS = re.compile(r"[^,\s]\s+\.\.\.\s+([^,\s\]]+\s|[\[{]|\w+\()|shape=\(\d")
+_WRAPPERS = re.compile(r"array|list|np\.(str_|u?int\d+|float\d+)")  # calls that only wrap a value, as np.int64(3) does
 
 
 def parse_nested(value: Any) -> Any:
@@ -30,19 +42,22 @@ def parse_nested(value: Any) -> Any:
     return _parsed(value, _STRING_END, _WithoutArrays())
 
 
-def printed(text: str) -> Any:
+def parse_printed(text: str) -> Any:
     """Parse as :func:`parse_nested` does, and also ``[12 30]``, ``nan``, dates and NumPy's scalars."""
     return _parsed(text, _ITEM_END, _AsLiterals())
 
 
-def respelled(text: str) -> str:
-    """Rewrite a string that only :func:`printed` can parse as a Python literal: ``[12 30]`` -> ``[12, 30]``."""
-    return repr(value) if parse_nested(text) is text and (value := printed(text)) is not text else text
+def as_python_literal(text: str) -> str:
+    """Rewrite a string that only :func:`parse_printed` can parse, so that ``[12 30]`` becomes ``[12, 30]``."""
+    if parse_nested(text) is not text:
+        return text
+    value = parse_printed(text)
+    return text if value is text else repr(value)
 
 
 def is_printed(text: str) -> bool:
-    """Whether pandas or NumPy print this text for a list or an object of JSON values."""
-    value = printed(text)
+    """Whether a text is exactly what pandas or NumPy would print for a list or an object of JSON values."""
+    value = parse_printed(text)
     try:
         if value is text or json.loads(json.dumps(value)) != value:
             return False
@@ -51,7 +66,7 @@ def is_printed(text: str) -> bool:
     if repr(value) == text:
         return True
     has_python_quotes = all(string[0] == "'" or "'" in string for string in re.findall(_STRING, text))
-    looks_like_numpy = re.search(r"[\w'.\])}]\s+[-\w'\[{]|\w\(|nan|\d\.[e\]]", re.sub(_STRING, "''", text))
+    looks_like_numpy = _NUMPY_SYNTAX.search(re.sub(_STRING, "''", text))
     return has_python_quotes and bool(looks_like_numpy) and text.endswith(("]", "}"))
 
 
@@ -65,7 +80,7 @@ def _parsed(value: Any, item_end: re.Pattern[str], transformer: ast.NodeTransfor
         warnings.catch_warnings(),
     ):
         warnings.simplefilter("ignore")
-        # NumPy prints no commas, and Python would join its strings.
+        # Insert the commas that NumPy omits, or Python would concatenate adjacent strings.
         code = item_end.sub(lambda match: match[1] + ("," if match[2] else ""), value.strip())
         return ast.literal_eval(transformer.visit(ast.parse(code, mode="eval")))
     return value
@@ -75,12 +90,12 @@ def is_abridged(text: str) -> bool:
     """Whether NumPy has replaced the middle of an array by dots, as it does beyond 1,000 items."""
     if "..." not in text or not text.startswith(("[", "{")):
         return False
-    has_dots = re.search(r"[^,\s]\s+\.\.\.\s+([^,\s\]]+\s|[\[{]|\w+\()|shape=\(\d", re.sub(_STRING, "''", text))
-    return bool(has_dots) and printed(text) is not text
+    has_dots = _NUMPY_ELLIPSIS.search(re.sub(_STRING, "''", text))
+    return bool(has_dots) and parse_printed(text) is not text
 
 
 def date_text(value: date | time, separator: str = "T") -> str:
-    """Write a date or a time as in ISO 8601. Arrow reads the text 2026-01-31 as midnight of that day."""
+    """Write a date or a time as in ISO 8601. Midnight is omitted, because Arrow adds it to the text 2026-01-31."""
     return value.isoformat().removesuffix("T00:00:00").replace("T", separator)
 
 
@@ -108,36 +123,40 @@ class _AsLiterals(ast.NodeTransformer):
         return ast.Constant(None) if node.id == "nan" else node
 
 
-MAX_NAMED = 20
-
-
 def field_at(value: Any, path: str) -> Any:
     """Return a field of a row or an object; None if it is missing.
 
     A key that contains a dot takes precedence over a path. Objects that a table stores as strings are parsed. In a
     list, ``tests.0`` picks the first item, and ``tests.input`` picks that field of every item.
     """
-    if isinstance(value := parse_nested(value), list):
+    value = parse_nested(value)
+    if isinstance(value, list):
         index, _, rest = path.partition(".")
         if not index.isdecimal():
-            return [field for item in value if (field := field_at(item, path)) is not None] or None
+            fields = (field_at(item, path) for item in value)
+            return [field for field in fields if field is not None] or None
         item = value[int(index)] if int(index) < len(value) else None
         return field_at(item, rest) if rest else item
     if not isinstance(value, Mapping):
         return None
-    fields = (field_at(value[name], path[len(name) + 1 :]) for name in _prefixes(path) if name in value)
-    return value[path] if value.get(path) is not None else next((hit for hit in fields if hit is not None), None)
+    if value.get(path) is not None:
+        return value[path]
+    fields = (field_at(value[name], path.removeprefix(f"{name}.")) for name in _prefixes(path) if name in value)
+    return next((field for field in fields if field is not None), None)
 
 
 def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]] | None:
-    """Describe the deepest existing parent of a missing field, and list its paths; None without the column."""
+    """Explain a missing field: describe its deepest existing parent, and list the valid paths in that parent.
+
+    Returns None if the row lacks even the column.
+    """
     for name in _prefixes(path):
         if (value := parse_nested(field_at(row, name))) is None:
             continue
         inner = value[0] if isinstance(value, list) and value and isinstance(value[0], Mapping) else value
         if isinstance(inner, Mapping) and inner:
             keys = [*inner][:MAX_NAMED]
-            fields = ", ".join(f"{key}{' (null)' * (inner[key] is None)}" for key in keys)
+            fields = ", ".join(f"{key} (null)" if inner[key] is None else f"{key}" for key in keys)
             return f"{name} has the fields {fields}", [f"{name}.{key}" for key in keys if inner[key] is not None]
         return f"{name} is {brief(value)}, not an object with that field", []
     return None
@@ -173,10 +192,6 @@ def _prefixes(path: str) -> list[str]:
     return [path[:end] for end in reversed(range(len(path))) if path[end] == "."]
 
 
-AS_JSON = ":json"
-"""Suffix in ``reference_columns``, as in ``answer:json``: the column holds JSON values, never messages."""
-
-
 def parse_json(text: str) -> Any:
     """Parse JSON by the standard; raise ValueError also for NaN, Infinity and a key that occurs twice in an object."""
     return _STRICT_DECODER.decode(text)
@@ -190,7 +205,7 @@ def json_value(cell: object) -> dict[str, Any] | list[Any]:
     try:
         value = _parse_leniently(cell) if isinstance(cell, str) else cell
         value = json.loads(json.dumps(value, default=_from_library_type), parse_constant=_null_for_nan)
-        text_files.parse_json(json.dumps(value, ensure_ascii=False).encode(), "")
+        text_files.parse_json(json.dumps(value, ensure_ascii=False).encode(), "")  # checks the Unicode and the depth
     except (RecursionError, UnicodeError, TypeError, UserError) as error:
         raise ValueError("JSON with invalid Unicode or keys, or too deep a nesting") from error
     if not isinstance(value, dict | list):

@@ -1,4 +1,7 @@
-"""Flags that adapt data to the known formats: column renaming, references, invalid rows and prompt templates."""
+"""The flags that adapt data to the known formats: ``--columns``, ``--reference_columns`` and ``--prompt_template``.
+
+A *reference* is a column that a reward checks responses against, and that the model must therefore not see.
+"""
 
 import re
 from collections.abc import Collection, Iterable, Mapping
@@ -9,13 +12,22 @@ from typing import Any, Literal
 from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, brief, did_you_mean
+from raft.data.cells import cell_text
 from raft.data.messages import PROMPT_PLACEHOLDER, user
 from raft.data.nested_values import AS_JSON, MAX_NAMED, as_spelled_in, describe_missing, field_at, is_null, parse_nested
-from raft.data.other_columns import cell_text
-from raft.data.rows import ASKING, CHOICE_COLUMNS, KNOWN_COLUMNS, REPLY_COLUMNS, plain_name
+from raft.data.rows import CHOICE_COLUMNS, KNOWN_COLUMNS, PROMPT_COLUMNS, REPLY_COLUMNS, Columns, plain_name
 
 _WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
 """Columns with responses, which never leak into the prompt and so need not be hidden as references."""
+TEMPLATE_FLAG = "--prompt_template"
+# A column or a path between braces, such as {question}, {tests.0}, {tests[0]} or {2nd}, but not a number such as {2}.
+_PLACEHOLDER = r"\{\s*([^\W\d][\w .-]*(?:\[\d+\][\w.-]*)*|\d+[^\W\d][\w .-]*)\s*\}"
+_LATEX_AFTER_N = (  # LaTeX commands such as \nabla, without their leading \n
+    "abla|cong|e|earrow|eg|eq|equiv|ewcommand|ewline|ewpage|geq?|gtr|i|leq?|mid|oindent|onumber|orm|ot|otin|"
+    "rightarrow|sim|su[bp]seteq|u"
+)
+# The two characters \n, as typed in a shell, unless they start a LaTeX command.
+_LINE_BREAK = re.compile(rf"\\n(?!(?:{_LATEX_AFTER_N})(?![a-zA-Z]))")
 
 
 def data_argument(contents: str) -> Any:
@@ -85,13 +97,18 @@ class ReadingConfig:
         """The system message for conversations that have none: see :class:`ReadingWithSystem`."""
         return None
 
-    def posed(self, row: object) -> object:
-        """Return the row unchanged. :class:`ForEnvironments` overrides this to add a placeholder prompt."""
+    def with_placeholder_prompt(self, row: Columns) -> Columns:
+        """Return the row unchanged. :class:`ForEnvironments` overrides this."""
         return row
 
-    def names(self, *columns: str) -> bool:
+    @property
+    def renames(self) -> list[tuple[str, str]]:
+        """The pairs (new name, name in the data) of ``--columns``."""
+        return [(name, column) for name, _, column in (text.partition("=") for text in self.columns)]
+
+    def renames_to(self, *names: str) -> bool:
         """Whether ``--columns`` renames a column to one of these names."""
-        return any(name in columns for name, _ in self._names())
+        return any(name in names for name, _ in self.renames)
 
     @property
     def reference_paths(self) -> list[str]:
@@ -102,56 +119,50 @@ class ReadingConfig:
         """Whether ``reference_columns`` marks a column as JSON, by any name that ``columns`` gives to it."""
         if not self.reference_columns:
             return False
-        sources = dict(self._names())
+        sources = dict(self.renames)
         in_file = sources.get(name, name)
         names = {name, in_file, *(other for other, source in sources.items() if source == in_file)}
         return not {plain_name(alias + AS_JSON) for alias in names}.isdisjoint(map(plain_name, self.reference_columns))
 
     def references(self, row: Mapping[str, Any]) -> list[str]:
-        """List the reference columns of a row that could be taken for a part of its prompt."""
-        starts = [f"{plain_name(path)}." for path in self.reference_paths]
-        named = (name for name in map(str, row) if any(path.startswith(f"{plain_name(name)}.") for path in starts))
-        return [name for name in named if plain_name(name) not in (*REPLY_COLUMNS, *_WITH_RESPONSES)]
+        """List the reference columns of a row that could be mistaken for a part of its prompt."""
+        paths = self.reference_paths
+        names = (name for name in map(str, row) if any(_is_in_column(path, name) for path in paths))
+        return [name for name in names if plain_name(name) not in (*REPLY_COLUMNS, *_WITH_RESPONSES)]
 
     def renamed(self, row: object) -> object:
         """Apply ``--columns`` to a row. A renamed column replaces an existing column of the same name."""
         if not (self.columns and isinstance(row, dict)):
             return row
-        values = self._values(row)
-        parts_of = {name: self._parts(text, row) for name, text in self._names()}
-        sources = {name: [part for part in parts if part in values] for name, parts in parts_of.items()}
-        sources = {name: parts for name, parts in sources.items() if parts}
-        taken = {*sources, *(part for parts in sources.values() for part in parts if len(parts) == 1)}
-        kept = {column: value for column, value in row.items() if column not in taken}
-        for name, parts in sources.items():
-            texts = (cell_text(part if part in row else part.rpartition(".")[2], values[part]) for part in parts)
-            kept[name] = "\n\n".join(filter(str.strip, texts)) if parts[1:] else values[parts[0]]
-        return kept
+        values = self.source_values(row)
+        new_columns, moved = {}, set[str]()
+        for name, text in dict(self.renames).items():
+            paths = [path for path in _split_at_plus(text, row) if path in values]
+            if len(paths) == 1:
+                new_columns[name] = values[paths[0]]
+                moved.add(paths[0])
+            elif paths:  # joined columns also stay under their names
+                texts = (cell_text(path if path in row else path.rpartition(".")[2], values[path]) for path in paths)
+                new_columns[name] = "\n\n".join(filter(str.strip, texts))
+        others = {name: value for name, value in row.items() if name not in moved and name not in new_columns}
+        return others | new_columns
 
-    def found_in(self, row: Mapping[str, Any]) -> set[str]:
-        """List the columns of a row, and the fields in them that ``columns`` names."""
-        return {*row, *self._values(row)}
-
-    def named_replies(self, row: Mapping[str, Any]) -> list[str]:
-        """List the columns of a renamed row that ``columns`` has named as the response."""
-        return [name for name, _ in self._names() if name in REPLY_COLUMNS and name != "answer" and name in row]
-
-    def outranked(self, row: Mapping[str, Any]) -> list[str]:
-        """List the reply columns that are overridden, because ``--columns`` names another column as the response."""
-        named = self.named_replies(row)
-        return [name for name in REPLY_COLUMNS if named and name not in named and row.get(name) is not None]
+    def source_values(self, row: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the columns and fields of a row that ``--columns`` reads, unless they are null."""
+        values = {path: field_at(row, path) for _, text in self.renames for path in _split_at_plus(text, row)}
+        return {path: value for path, value in values.items() if value is not None}
 
     @property
     def header_names(self) -> frozenset[str]:
         """The names by which the header of a table is recognised."""
-        parts = {part for _, text in self._names() for part in (text, *text.split("+"))}
+        parts = {part for _, text in self.renames for part in (text, *text.split("+"))}
         parts |= {*(self.template.paths if self.template else ()), *self.reference_paths}
         return KNOWN_COLUMNS | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
 
     @property
     def joined(self) -> set[str]:
         """The columns that ``--columns`` concatenates, as in ``prompt=context+question``."""
-        return {part for _, text in self._names() if "+" in text for part in text.split("+")}
+        return {part for _, text in self.renames if "+" in text for part in text.split("+")}
 
     def check_found(self, columns: Iterable[str], path: str, examples: Mapping[str, Any] | None = None) -> None:
         """Raise UserError if no row has one of the columns or fields to rename.
@@ -160,7 +171,7 @@ class ReadingConfig:
             examples: a value of each column, to name the fields that it has.
         """
         present = set(columns)
-        for column in (part for _, text in self._names() for part in self._parts(text, present)):
+        for column in (part for _, text in self.renames for part in _split_at_plus(text, present)):
             if column in present:
                 continue
             if missing := describe_missing(examples or {}, column):
@@ -173,22 +184,6 @@ class ReadingConfig:
             raise UserError(
                 f"--columns: no row of {path} has the column {column}{detail}.{did_you_mean(column, names)}"
             )
-
-    def _values(self, row: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the columns and fields that ``columns`` names, unless they are null."""
-        parts = (part for _, text in self._names() for part in self._parts(text, row))
-        return {part: value for part in parts if (value := field_at(row, part)) is not None}
-
-    @staticmethod
-    def _parts(text: str, columns: Collection[str]) -> list[str]:
-        """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
-        if (column := as_spelled_in(columns, text)) in columns:
-            return [column]
-        return [as_spelled_in(columns, part) for part in text.split("+")]
-
-    def _names(self) -> list[tuple[str, str]]:
-        """Pairs of new and old names."""
-        return [(name, column) for name, _, column in (text.partition("=") for text in self.columns)]
 
 
 @dataclass(frozen=True)
@@ -206,36 +201,29 @@ class ReadingWithSystem(ReadingConfig):
 class ForEnvironments(ReadingConfig):
     """Reading for an environment, whose ``reset`` gives the prompt of a row that has none."""
 
-    def posed(self, row: object) -> object:
-        """Insert the placeholder ``PROMPT_PLACEHOLDER`` if a row's prompt is missing or empty."""
-        if not isinstance(row, dict) or row.get("instances"):
+    def with_placeholder_prompt(self, row: Columns) -> Columns:
+        """Insert ``PROMPT_PLACEHOLDER`` if a row's prompt is missing or empty."""
+        if row.get("instances"):
             return row
         prompt = row.get("prompt")
         if isinstance(prompt, list) and prompt and isinstance(last := prompt[-1], dict):
             if last.get("role") == "system":
                 return row | {"prompt": [*prompt, user(PROMPT_PLACEHOLDER)]}
-            return row | {"prompt": [*prompt[:-1], last | {"content": PROMPT_PLACEHOLDER}]} if last == user("") else row
-        has_other = any(plain_name(name) in ASKING and value for name, value in row.items())
-        return row if prompt or has_other else row | {"prompt": PROMPT_PLACEHOLDER}
+            return row | {"prompt": [*prompt[:-1], user(PROMPT_PLACEHOLDER)]} if last == user("") else row
+        has_other_prompt = any(plain_name(name) in PROMPT_COLUMNS and value for name, value in row.items())
+        return row if prompt or has_other_prompt else row | {"prompt": PROMPT_PLACEHOLDER}
 
 
-def reason(error: UserError, source: str) -> str:
-    """Return why a row is invalid, without its location and contents, so that equal reasons are counted together."""
-    text = str(error).removeprefix(f"{source}: ")
-    field = re.match(r'field "([^"]*)"', text)
-    return "invalid " + re.sub(r"\[\d+\]", "[]", field[1]) if field else text.partition(", expected")[0][:80]
+def _split_at_plus(text: str, columns: Collection[str]) -> list[str]:
+    """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
+    if (column := as_spelled_in(columns, text)) in columns:
+        return [column]
+    return [as_spelled_in(columns, part) for part in text.split("+")]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Build a prompt from the columns of a row: ``--prompt_template``.
-
-TEMPLATE_FLAG = "--prompt_template"
-_PLACEHOLDER = r"\{\s*([^\W\d][\w .-]*(?:\[\d+\][\w.-]*)*|\d+[^\W\d][\w .-]*)\s*\}"
-_LATEX_AFTER_N = (  # LaTeX commands such as \nabla, without their leading \n
-    "abla|cong|e|earrow|eg|eq|equiv|ewcommand|ewline|ewpage|geq?|gtr|i|leq?|mid|oindent|onumber|orm|ot|otin|"
-    "rightarrow|sim|su[bp]seteq|u"
-)
-_LINE_BREAK = re.compile(rf"\\n(?!(?:{_LATEX_AFTER_N})(?![a-zA-Z]))")  # as typed in a shell
+def _is_in_column(path: str, column: str) -> bool:
+    """Whether a path is a column, or a field in that column."""
+    return f"{plain_name(path)}.".startswith(f"{plain_name(column)}.")
 
 
 @dataclass(frozen=True)
@@ -247,14 +235,14 @@ class PromptTemplate:
 
     def reads(self, column: str) -> bool:
         """Whether the prompt shows a column, or a field in it."""
-        return any(f"{plain_name(path)}.".startswith(f"{plain_name(column)}.") for path in self.paths)
+        return any(_is_in_column(path, column) for path in self.paths)
 
     def filled(self, row: Mapping[str, Any], source: str) -> str:
         """Return the prompt of a row; raise UserError if it lacks a column. A null is an empty text."""
         values = [_text_of(row, path, source) for path in self.paths]
         return "".join(text + value for text, value in zip(self.texts, [*values, ""], strict=True)).strip()
 
-    def _is_blank(self, row: Mapping[str, Any], source: str) -> bool:
+    def is_blank_for(self, row: Mapping[str, Any], source: str) -> bool:
         """Whether a row leaves every placeholder empty."""
         return not any(_text_of(row, path, source).strip() for path in self.paths)
 
@@ -285,15 +273,16 @@ def parse_template(text: str) -> PromptTemplate:
     Other braces are literal, so JSON and ``\\boxed{}`` need no escaping. If the template contains ``{{``, each doubled
     brace stands for a single literal brace.
     """
-    pattern = _PLACEHOLDER + r"|(\{)\{|(\})\}" * ("{{" in text)
+    pattern = _PLACEHOLDER + r"|\{\{|\}\}" if "{{" in text else _PLACEHOLDER
+    text = _LINE_BREAK.sub("\n", text)
     texts, paths, end = [""], list[str](), 0
-    for match in re.finditer(pattern, text := _LINE_BREAK.sub("\n", text)):
+    for match in re.finditer(pattern, text):
         texts[-1] += text[end : match.start()]
         end = match.end()
         if match[1]:
             paths.append(re.sub(r"\[(\d+)\]", r".\1", match[1].strip()))
             texts.append("")
-        else:
+        else:  # a doubled brace
             texts[-1] += match[0][0]
     texts[-1] += text[end:]
     require(
@@ -304,6 +293,7 @@ def parse_template(text: str) -> PromptTemplate:
 
 
 def _text_of(row: Mapping[str, Any], path: str, source: str) -> str:
+    """Return the text for one placeholder. A list of strings gives one line each, and choices get letters."""
     path = as_spelled_in(row, path)
     value = field_at(row, path)
     if value is None and not is_null(row, path):

@@ -1,19 +1,20 @@
-"""``Row``, the common format of all examples, and the types that loaders share: column formats, tallies and roles."""
+"""``Row``, the common form of all examples, with the column names that identify a row, and the count of skipped rows.
 
-import difflib
+A *reply* is a response as a data set stores it: the text to train on, one side of a pair, or a reference answer.
+"""
+
 import functools
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
-from itertools import islice
 from typing import Any, Literal
 
 from raft.core.errors import UserError
-from raft.core.text_files import type_name
-from raft.data.messages import PREFILL, Message, assistant, quote, raise_field_error, user
+from raft.data.messages import PREFILL, Message, assistant, user
 
 Kind = Literal["text", "conversation", "preference", "prompt"]
+Columns = dict[str, Any]  # a raw row, or a raw message
 
 
 @dataclass(frozen=True)
@@ -32,17 +33,19 @@ class Row:
     extra: Mapping[str, Any] = field(default_factory=dict)  # the other columns, for reward functions
     no_loss: frozenset[int] = frozenset()  # indices of assistant messages without a loss
     columns: tuple[str, ...] = field(default=(), compare=False)  # the columns that identified the format
-    is_unwanted: bool = False  # the response is labelled as bad
+    is_unwanted: bool = False  # a column such as "desirable" labels the response as bad
     fault: str = field(default="", compare=False)  # why the row is wrong; the loader skips such rows
     reply_error: str | None = None  # why a reply column, such as the reference answer 42, cannot be trained on
     is_dialogue: bool = False  # the file has a complete conversation, not a prompt with an optional reply
     may_skip: bool = field(default=False, compare=False)  # skip the row if the chat template rejects it
-    branches: tuple[tuple[Message, ...], ...] = ((), ())  # turns between prompt and reply: (chosen, rejected)
+    # If the sides of a pair differ in several turns: the turns between prompt and reply, as (chosen, rejected).
+    branches: tuple[tuple[Message, ...], ...] = ((), ())
     prefill: str = ""  # the start of an answer, if the prompt column ends with one
     number: int | None = field(default=None, compare=False)  # index among all rows read, including skipped ones
-    _typed_ends: tuple[str, ...] = ()  # the end tokens that raft.data.response_checks removed from the answers
-    _later: tuple[Message, ...] = ()  # the turns of a conversation with tools that follow its prompt
-    _steps: tuple[int, ...] = ()  # negative indices in messages + _later of the answers that give expected calls
+    _typed_ends: tuple[str, ...] = ()  # end tokens such as "</s>" that were removed from the answers' texts
+    # For a prompt that was cut from a conversation with tools (see raft.data.tool_rows.prompts_per_turn):
+    _later: tuple[Message, ...] = ()  # the turns after the prompt
+    _steps: tuple[int, ...] = ()  # negative indices in messages + _later of the answers that decide whether to call
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return (preceding turns, reply) for the chosen and for the rejected side of a pair."""
@@ -58,7 +61,7 @@ class Row:
 
     @contextmanager
     def named(self) -> Iterator[None]:
-        """Prefix errors about the row with its source, within this context."""
+        """Add the row's source, such as ``rows.jsonl:12``, to any UserError that is raised in this context."""
         try:
             yield
         except UserError as error:
@@ -79,10 +82,8 @@ class Row:
         if self.text is not None:
             return replace(self, text=None, messages=(user(self.text),))
         last = max(i for i, message in enumerate(self.messages) if message["role"] == "user")
-        prompt = (
-            *self.messages[:last],
-            self.messages[last] | ({PREFILL: self.prefill} if self.prefill.strip() else {}),
-        )
+        prefill = {PREFILL: self.prefill} if self.prefill.strip() else {}
+        prompt = (*self.messages[:last], self.messages[last] | prefill)
         return replace(
             self, messages=prompt, chosen=None, rejected=None, margin=None, response_tokens=None, chosen_tokens=None,
             rejected_tokens=None, no_loss=frozenset(), is_unwanted=False,
@@ -97,12 +98,14 @@ class Row:
 
     def as_conversation(self) -> Row | None:
         """Return a dialogue without the turns after its last answer; None for other rows."""
-        for end in range(len(self.messages) if self.is_dialogue else 0, 0, -1):
+        if not self.is_dialogue:
+            return None
+        for end in range(len(self.messages), 0, -1):
             *before, last = self.messages[:end]
             questions = [message["content"] for message in before if message["role"] == "user"]
             if last["role"] == "assistant" and last["content"].strip() and questions and questions[-1].strip():
-                kept = frozenset(i for i in self.no_loss if i < end)
-                return replace(self, messages=self.messages[:end], no_loss=kept)
+                no_loss = frozenset(i for i in self.no_loss if i < end)
+                return replace(self, messages=self.messages[:end], no_loss=no_loss)
         return None
 
     @property
@@ -113,26 +116,26 @@ class Row:
         return [i for i, role in enumerate(roles) if role == "assistant" and i >= first_user and i not in self.no_loss]
 
     @property
-    def has_loss(self) -> bool:
-        """Whether any assistant turn after the first user turn has a loss."""
-        first_user = next((i for i, turn in enumerate(self.messages) if turn["role"] == "user"), len(self.messages))
-        answers = [i for i, turn in enumerate(self.messages) if turn["role"] == "assistant" and i > first_user]
-        return not answers or any(i not in self.no_loss for i in answers)
+    def has_empty_answer(self) -> bool:
+        """Whether an assistant turn that has a loss, except the last message, is empty."""
+        return any(not self.messages[i]["content"].strip() for i in self.trained_answers if i < len(self.messages) - 1)
 
     @property
-    def has_empty_answer(self) -> bool:
-        """Whether an assistant turn that has a loss, except the last, is empty."""
-        turns = self.messages[:-1]
-        first_user = next((i for i, turn in enumerate(turns) if turn["role"] == "user"), len(turns))
-        return any(
-            turn["role"] == "assistant" and not turn["content"].strip() and i not in self.no_loss
-            for i, turn in enumerate(turns)
-            if i >= first_user
-        )
+    def is_sample(self) -> bool:
+        """Whether a run or ``raft sample`` has stored the row, so that its text is exactly what a model wrote."""
+        return bool(self.response_tokens or self.chosen_tokens) or has_sample_columns(self.extra)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The known sets of columns, by which a row is recognised.
+def has_sample_columns(columns: Mapping[str, Any]) -> bool:
+    """Whether a row has the columns that every row of a run's samples.jsonl has."""
+    return "sample_id" in columns and "finish_reason" in columns
+
+
+def fast_replace(row: Row, **fields: Any) -> Row:
+    """Copy a row like ``dataclasses.replace``, but several times faster, which matters for millions of rows."""
+    new = object.__new__(Row)
+    vars(new).update(vars(row), **fields)
+    return new
 
 
 @dataclass(frozen=True)
@@ -148,12 +151,23 @@ class ColumnFormat:
 
 
 _PAIR = ("chosen", "rejected")
-PAIR_PROMPTS = ("prompt", "conversations", "messages", "instruction", "question", "query", "input", "user", "context")
-FORMATS = (
-    *(ColumnFormat(name, _PAIR) for name in PAIR_PROMPTS),
+PAIR_PROMPT_COLUMNS = (
+    "prompt",
+    "conversations",
+    "messages",
+    "instruction",
+    "question",
+    "query",
+    "input",
+    "user",
+    "context",
+)
+FORMATS = (  # the first match wins
+    *(ColumnFormat(name, _PAIR) for name in PAIR_PROMPT_COLUMNS),
     ColumnFormat(None, _PAIR),
     ColumnFormat(None, ("positive", "negative")),
-    *map(ColumnFormat, ("messages", "conversations")),
+    ColumnFormat("messages"),
+    ColumnFormat("conversations"),
     *(ColumnFormat("prompt", (reply,)) for reply in ("completion", "response", "output")),
     *(ColumnFormat("instruction", (reply,)) for reply in ("output", "response")),
     ColumnFormat("prompt"),
@@ -163,79 +177,58 @@ FORMATS = (
     *map(ColumnFormat, ("instruction", "question", "query", "text")),
     *(ColumnFormat("input", (reply,)) for reply in ("response", "answer")),  # a config may have renamed output
 )
+DIALOGUE_COLUMNS = ("messages", "conversations")
+PAIR_REPLY_COLUMNS = ("chosen", "rejected", "positive", "negative")
+QUALITY_COLUMNS = ("kto_tag", "desirable", "is_desirable")  # label a response as good or bad
 RESPONSE_COLUMNS = ("response", "completion", "output")
 REPLY_COLUMNS = (*RESPONSE_COLUMNS, "answer")
-PASSAGES = ("contexts", "passages", "paragraph", "article", "document", "documents", "schema", "sql_context", "table")
+PASSAGE_COLUMNS = (
+    "contexts",
+    "passages",
+    "paragraph",
+    "article",
+    "document",
+    "documents",
+    "schema",
+    "sql_context",
+    "table",
+)
 CHOICE_COLUMNS = ("choices", "options")
 KNOWN_COLUMNS = frozenset({
-    *(name for layout in FORMATS for name in layout.columns), *PASSAGES, *CHOICE_COLUMNS, "passage", "story", "system",
-    "system_prompt", "history", "margin", "label", "prompt_id", "problem", "solution", "conversation", "turns",
-    "chosen_messages", "rejected_messages", "chosen_response", "rejected_response", "chat_template_kwargs", "tests",
+    *(name for layout in FORMATS for name in layout.columns), *PASSAGE_COLUMNS, *CHOICE_COLUMNS, "passage", "story",
+    "system", "system_prompt", "history", "margin", "label", "prompt_id", "problem", "solution", "conversation",
+    "turns", "chosen_messages", "rejected_messages", "chosen_response", "rejected_response", "chat_template_kwargs",
+    "tests",
 })  # fmt: skip
-"""Names that are recognised with other capitals and separators, too."""
-ASKING = frozenset({layout.prompt or layout.replies[0] for layout in FORMATS} | {"problem", "conversation", "turns"})
+"""Column names that are also recognised in other spellings: see :func:`plain_name`."""
+PROMPT_COLUMNS = frozenset(
+    {layout.prompt or layout.replies[0] for layout in FORMATS} | {"problem", "conversation", "turns"}
+)
 """Names of the columns that can give a row its prompt."""
 
 
 @functools.lru_cache(maxsize=4096)
 def plain_name(name: str) -> str:
-    """Normalise the name of a column: `` System prompt`` is ``system_prompt``."""
+    """Normalise the name of a column: "System prompt" and "system-prompt" become ``system_prompt``."""
     return "_".join(name.lower().replace("-", " ").split()).strip('"')
 
 
+def format_of(row: Mapping[str, object]) -> ColumnFormat | None:
+    """Return the first of ``FORMATS`` for which a raw row has all columns, not counting nulls; None if none fits."""
+    return _format_with(frozenset(name for name, value in row.items() if value is not None))
+
+
 @functools.lru_cache(maxsize=1024)
-def format_of(keys: frozenset[str]) -> ColumnFormat | None:
-    """Return the first of ``FORMATS`` whose columns are all in ``keys``, a row's non-null columns; else None."""
-    return next((layout for layout in FORMATS if keys.issuperset(layout.columns)), None)
-
-
-def check_pair_is_complete(raw: dict[str, Any], source: str) -> None:
-    """Raise UserError for half a pair, which could otherwise pass for a prompt with an extra column."""
-    for names in (_PAIR, ("positive", "negative")):
-        present = [name for name in names if isinstance(raw.get(name), (str, list, dict))]
-        if len(present) == 1:
-            missing = names[1] if present[0] == names[0] else names[0]
-            found = type_name(raw[missing]) if missing in raw else "nothing"
-            raise_field_error(source, missing, found, f'the other reply of the pair, in addition to "{present[0]}"')
-
-
-def describe_unknown(raw: dict[str, Any]) -> str:
-    """Describe a row of no known format, with suggestions for misspelt columns."""
-    lengths = {str(key): len(value) for key, value in raw.items() if isinstance(value, str)}
-    longest = max(lengths, key=lengths.__getitem__, default="My Question")
-    return _describe_keys(tuple((str(key), value is None) for key, value in islice(raw.items(), 20)), longest)
-
-
-@functools.lru_cache(maxsize=64)
-def _describe_keys(items: tuple[tuple[str, bool], ...], likely_prompt: str) -> str:
-    keys = [key[:100] for key, _ in items]
-    found = ", ".join(quote(key) + (" (null)" if is_null else "") for key, is_null in items)
-    by_replies: dict[tuple[str, ...], list[str]] = {}
-    for layout in FORMATS:
-        by_replies.setdefault(layout.replies, []).append(layout.prompt or "(nothing)")
-    formats = "; ".join(" + ".join(["|".join(prompts), *replies]) for replies, prompts in by_replies.items())
-    names = sorted({name for layout in FORMATS for name in layout.columns} | {"instances"})
-    close_matches = [
-        (key, difflib.get_close_matches(key.lower(), names, n=1, cutoff=0.7)) for key in keys if key not in names
-    ]
-    hints = ", ".join(f'"{match[0]}" for {quote(key)}' for key, match in close_matches[:20] if match)
-    hint = f" (did you mean {hints}?)" if hints else ""
-    flags = f'--columns {quote(f"prompt={likely_prompt}")} "answer=COLUMN"'
-    remedy = f"Name yours, as in {flags}, or join several with --prompt_template." * ASKING.isdisjoint(keys)
-    if any(key.isdecimal() or len(key.split()) > 5 for key in keys):
-        remedy = "If these are values, the table needs a first line with the names of its columns. " + remedy
-    expected = f"known columns. {remedy}".strip() + f" The formats are: {formats}; type + instances"
-    return f"found a row with the keys {found or '(none)'}{hint}, expected {expected}"
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Count rows by reason, and remember the first row for each.
+def _format_with(names: frozenset[str]) -> ColumnFormat | None:
+    return next((layout for layout in FORMATS if names.issuperset(layout.columns)), None)
 
 
 class Tally(Counter[str]):
-    """Counts of rows by reason. A reason in ``remark_reasons`` is a remark on kept rows, any other a reason to skip.
+    """Counts of rows by reason, such as ``{"empty prompt": 3, "truncated": 12}``.
 
-    ``first`` has the location of the first row for each reason, such as ``file.jsonl:12``.
+    Attributes:
+        first: the source of the first row for each reason, such as ``file.jsonl:12``.
+        remark_reasons: the reasons that are only *remarks* on rows that are still used. Any other reason skips a row.
     """
 
     def __init__(self) -> None:
@@ -244,6 +237,7 @@ class Tally(Counter[str]):
         self.remark_reasons: set[str] = set()
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the attributes too, which ``Counter`` omits."""
         return Tally, (), vars(self), None, iter(self.items())
 
     def add(self, reason: str, source: str) -> None:
@@ -278,7 +272,3 @@ class Tally(Counter[str]):
 def format_counts(counts: Mapping[str, int]) -> str:
     """Format counts by reason, the largest first: ``5 x reply is empty, 1 x prompt without a response``."""
     return ", ".join(f"{count} x {reason}" for reason, count in sorted(counts.items(), key=lambda item: -item[1]))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# How a task's rewards and samplers use the columns of its data.

@@ -1,8 +1,12 @@
 """Record the prompts that a model was trained on, so that evaluation never treats them as held out.
 
-A saved model has a *record*: a file with 64-bit digests of its training prompts, including those of the models that it
-was trained from. ``raft.data.split`` decides which prompts are the same. Fine-tuning that left no record is stored as
-the special digest ``UNRECORDED``, which later models inherit. The last section keeps a run's split stable on resume.
+A saved model has a *record*: a file with the *digests* (64-bit hashes) of its training prompts, including the prompts
+of the models that it was trained from. ``raft.data.split`` decides which prompts are the same. A prompt with a system
+message is also stored as ``prompt_digest ^ system_digest``. Fine-tuning that left no record is stored as the special
+digest ``UNRECORDED``, which later models inherit.
+
+A run also records its split, because the split goes by row numbers. Otherwise a run that resumes on shuffled or
+extended data would hold out prompts that it has trained on.
 """
 
 import json
@@ -24,35 +28,37 @@ from raft.data.loading import Dataset
 from raft.data.messages import PROMPT_PLACEHOLDER, Message
 from raft.data.reading import PromptTemplate
 from raft.data.rows import Row
-from raft.data.split import SamePrompts, conversation_of, digest, folded, spelling_key, split_rows
+from raft.data.split import SamePrompts, conversation_of, digest, folded, in_file_order, spelling_key, split_rows
 from raft.functional.statistics import MIN_PAIRS
 from raft.runs import upgrade
 from raft.runs.run_directory import RunDirectory
 from raft.runs.stored_run import run_of
 
 FILE = "raft_seen_prompts.digests"
+_SPLIT_FILE = "split.digests"  # a digest of each prompt, whose lowest bit is 1 if the prompt is held out
 _FILE_DTYPE = "<u8"  # the file has the number of digests, and then the digests
-Digests = NDArray[np.uint64]
+Digests = NDArray[np.uint64]  # sorted, without duplicates
 NO_DIGESTS: Digests = np.empty(0, np.uint64)
 UNRECORDED = 0  # marks fine-tuning without a record
-FIVE_PERCENT = 1  # marks that this fine-tuning held out only 5% by default
+FIVE_PERCENT = 1  # marks that the unrecorded fine-tuning was a run whose default held out only 5%
 _FINE_TUNING_FILES = ("adapter_config.json", "training_args.bin", "trainer_state.json")
 
 
-def digests_of(conversations: Sequence[Sequence[Message]], same: SamePrompts) -> tuple[Digests, int]:
+def digests_of(conversations: Sequence[Sequence[Message]], matcher: SamePrompts) -> tuple[Digests, int]:
     """Hash the prompts in conversations. A prompt is a user message with all that precedes it.
 
     Returns:
         The digests, and the number of distinct prompts at which the conversations end.
     """
-    all_digests, distinct = array("Q", same.instruction_digests() if conversations else ()), set[int]()
+    all_digests, distinct = array("Q", matcher.instruction_digests() if conversations else ()), set[int]()
     for messages in conversations:
-        system, digests = same.system(messages), [0]
-        for digests in same.digests(messages):
+        system, last_prompt = matcher.system_digest(messages), 0
+        for digests in matcher.digests(messages):
             all_digests.extend(digests)
             if system:
                 all_digests.extend(prompt_digest ^ system for prompt_digest in digests)
-        distinct.add(digests[0] ^ (system and same.own_system(messages)))
+            last_prompt = digests[0]
+        distinct.add(last_prompt ^ matcher.distinctive_system_digest(messages))
     return union(np.asarray(all_digests, np.uint64)), len(distinct)
 
 
@@ -70,7 +76,7 @@ def digests_of_training(rows: Sequence[Row], template: PromptTemplate | None) ->
     matcher = SamePrompts([*map(conversation_of, rows)], template)
     digests = array("Q", matcher.instruction_digests())
     for row in rows:
-        system = matcher.system(row.messages)
+        system = matcher.system_digest(row.messages)
         for prompts, answer in chain.from_iterable(_exchanges(row, matcher)):
             for prompt in {*prompts}:
                 digests.extend((prompt, prompt ^ system) if system else (prompt,))
@@ -99,8 +105,8 @@ def _were_answers_seen(rows: Sequence[Row], template: PromptTemplate | None, see
     return [*map(was_seen, rows)]
 
 
-def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Digests, own: Digests) -> list[bool]:
-    """Return for each row whether its prompt is in ``seen``, which includes the digests of this run, ``own``.
+def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Digests, this_run: Digests) -> list[bool]:
+    """Return for each row whether its prompt is in ``seen``, which includes the digests of ``this_run``.
 
     Earlier SFT on other responses to a pair's prompt does not count, because it does not give the label away.
     """
@@ -108,20 +114,22 @@ def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Dig
     by_prompt = were_seen(prompts, template, seen)
     if not any(by_prompt) or rows[0].chosen is None:
         return by_prompt
-    facts = zip(by_prompt, were_seen(prompts, template, own), _were_answers_seen(rows, template, seen), strict=True)
-    return [in_this_run or (is_seen and answer_seen is not False) for is_seen, in_this_run, answer_seen in facts]
+    per_row = zip(
+        by_prompt, were_seen(prompts, template, this_run), _were_answers_seen(rows, template, seen), strict=True
+    )
+    return [in_this_run or (is_seen and answer_seen is not False) for is_seen, in_this_run, answer_seen in per_row]
 
 
 def are_new(
-    rows: Sequence[Row], template: PromptTemplate | None, earlier: Digests, own: Digests = NO_DIGESTS
+    rows: Sequence[Row], template: PromptTemplate | None, earlier: Digests, this_run: Digests = NO_DIGESTS
 ) -> list[bool]:
-    """Return for each row with responses whether it is new to both ``earlier`` training and this run (``own``).
+    """Return for each row with responses whether it is new to both ``earlier`` training and ``this_run``.
 
     If all rows repeat a few prompts, such as "Write a poem.", no prompt can be held out. A row is then new if its
     response is new.
     """
-    seen = union(earlier, own)
-    are_trained = were_trained(rows, template, seen, own)
+    seen = union(earlier, this_run)
+    are_trained = were_trained(rows, template, seen, this_run)
     if all(are_trained) and len({spelling_key(row.as_prompt().messages) for row in rows}) < min(MIN_PAIRS, len(rows)):
         are_trained = [*map(bool, _were_answers_seen(rows, template, seen))]
     return [not is_trained for is_trained in are_trained]
@@ -133,7 +141,8 @@ def _answer_digest(text: str, prompt: int) -> int:
 
 def _exchanges(row: Row, matcher: SamePrompts) -> Iterator[list[tuple[list[int], str]]]:
     """Yield (prompt digests, answer) for each user message: one list per conversation, or per side of a pair."""
-    for messages, reply in [(conversation_of(row), "")] if row.chosen is None else row.sides():
+    sides = [(conversation_of(row), "")] if row.chosen is None else row.sides()
+    for messages, reply in sides:
         texts = [*(message["content"] for message in messages), reply]
         answers = (matcher.fold(texts[i + 1]) for i, message in enumerate(messages) if message["role"] == "user")
         yield [*zip(matcher.digests(messages), answers, strict=True)]
@@ -143,9 +152,10 @@ def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | N
     """Return for each prompt whether it is in ``seen``; always False for an environment's placeholder prompt."""
     matchers = _matchers(prompts, template, seen) if len(seen) else []
 
-    def is_among(messages: Sequence[Message], same: SamePrompts) -> bool:
-        *_, digests = [], *same.digests(messages)
-        system = same.own_system(messages)
+    def is_among(messages: Sequence[Message], matcher: SamePrompts) -> bool:
+        digests_per_turn = [*matcher.digests(messages)]
+        digests = digests_per_turn[-1] if digests_per_turn else []
+        system = matcher.distinctive_system_digest(messages)
         return any(_contains(seen, prompt_digest ^ system) for prompt_digest in digests)
 
     return [
@@ -157,7 +167,7 @@ def were_seen(prompts: Sequence[Sequence[Message]], template: PromptTemplate | N
 def _matchers(
     prompts: Sequence[Sequence[Message]], template: PromptTemplate | None, seen: Digests
 ) -> list[SamePrompts]:
-    """Return a matcher for each text normalisation that a record may use, since records include inherited digests."""
+    """Return a matcher for each text normalisation in stored records. Some records ignore spacing, but not case."""
     return [SamePrompts(prompts, template, partial(_contains, seen), fold) for fold in (folded, _collapse_spaces)]
 
 
@@ -173,7 +183,10 @@ def union(*parts: Digests) -> Digests:
 
 def seen_by(*models: str | None) -> Digests:
     """Return the digests of models or runs, with ``UNRECORDED`` if any of them was fine-tuned and has no record."""
-    return union(*(recorded_in(Path(m)) if Path(m, FILE).is_file() else _without_record(m) for m in models if m))
+    records = (
+        recorded_in(Path(model)) if Path(model, FILE).is_file() else _without_record(model) for model in models if model
+    )
+    return union(*records)
 
 
 def recorded_in(folder: Path, name: str = FILE) -> Digests:
@@ -209,6 +222,7 @@ def _without_record(model: str) -> Digests:
     def text_of(name: str) -> str:
         return file.read_text(encoding="utf-8", errors="replace") if (file := folder / name).is_file() else ""
 
+    # A reward model or its run, or a policy that this toolkit has saved.
     is_reward = (folder / "reward_model.json").is_file() or "margin_weight:" in text_of("config.yaml")
     if is_reward or '"training_task"' in text_of("tokenizer_config.json"):
         return np.array([UNRECORDED], np.uint64)
@@ -227,15 +241,6 @@ def _contains(seen: Digests, wanted: int) -> bool:
     return bool(index < len(seen) and int(seen[index]) == wanted)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Keep each prompt on its side of the split when a run is resumed or evaluated on changed data.
-#
-# A split goes by the rows' numbers, so shuffling or inserting rows would hold out prompts that were trained on. A run
-# therefore records a digest of each prompt, whose lowest bit says whether the prompt is held out.
-
-_SPLIT_FILE = "split.digests"
-
-
 def with_stable_split(data: Dataset, run: RunDirectory) -> Dataset:
     """On resume, move each recorded prompt back to its side of the split. Save the resulting split with the run.
 
@@ -246,8 +251,8 @@ def with_stable_split(data: Dataset, run: RunDirectory) -> Dataset:
     if not data.held_out_percentage:
         return data
     recorded = from_rank_0(lambda: recorded_in(run.path, _SPLIT_FILE) if run.resumes else NO_DIGESTS)
-    data, sides = _restore_split(split_again(data, run.kept.split), recorded)
-    run.records[_SPLIT_FILE] = as_bytes(union(recorded, sides))
+    data, split_record = _restore_split(split_again(data, run.kept.split), recorded)
+    run.records[_SPLIT_FILE] = as_bytes(union(recorded, split_record))
     return data
 
 
@@ -261,16 +266,15 @@ def split_again(data: Dataset, split: upgrade.Split | None) -> Dataset:
     """Split the same percentage again by the method of a stored run or reward model, unless ``split`` is None."""
     if not (split and data.held_out_percentage):
         return data
-    in_file_order = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)
-    percentage = data.held_out_percentage
-    rows, held_out = split_rows(in_file_order, percentage, from_end=split == "end", whole_dialogues=False)
+    all_rows, percentage = in_file_order([*data.rows, *data.held_out]), data.held_out_percentage
+    rows, held_out = split_rows(all_rows, percentage, from_end=split == "end", whole_dialogues=False)
     return replace(data, rows=rows, held_out=held_out)
 
 
 def _restore_split(data: Dataset, recorded: Digests) -> tuple[Dataset, Digests]:
-    """Return the corrected split, and its record."""
+    """Move each prompt to the side that ``recorded`` has for it. Return the data, and the record of its new split."""
     rows = [*data.rows, *data.held_out]
-    digests = np.fromiter(map(_digest, rows), np.uint64, len(rows))
+    digests = np.fromiter(map(_split_digest, rows), np.uint64, len(rows))
     is_held_out = np.arange(len(rows)) >= len(data.rows)
     was_training, was_held_out = (np.isin(digests | np.uint64(side), recorded) for side in (0, 1))
     held_out_mask = np.where(was_training == was_held_out, is_held_out, was_held_out)
@@ -278,15 +282,13 @@ def _restore_split(data: Dataset, recorded: Digests) -> tuple[Dataset, Digests]:
     if (held_out_mask != is_held_out).any() and 0 < held_out_mask.sum() < len(rows):
         note("the rows have moved, but each prompt that the run knows stays held out or in training")
         # A run finds its place in the data only if the rows are in the file's order.
-        training, held_out = (
-            sorted(compress(rows, side), key=lambda row: row.number or 0) for side in (~held_out_mask, held_out_mask)
-        )
+        training, held_out = (in_file_order(compress(rows, mask)) for mask in (~held_out_mask, held_out_mask))
         data, is_held_out = replace(data, rows=training, held_out=held_out), held_out_mask
     return data, digests | is_held_out.astype(np.uint64)
 
 
-def _digest(row: Row) -> int:
-    """Digest a prompt without its response, which the user may have corrected."""
+def _split_digest(row: Row) -> int:
+    """Digest a prompt without its response, which the user may have corrected. The lowest bit is 0."""
     end = max((i for i, message in enumerate(row.messages) if message["role"] == "user"), default=-1)
     texts = [row.text, *(message["content"] for message in row.messages[: end + 1])]
     return xxh3_64_intdigest(json.dumps(texts).encode()) & ~1

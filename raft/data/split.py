@@ -1,13 +1,18 @@
 """Split rows into training and held-out sets, and decide which prompts are the same and so belong on one side.
 
 Held-out rows are spread over the whole file, so they are representative even if the file is sorted.
+
+Two prompts are the same if they differ only in spacing, in case, or in a system message or an *instruction* that many
+rows of their data set share. An instruction is a sentence at the start or the end of a user message, such as "Write
+only the number." A shared sentence still counts if it tells prompts apart, as "Translate into French:" does next to
+"Translate into German:". Prompts are compared by *digests* (64-bit hashes), because a saved model records only those.
 """
 
 import math
 import random
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from fractions import Fraction
 from itertools import chain
 
@@ -20,10 +25,20 @@ from raft.data.rows import Row
 
 FLAG = "--validation_split_percentage"
 _ENOUGH_HELD_OUT = 200  # rows; a paired comparison on them shows a gain in accuracy of about 7 points
-_MAX_PERCENT = 20.0
+_MAX_PERCENT = 20.0  # the most that a default holds out
 ROWS_THAT_SUFFICE = 4000  # 5% of this is _ENOUGH_HELD_OUT
 _MIN_ROWS_TO_RAISE = 100  # in a smaller file, even _MAX_PERCENT would be too few rows
 _GOLDEN = 0x9E3779B97F4A7C15  # 2^64 divided by the golden ratio
+_NUM_SURVEYED = 1000  # prompts in which to look for shared sentences
+_MIN_SHARED_FRACTION, _MIN_SHARED_ROWS = 0.1, 5  # a shared sentence must reach both
+_MAX_ALTERNATIVES = 3  # more sentences in one place are content, such as passages or schemas
+_MAX_WORDS = 200  # only the first N words of a sentence are compared
+_SENTENCE_END = re.compile(r"(?<=[.?!:])\s|(?<=[。？！：])|\n")
+_SIGNS = [(sign, f" {sign}", f"{sign} ") for sign in ".,?!:;+-*/=()。，？！："]
+_ONE_WORD = re.compile(r"\W*(?:[0-9a-z]+\W*)?")  # such as "7": too little to identify a prompt
+# A number, a Chinese character, a word, or any sign except the punctuation of a sentence.
+_WORD = re.compile(r"-?\d+(?:[.,:/]\d+)*|[\u3040-\u9fff]|[^\W\d\u3040-\u9fff]+|[^\s.,:;?!。，：？！]")
+_VARIANT_SEED, _INSTRUCTION_SEED = 2, 3  # seeds that keep these digests apart from those of prompts
 
 
 def _shuffle_key(number: int) -> int:
@@ -36,15 +51,24 @@ def spread[T](items: Sequence[T], count: int | None) -> list[T]:
     return [items[i] for i in sorted(sorted(range(len(items)), key=_shuffle_key)[:count])]
 
 
+def in_file_order(rows: Iterable[Row]) -> list[Row]:
+    """Sort rows by their numbers in the data set."""
+    return sorted(rows, key=lambda row: row.number or 0)
+
+
+def _row_numbers(rows: Sequence[Row]) -> list[int]:
+    return [i if row.number is None else row.number for i, row in enumerate(rows)]
+
+
 def enough_to_hold_out(rows: Sequence[Row], percentage: float) -> float:
     """Raise a percentage so that it holds out enough rows to see a gain, if the file can spare them.
 
     Like :func:`split_rows`, this counts the rows of the file, so that commands that skip other rows agree.
     """
-    total = 1 + max((i if row.number is None else row.number for i, row in enumerate(rows)), default=0)
+    total = 1 + max(_row_numbers(rows), default=0)
     if total < _MIN_ROWS_TO_RAISE:
         return percentage
-    enough = math.ceil(1000 * _ENOUGH_HELD_OUT / total) / 10
+    enough = math.ceil(1000 * _ENOUGH_HELD_OUT / total) / 10  # in percent, rounded up to one decimal
     return max(percentage, min(enough, _MAX_PERCENT))
 
 
@@ -74,7 +98,7 @@ def split_rows(
         )
     if from_end or not count:
         return rows[: len(rows) - count], rows[len(rows) - count :]
-    numbers = [i if row.number is None else row.number for i, row in enumerate(rows)]
+    numbers = _row_numbers(rows)
     total = max(numbers) + 1
     max_held_out_key = sorted(map(_shuffle_key, range(total)))[math.ceil(fraction * total) - 1]
     leaders = _group_leaders(rows, numbers, count, whole_dialogues=whole_dialogues)
@@ -91,32 +115,15 @@ def _group_leaders(rows: Sequence[Row], numbers: Sequence[int], max_size: int, *
     """
     conversations = [*map(conversation_of, rows)]
     matcher = SamePrompts(conversations)
+    # A row has one key for each of its user messages. The last key identifies its whole prompt.
     row_keys = [keys if whole_dialogues else keys[-1:] for keys in map(matcher.keys, conversations)]
-    sizes, leader_of = Counter(chain.from_iterable(row_keys)), dict[int, int]()
-    groups = {keys[-1] for keys in row_keys if keys and sizes[keys[-1]] <= max_size}
-    row_groups = (next(filter(groups.__contains__, keys), None) for keys in row_keys)
-    return [n if key is None else leader_of.setdefault(key, n) for key, n in zip(row_groups, numbers, strict=True)]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Decide whether two prompts are the same. The split and every check of evaluated rows use this code.
-#
-# Prompts are the same if they differ only in spacing, in case, or in a system message or an instruction that many rows
-# of their data set share. An instruction is a sentence at the start or the end of a user message. A shared sentence
-# still counts if it tells prompts apart, as "Translate into French:" does next to "Translate into German:".
-#
-# A prompt is represented by digests, so it can be compared with the record of a model, whose texts are gone.
-
-_NUM_SURVEYED = 1000  # prompts in which to look for shared sentences
-_MIN_SHARED_FRACTION, _MIN_SHARED_ROWS = 0.1, 5  # a shared sentence must reach both
-_MAX_ALTERNATIVES = 3  # more sentences in one place are content, such as passages or schemas
-_MAX_WORDS = 200  # only the first N words of a sentence are compared
-_SENTENCE_END = re.compile(r"(?<=[.?!:])\s|(?<=[。？！：])|\n")
-_SIGNS = [(sign, f" {sign}", f"{sign} ") for sign in ".,?!:;+-*/=()。，？！："]
-_ONE_WORD = re.compile(r"\W*(?:[0-9a-z]+\W*)?")  # such as "7": too little to identify a prompt
-# A number, a Chinese character, a word, or any sign except the punctuation of a sentence.
-_WORD = re.compile(r"-?\d+(?:[.,:/]\d+)*|[\u3040-\u9fff]|[^\W\d\u3040-\u9fff]+|[^\s.,:;?!。，：？！]")
-_VARIANT_SEED, _INSTRUCTION_SEED = 2, 3  # seeds that keep these digests apart from those of prompts
+    sizes = Counter(chain.from_iterable(row_keys))
+    group_keys = {keys[-1] for keys in row_keys if keys and sizes[keys[-1]] <= max_size}
+    leaders, leader_by_key = list[int](), dict[int, int]()
+    for keys, number in zip(row_keys, numbers, strict=True):
+        group_key = next((key for key in keys if key in group_keys), None)
+        leaders.append(number if group_key is None else leader_by_key.setdefault(group_key, number))
+    return leaders
 
 
 def folded(text: str) -> str:
@@ -152,38 +159,44 @@ class SamePrompts:
         systems = Counter(fold(_system_of(turns)) for turns in surveyed)
         self.fold, self._template = fold, template
         self._instructions = openings | endings
-        self._opening, self._reversed_ending = _any_of(openings), _any_of({text[::-1] for text in endings})
+        # Endings are matched in the reversed text, so that one kind of pattern serves both ends.
+        self._opening, self._reversed_ending = (
+            _leading_sentences_pattern(openings),
+            _leading_sentences_pattern({text[::-1] for text in endings}),
+        )
         self._shared_systems = {*systems} if len(systems) == 1 else _shared_texts(systems, len(surveyed))
 
     def keys(self, messages: Sequence[Message]) -> list[int]:
         """Identify the prompt that ends at each user message. Within a data set, equal keys mean the same prompt."""
-        system = self.own_system(messages)
+        system = self.distinctive_system_digest(messages)
         return [digests[0] ^ system for digests in self.digests(messages)]
 
     def digests(self, messages: Sequence[Message]) -> Iterator[list[int]]:
         """Yield the digests of the prompt that ends at each user message, without its system message.
 
-        The first digest excludes shared instructions. Across data sets, any equal digest means the same prompt.
+        Each list has the digest without shared instructions, the digest of the full text, and the digests without the
+        template's fixed text. Across data sets, any equal digest means the same prompt.
         """
-        full_digest = core_digest = 0
+        full_digest = core_digest = 0  # the core of a prompt is its text without the instructions
         for role, text in _turns_of_prompt(messages):
-            content, previous = self.fold(text), full_digest
-            full_digest = digest(content, previous)
+            content, digest_before = self.fold(text), full_digest
+            full_digest = digest(content, digest_before)
             if role != "user":
                 core_digest = digest(content, core_digest)
                 continue
-            core_digest = (
-                digest(self._without_instructions(content), core_digest) if self._instructions else full_digest
-            )
-            cells = self._template.column_texts_in(text) if self._template else ()
-            yield [core_digest, full_digest, *(digest(self.fold(cell), previous) for cell in cells)]
+            if self._instructions:
+                core_digest = digest(self._without_instructions(content), core_digest)
+            else:
+                core_digest = full_digest
+            column_texts = self._template.column_texts_in(text) if self._template else ()
+            yield [core_digest, full_digest, *(digest(self.fold(part), digest_before) for part in column_texts)]
 
-    def own_system(self, messages: Sequence[Message]) -> int:
+    def distinctive_system_digest(self, messages: Sequence[Message]) -> int:
         """Digest the system message if it distinguishes this prompt; 0 if there is none, or if many rows share it."""
         text = _system_of(messages)
-        return 0 if not text or self.fold(text) in self._shared_systems else self.system(messages)
+        return 0 if not text or self.fold(text) in self._shared_systems else self.system_digest(messages)
 
-    def system(self, messages: Sequence[Message]) -> int:
+    def system_digest(self, messages: Sequence[Message]) -> int:
         """Digest the system message; 0 without one."""
         text = _system_of(messages)
         return digest(self.fold(text)) if text else 0
@@ -193,7 +206,8 @@ class SamePrompts:
         return [key for text in self._instructions for key in (_instruction_digest(text), *_variant_digests(text))]
 
     def _without_instructions(self, text: str) -> str:
-        core = self._reversed_ending.sub("", self._opening.sub("", text, 1)[::-1], 1)[::-1]
+        without_opening = self._opening.sub("", text, 1)
+        core = self._reversed_ending.sub("", without_opening[::-1], 1)[::-1]
         return text if _ONE_WORD.fullmatch(core) else core
 
 
@@ -271,7 +285,7 @@ def _variant_digests(text: str) -> set[int]:
     return {digest(" ".join(variant), _VARIANT_SEED) for variant in variants}
 
 
-def _any_of(sentences: Collection[str]) -> re.Pattern[str]:
+def _leading_sentences_pattern(sentences: Collection[str]) -> re.Pattern[str]:
     """Match any number of these sentences at the start of a text, but no part of a word."""
     alternatives = "|".join(map(re.escape, sorted(sentences, key=lambda text: (-len(text), text))))
     return re.compile(rf"\A(?:(?:{alternatives})(?:(?<!\w)|(?!\w)) ?)*" if sentences else r"\A")

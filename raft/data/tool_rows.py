@@ -1,6 +1,13 @@
-"""Prepare rows with tools: convert public data set formats, find the expected calls, and repair or flag bad calls.
+"""Prepare rows with tools: convert public data sets, find the expected calls, and repair or flag bad calls.
 
-The first two sections run before and after a row is parsed. The rest read Hermes and OLMo rows, and check calls.
+Before a row is parsed, :func:`in_openai_layout` converts the layouts of three public data sets:
+
+* BFCL has the columns ``question`` and ``function``.
+* Hermes has tools, calls and results as tags in its texts: ``<tools>``, ``<tool_call>`` and ``<tool_response>``.
+* OLMo has ``functions`` in the first message, and each call as a line of Python, such as ``tide(port='Ayr')``.
+
+After parsing, a row for sampling is cut before the answer that the model must give, and that answer's calls become the
+*expected calls* (see ``raft.data.expected_calls``). A row for training gets a ``fault`` if it would teach a bad call.
 """
 
 import ast
@@ -9,13 +16,12 @@ import json
 import keyword
 import re
 import tokenize
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import pairwise
 from typing import Any
 
-from raft.data.cells import CANDIDATES, DIALOGUES, role_of
 from raft.data.chat.call_reading import calls_in_text, read_calls, repaired
 from raft.data.chat.json_schema import InvalidSchemaError, resolved
 from raft.data.chat.sampled_responses import Called
@@ -40,12 +46,12 @@ from raft.data.expected_calls import (
     as_cell,
     as_json_schema,
     expected_in,
+    expecting,
     misfit_of,
-    of_calls,
     without_added_nulls,
 )
 from raft.data.messages import (
-    FLAG_COLUMNS,
+    LOSS_FLAG_COLUMNS,
     ROLES,
     UNREADABLE_CALL,
     Message,
@@ -54,28 +60,44 @@ from raft.data.messages import (
     is_blank,
     quote,
     raise_field_error,
+    role_of,
+    speaker,
 )
 from raft.data.nested_values import parse_nested
-from raft.data.response_checks import is_sampled
-from raft.data.rows import REPLY_COLUMNS, Row, plain_name
+from raft.data.rows import DIALOGUE_COLUMNS, PAIR_REPLY_COLUMNS, REPLY_COLUMNS, Columns, Row, plain_name
 
-Columns = dict[str, Any]
-REFERENCES = (CALLS_COLUMN, "answers", "ground_truth", "tool_calls", "answer")
+EXPECTED_CALL_COLUMNS = (CALLS_COLUMN, "answers", "ground_truth", "tool_calls", "answer")
 """The columns that can have the expected calls, the likeliest first."""
 DECLINE = "None of my tools can do that."
 DECLINED = f'row that expects no call, and has no response: trained on "{DECLINE}"'
-AS_JSON = "calls read as plain JSON, and not in the template's form, because --reference_columns marks their column"
-_LIKE_CALLS = re.compile(r"""\s*[\[{][\s\[{]*["'](name|function|arguments|tool_calls)["']\s*:""")
+CALLS_AS_JSON = (
+    "calls read as plain JSON, and not in the template's form, because --reference_columns marks their column"
+)
+_LIKE_CALLS = re.compile(r"""\s*[\[{][\s\[{]*["'](name|function|arguments|tool_calls)["']\s*:""")  # as [{"name":
+_ENDS_OF_CALLS = ("]", "}", ">", "```")
 
-# ---------------------------------------------------------------- before a row is parsed
+# Hermes. Group 1 is the text between a pair of tags, which must not contain the same tag.
+_TOOLS = re.compile(r"<tools>((?:(?!</?tools>).)*)</tools>", re.DOTALL)
+_CALL = re.compile(r"\s*<tool_call>((?:(?!</?tool_call>).)*)</tool_call>", re.DOTALL)
+_RESULT = re.compile(r"<tool_response>((?:(?!</?tool_response>).)*)</tool_response>", re.DOTALL)
+_TAG = re.compile(r"</?(tools|tool_call|tool_response)>")
+# The white space after a sentence, a call or a paragraph.
+_SENTENCE_END = re.compile(r"((?<=[.!?])\s+|(?<=<tool_call>)\n\s*|\n\n\s*)")
+_PADDING = re.compile(r"\A(?:\s|\\n)+")  # some files write the line breaks around their JSON as a literal \n
+
+# OLMo.
+_ESCAPE_SUFFIX = "_is_a_keyword"  # lets Python parse an argument with a name such as "from"
+_JSON_TO_PYTHON = {"true": "True", "false": "False", "null": "None"}
+_PARSE_ERRORS = (SyntaxError, ValueError, TypeError, RecursionError, MemoryError, tokenize.TokenError)
 
 
-def in_one_layout(row: Columns, source: str) -> Columns:
+def in_openai_layout(row: Columns, source: str) -> Columns:
     """Give a row of BFCL, Hermes or OLMo its messages and the column ``tools``. Other rows stay as they are."""
     if "function" in row and "question" in row and is_blank(row.get("tools")):
         row = _from_bfcl(row, source)
-    for name in (*DIALOGUES, "prompt"):
+    for name in (*DIALOGUE_COLUMNS, "prompt"):
         turns = row.get(name)
+        # A cheap search: without a column of tools, both layouts list them in the first message.
         text = str(turns[:1] if isinstance(turns, list) and "tools" not in row else turns)
         if "<tool" in text:
             row = _from_hermes(row, name)
@@ -85,30 +107,8 @@ def in_one_layout(row: Columns, source: str) -> Columns:
     return row
 
 
-def _from_olmo(row: Columns, name: str, source: str) -> Columns:
-    """Convert an OLMo row: ``functions`` in the first message, calls as Python, results from ``environment``."""
-    turns = _turns_in(row[name])
-    tools = tools_of({"tools": turns[0].get("functions")}) if turns else []
-    if not tools:
-        return row
-    converted = []
-    for number, turn in enumerate(turns):
-        message = {key: value for key, value in turn.items() if key not in ("functions", "function_calls")}
-        if not is_blank(raw_calls := turn.get("function_calls")):
-            message["tool_calls"] = calls_in_lines(raw_calls, tools) if isinstance(raw_calls, str) else raw_calls
-            if message["tool_calls"] is None:
-                expected = "a call on each line, such as tide(port='Ayr')"
-                raise_field_error(source, f"{name}[{number}].function_calls", quote(str(raw_calls)), expected)
-        converted.append(message | {"role": "tool"} if message.get("role") == "environment" else message)
-    return row | {name: converted, "tools": tools_of(row) or tools}
-
-
-def _turns_in(cell: Any) -> list[Columns]:
-    turns = parse_nested(cell)
-    return turns if isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns) else []
-
-
 def _from_bfcl(row: Columns, source: str) -> Columns:
+    """Convert BFCL's ``question`` to ``prompt``, and its ``function`` to ``tools``."""
     turns, tools = parse_nested(row["question"]), parse_nested(row["function"])
     if not (isinstance(turns, list) and turns and isinstance(tools, list | dict)):
         return row
@@ -116,32 +116,135 @@ def _from_bfcl(row: Columns, source: str) -> Columns:
         expected = "one. BFCL's tasks of several turns need tools that run: see docs/tools.md"
         raise_field_error(source, "question", f"{len(turns)} turns", expected)
     others = {name: value for name, value in row.items() if name not in ("question", "function")}
-    if "irrelevance" in str(row.get("id")) and is_blank(row.get("ground_truth")):  # these have no file of answers
+    if "irrelevance" in str(row.get("id")) and is_blank(row.get("ground_truth")):  # such a task expects no call
         others["ground_truth"] = []
     return others | {"prompt": turns[0] if isinstance(turns[0], list) else turns, "tools": tools}
 
 
 def _from_hermes(row: Columns, name: str) -> Columns:
+    """Extract the tools, calls and results from the tags in the column ``name``, so any template can render them."""
     if not (turns := _turns_in(row[name])):
         return row
-    roles = [ROLES.get(str(turn.get("role") or turn.get("from")).strip().lower(), "tool") for turn in turns]
+    roles = [ROLES.get(speaker(turn), "tool") for turn in turns]
     keys = ["value" if isinstance(turn.get("value"), str) else "content" for turn in turns]
     system = turns[0].get(keys[0]) if roles[0] == "system" else None
-    system_tools = tools_in_system(system, has_calls="<tool_call>" in str(turns[1:])) if isinstance(system, str) else []
-    tools = tools_of(row) or system_tools
-    has_flags = any(isinstance(row.get(flags), list) for flags in FLAG_COLUMNS)  # these would no longer line up
+    system_tools = (
+        _tools_in_system(system, has_calls="<tool_call>" in str(turns[1:])) if isinstance(system, str) else []
+    )
+    tools = _tools_in_columns(row) or system_tools
+    has_flags = any(isinstance(row.get(flags), list) for flags in LOSS_FLAG_COLUMNS)  # these would no longer line up
     if not tools or has_flags:
         return row
     names, converted = [tool["name"] for tool in tools], list[Columns]()
     for turn, role, key in zip(turns, roles, keys, strict=True):
-        converted += untagged(turn, role, key, names) if isinstance(turn.get(key), str) else [turn]
+        converted += _untagged(turn, role, key, names) if isinstance(turn.get(key), str) else [turn]
     if system_tools:
-        rest = without_tools(str(system))
+        rest = _without_tools(str(system))
         converted[:1] = [turns[0] | {keys[0]: rest}] if rest else []
-    return row | {name: converted} | ({} if tools_of(row) else {"tools": tools})
+    return row | {name: converted} | ({} if _tools_in_columns(row) else {"tools": tools})
 
 
-def tools_of(row: Columns) -> list[Schema]:
+def _tools_in_system(text: str, *, has_calls: bool) -> list[Schema]:
+    """List the tools between the tags of a system message: one list, or an object on each line.
+
+    Entries with only a name count as tools only if ``has_calls``: ``<tools>`` may also list hammers and saws.
+    """
+    for block in _TOOLS.findall(text):
+        for parts in ([block], block.splitlines()):
+            with suppress(ValueError, RecursionError):
+                tools = [tool for part in parts if part.strip() for tool in objects_in(_tagged_value(part))]
+                if any(has_calls or tool.keys() & {"parameters", "input_schema", "description"} for tool in tools):
+                    return tools
+    return []
+
+
+def _without_tools(system: str) -> str:
+    """Remove the tools from a system message, and the sentences that name their tags. Other instructions stay."""
+    marked = _CALL.sub(" <tool_call>", _TOOLS.sub("<tools>", system))
+    parts = _SENTENCE_END.split(marked)
+    sentences = zip(parts[::2], [*parts[1::2], ""], strict=True)
+    return "".join(text + space for text, space in sentences if not _TAG.search(text)).strip()
+
+
+def _untagged(turn: Columns, role: str, key: str, tools: Sequence[str]) -> list[Columns]:
+    """Rewrite an answer's tagged calls as JSON, or split tagged results into messages. ``turn[key]`` is the text."""
+    text = turn[key]
+    if role == "assistant":
+        written = _CALL.sub(lambda tagged: _as_json(tagged, tools), text)
+        return [turn if written == text else turn | {key: written.strip()}]
+    results = _RESULT.findall(text)
+    if results and not _RESULT.sub("", text).strip():
+        return [{"role": "tool", "content": result.strip()} for result in results]
+    return [turn]
+
+
+def _as_json(tagged: re.Match[str], tools: Sequence[str]) -> str:
+    """Rewrite one tagged call as JSON. An unreadable call is left unchanged, and counted as a fault later."""
+    expected = expected_in(_tagged_value(tagged[1]), tools)
+    return "\n" + with_calls("", [call.example() for call in expected]) if expected else tagged[0]
+
+
+def _tagged_value(text: str) -> Any:
+    text = _PADDING.sub("", text).rstrip()
+    return parse_nested(text.removesuffix("\\n"))
+
+
+def _from_olmo(row: Columns, name: str, source: str) -> Columns:
+    """Convert an OLMo row: ``functions`` in the first message, calls as Python, results from ``environment``."""
+    turns = _turns_in(row[name])
+    tools = _tools_in_columns({"tools": turns[0].get("functions")}) if turns else []
+    if not tools:
+        return row
+    converted = []
+    for number, turn in enumerate(turns):
+        message = {key: value for key, value in turn.items() if key not in ("functions", "function_calls")}
+        if not is_blank(raw_calls := turn.get("function_calls")):
+            message["tool_calls"] = _calls_in_lines(raw_calls, tools) if isinstance(raw_calls, str) else raw_calls
+            if message["tool_calls"] is None:
+                expected = "a call on each line, such as tide(port='Ayr')"
+                raise_field_error(source, f"{name}[{number}].function_calls", quote(str(raw_calls)), expected)
+        converted.append(message | {"role": "tool"} if message.get("role") == "environment" else message)
+    return row | {name: converted, "tools": _tools_in_columns(row) or tools}
+
+
+def _calls_in_lines(text: str, tools: Sequence[Schema]) -> list[dict[str, Any]] | None:
+    """Parse OLMo's lines of Python, evaluating only constants. Return None unless all calls can be read."""
+    with suppress(*_PARSE_ERRORS):
+        return [*map(_call_in, ast.parse(_as_python(text.strip())).body)]
+    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())  # invalid Python, as in get-time(): parse by the schemas
+    calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)[1]
+    return [*map(vars, calls)] if calls and all(call.name != UNREADABLE for call in calls) else None
+
+
+def _call_in(line: ast.stmt) -> dict[str, Any]:
+    call = line.value if isinstance(line, ast.Expr) else None
+    if not isinstance(call, ast.Call) or call.args or not all(argument.arg for argument in call.keywords):
+        raise ValueError("not a call with named arguments")
+    arguments = {
+        str(argument.arg).removesuffix(_ESCAPE_SUFFIX): ast.literal_eval(argument.value) for argument in call.keywords
+    }
+    return {"name": ast.unparse(call.func), "arguments": json.loads(json.dumps(arguments))}
+
+
+def _as_python(text: str) -> str:
+    """Make calls valid Python: rename arguments such as ``from``, and constants such as ``true``."""
+    renamed = []
+    for token, following in pairwise(tokenize.generate_tokens(io.StringIO(text).readline)):
+        if following.string != "=":
+            renamed.append((token.type, _JSON_TO_PYTHON.get(token.string, token.string)))
+        elif keyword.iskeyword(token.string):
+            renamed.append((token.type, token.string + _ESCAPE_SUFFIX))
+        else:
+            renamed.append((token.type, token.string))
+    return str(tokenize.untokenize(renamed))
+
+
+def _turns_in(cell: Any) -> list[Columns]:
+    turns = parse_nested(cell)
+    return turns if isinstance(turns, list) and all(isinstance(turn, dict) for turn in turns) else []
+
+
+def _tools_in_columns(row: Columns) -> list[Schema]:
     """List the tools in a row's columns. The parser reports invalid ones."""
     for name in ("tools", "functions"):
         if name in row:
@@ -151,8 +254,8 @@ def tools_of(row: Columns) -> list[Schema]:
 
 
 @dataclass(frozen=True)
-class Reference:
-    """A column that contains only the expected calls of a row.
+class CallsCell:
+    """A cell of a raw row that contains only tool calls, with those calls parsed.
 
     Attributes:
         is_text_in_table: whether the cell is a string in an Arrow table, so Arrow has not added any nulls to it.
@@ -163,30 +266,45 @@ class Reference:
     is_text_in_table: bool = False
 
     @classmethod
-    def find(cls, row: Columns, names: Sequence[str], *, has_added_nulls: bool) -> Reference | None:
-        """Take the first of these columns that has calls, in a row with tools."""
-        tools = {tool["name"]: tool for tool in tools_of(row)}
+    def find(cls, row: Columns, names: Sequence[str], *, has_added_nulls: bool) -> CallsCell | None:
+        """Return the first of the columns ``names`` that has calls; None if none has."""
+        tools = {tool["name"]: tool for tool in _tools_in_columns(row)}
         columns = {plain_name(str(name)): name for name in row}
-        for name in (columns[name] for name in names if name in columns):
-            cell, is_reply = row[name], plain_name(name) in (*REPLY_COLUMNS, *CANDIDATES)
-            expected = None if is_reply and _is_text_or_message(cell) else expected_in(cell, tools)
-            if is_reply and any(call.has_choices and call.name not in tools for call in expected or ()):
-                continue  # an ordinary JSON answer whose values are lists looks like a BFCL call
-            if expected is None and plain_name(name) in REFERENCES and isinstance(parse_nested(cell), str):
-                expected = [Expected("", cell)] if _LIKE_CALLS.match(cell) else None
-            if expected is not None and (tools or not (expected or is_reply)):
-                if has_added_nulls and not isinstance(cell, str):
-                    expected = [_without_added_nulls(call, tools.get(call.name, {})) for call in expected]
-                return cls(name, expected, has_added_nulls and isinstance(cell, str))
+        for name in names:
+            if name not in columns:
+                continue
+            cell = row[columns[name]]
+            if (expected := _calls_in_cell(cell, name, tools)) is None:
+                continue
+            if has_added_nulls and not isinstance(cell, str):
+                expected = [_without_added_nulls(call, tools.get(call.name, {})) for call in expected]
+            return cls(columns[name], expected, is_text_in_table=has_added_nulls and isinstance(cell, str))
         return None
 
-    def reply(self, words: str = "") -> Columns:
-        """Return the assistant message that makes these calls. The row parser later removes nulls added by Arrow."""
-        calls = [dict(vars(entry.example())) for entry in self.expected]
-        for call in calls if self.is_text_in_table else ():
-            if isinstance(call["arguments"], dict):
+    def reply(self, text: str = "") -> Columns:
+        """Return the assistant message that makes these calls after ``text``, or that declines if there are none."""
+        calls = [dict(vars(expected.example())) for expected in self.expected]
+        if not calls:
+            return {"role": "assistant", "content": text or DECLINE, "tool_calls": None}
+        for call in calls:
+            # The parser would remove null arguments from an object, but leaves JSON text alone.
+            if self.is_text_in_table and isinstance(call["arguments"], dict):
                 call["arguments"] = json.dumps(call["arguments"], default=str)
-        return {"role": "assistant", "content": words or DECLINE * (not calls), "tool_calls": calls or None}
+        return {"role": "assistant", "content": text, "tool_calls": calls}
+
+
+def _calls_in_cell(cell: Any, name: str, tools: Collection[str]) -> list[Expected] | None:
+    """Parse the calls in the column ``name``; None if the cell holds anything else. [] expects that no call is made."""
+    is_reply = name in (*REPLY_COLUMNS, *PAIR_REPLY_COLUMNS)
+    expected = None if is_reply and _is_text_or_message(cell) else expected_in(cell, tools)
+    if is_reply and any(call.has_choices and call.name not in tools for call in expected or ()):
+        return None  # an ordinary JSON answer whose values are lists looks like a BFCL call
+    is_unparsed_text = expected is None and isinstance(parse_nested(cell), str)
+    if is_unparsed_text and name in EXPECTED_CALL_COLUMNS and _LIKE_CALLS.match(cell):
+        expected = [Expected("", cell)]  # an unreadable call, which later becomes the row's fault
+    if not tools and (expected or is_reply):
+        return None
+    return expected
 
 
 def _without_added_nulls(expected: Expected, tool: Schema) -> Expected:
@@ -206,42 +324,38 @@ def _is_text_or_message(cell: Any) -> bool:
     return any(not isinstance(item, dict) or "role" in item or "from" in item for item in items)
 
 
-# ---------------------------------------------------------------- after it is parsed
-
-
-def with_json_schemas(row: Row, tools: Sequence[Schema]) -> Row:
-    """Attach these tools to a row, with their parameters converted to JSON Schema."""
+def with_standard_tools(row: Row, tools: Sequence[Schema], expected_calls: CallsCell | None) -> Row:
+    """Convert a row's tools to JSON Schema, decode arguments that were encoded twice, and attach the expected calls."""
+    messages: Sequence[Message] = row.messages
     converted = [as_json_schema(tool, row.source) for tool in tools]
-    if converted == schemas_of(row.messages):
-        return row
-    others = (message | {"tools": "[]"} if "tools" in message else message for message in row.messages)
-    return replace(row, messages=tuple(with_tools([*others], converted)))
+    if converted != schemas_of(messages):
+        without_schemas = [message | {"tools": "[]"} if "tools" in message else message for message in messages]
+        messages = with_tools(without_schemas, converted)
+    row = replace(row, messages=tuple(map(_with_decoded_arguments, messages)))
+    return _with_expected(row, expected_calls.expected) if expected_calls else row
 
 
-def with_decoded_arguments(row: Row) -> Row:
-    """Decode arguments that were JSON-encoded twice."""
-
-    def decode_message(message: Message) -> Message:
-        text, calls = split_calls(message["content"]) if _is_answer(message) else ("", [])
-        decoded = [*map(_decoded, calls)]
-        return message if decoded == calls else message | {"content": with_calls(text, decoded)}
-
-    return replace(row, messages=tuple(map(decode_message, row.messages)))
+def _with_decoded_arguments(message: Message) -> Message:
+    if not _is_answer(message):
+        return message
+    text, calls = split_calls(message["content"])
+    decoded = [*map(_decoded_twice, calls)]
+    return message if decoded == calls else message | {"content": with_calls(text, decoded)}
 
 
-def _decoded(call: Call) -> Call:
+def _decoded_twice(call: Call) -> Call:
     with suppress(ValueError, RecursionError):
         if isinstance(call.arguments, str) and isinstance(inner := as_arguments(json.loads(call.arguments)), dict):
             return Call(call.name, inner)
     return call
 
 
-def with_expected(row: Row, expected: Sequence[Expected]) -> Row:
+def _with_expected(row: Row, expected: Sequence[Expected]) -> Row:
     """Store the expected calls in ``row.extra``, where rewards read them."""
     return replace(row, extra={**row.extra, CALLS_COLUMN: as_cell(expected)})
 
 
-def as_prompt(row: Row, columns: Columns) -> Row:
+def as_prompt_with_expected_calls(row: Row, columns: Columns) -> Row:
     """Cut a row with tools before the answer that the model must give, and store that answer's calls as expected.
 
     That answer is the first after the prompt column, or the call with which a conversation ends. Any other conversation
@@ -249,24 +363,30 @@ def as_prompt(row: Row, columns: Columns) -> Row:
     """
     tools = schemas_of(row.messages)
     if row.kind in ("prompt", "text") or row.prefill:
-        ends_with_user = row.is_dialogue and row.messages[-1]["role"] == "user" and CALLS_COLUMN not in row.extra
-        has_calls = ends_with_user and any(calls_of(turn, tools) for turn in filter(_is_answer, row.messages))
-        return replace(row, _steps=_steps_in(row.messages, row)) if has_calls else row.as_prompt()
-    messages, prompt = (row.as_chosen() if row.kind == "preference" else row).messages, row.as_prompt()
+        is_unanswered = row.is_dialogue and row.messages[-1]["role"] == "user" and CALLS_COLUMN not in row.extra
+        if is_unanswered and any(_calls_of(turn, tools) for turn in row.messages if _is_answer(turn)):
+            return replace(row, _steps=_decision_turns(row.messages, row))  # the earlier calls can be checked
+        return row.as_prompt()
+
+    messages, prompt = _chosen_messages(row), row.as_prompt()
     num_prompt_messages = _num_prompt_messages(row, columns)
-    first = max(
-        len(prompt.messages), num_prompt_messages or (len(messages) - 1 if calls_of(messages[-1], tools) else 0)
-    )
-    end = next(i for i in range(first, len(messages)) if _is_answer(messages[i]))
-    if end > len(prompt.messages) and messages[end - 1]["role"] == "tool":
-        prompt = replace(prompt, messages=messages[:end])
-    is_final_answer = row.columns[-1:] == ("answer",) and not calls_of(messages[end], tools)  # such as 42, after calls
+    search_from = max(len(prompt.messages), num_prompt_messages)
+    if not num_prompt_messages and _calls_of(messages[-1], tools):
+        search_from = max(search_from, len(messages) - 1)
+    answer_index = next(i for i in range(search_from, len(messages)) if _is_answer(messages[i]))
+    if answer_index > len(prompt.messages) and messages[answer_index - 1]["role"] == "tool":
+        prompt = replace(prompt, messages=messages[:answer_index])
+    calls = _calls_of(messages[answer_index], tools)
+    is_final_answer = row.columns[-1:] == ("answer",) and not calls  # such as 42, after any calls
     if CALLS_COLUMN in row.extra or is_final_answer:
         return prompt
-    prompt = replace(
-        prompt, _later=messages[len(prompt.messages) :], _steps=() if num_prompt_messages else _steps_in(messages, row)
-    )
-    return with_expected(prompt, of_calls(calls_of(messages[end], tools)))
+    steps = () if num_prompt_messages else _decision_turns(messages, row)
+    return _with_expected(replace(prompt, _later=messages[len(prompt.messages) :], _steps=steps), expecting(calls))
+
+
+def _chosen_messages(row: Row) -> tuple[Message, ...]:
+    """Return the messages of a conversation, or of a pair's chosen side."""
+    return row.as_chosen().messages if row.kind == "preference" else row.messages
 
 
 def _num_prompt_messages(row: Row, columns: Columns) -> int:
@@ -280,21 +400,24 @@ def _num_prompt_messages(row: Row, columns: Columns) -> int:
 
 
 def prompts_per_turn(prompt: Row) -> Iterator[Row]:
-    """Expand a whole conversation into one prompt per turn in ``Row._steps``. Yield any other prompt unchanged."""
-    messages, name = (*prompt.messages, *prompt._later), prompt.extra.get("prompt_id", prompt.source)
+    """Expand a conversation with tools into one prompt for each answer that decides whether to call a tool.
+
+    Any other prompt is yielded unchanged.
+    """
     if not prompt._steps:
         yield prompt
+    messages, prompt_id = (*prompt.messages, *prompt._later), prompt.extra.get("prompt_id", prompt.source)
     for number, index in enumerate(prompt._steps, 1):
-        extra = {**prompt.extra, "prompt_id": f"{name}#{number}"} if prompt._steps[1:] else prompt.extra
-        step = replace(prompt, messages=messages[:index], extra=extra, _later=(), _steps=())
-        yield with_expected(step, of_calls(calls_of(messages[index], schemas_of(messages))))
+        extra = {**prompt.extra, "prompt_id": f"{prompt_id}#{number}"} if len(prompt._steps) > 1 else prompt.extra
+        shorter = replace(prompt, messages=messages[:index], extra=extra, _later=(), _steps=())
+        yield _with_expected(shorter, expecting(_calls_of(messages[index], schemas_of(messages))))
 
 
 def _is_answer(message: Message) -> bool:
     return message["role"] == "assistant"
 
 
-def _steps_in(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
+def _decision_turns(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
     """Find the answers in which the model decides whether to call a tool, as negative indices.
 
     An answer that only describes a tool result is excluded, because no check of calls could score it.
@@ -303,139 +426,33 @@ def _steps_in(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
 
     def is_step(i: int) -> bool:
         before = messages[i - 1]["role"]
-        return before == "user" or (before == "tool" and bool(calls_of(messages[i], tools)))
+        return before == "user" or (before == "tool" and bool(_calls_of(messages[i], tools)))
 
     answers = (i for i in range(1, len(messages)) if _is_answer(messages[i]) and i not in row.no_loss)
     return tuple(i - len(messages) for i in answers if is_step(i))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Read conversations that have their tools, calls and results as tags in their texts, as those of Hermes do.
-#
-# Once extracted, tools, calls and results can be rendered by any model's chat template.
-
-Raw = dict[str, Any]
-_TOOLS = re.compile(r"<tools>((?:(?!</?tools>).)*)</tools>", re.DOTALL)
-_CALL = re.compile(r"\s*<tool_call>((?:(?!</?tool_call>).)*)</tool_call>", re.DOTALL)
-_RESULT = re.compile(r"<tool_response>((?:(?!</?tool_response>).)*)</tool_response>", re.DOTALL)
-_TAG = re.compile(r"</?(tools|tool_call|tool_response)>")
-_SENTENCE_END = re.compile(r"((?<=[.!?])\s+|(?<=<tool_call>)\n\s*|\n\n\s*)")
-_PADDING = re.compile(r"\A(?:\s|\\n)+")  # some files spell the line breaks around their JSON
-
-
-def tools_in_system(text: str, *, has_calls: bool) -> list[Schema]:
-    """List the tools between the tags of a system message: one list, or an object on each line.
-
-    Entries with only a name count as tools only if ``has_calls``: ``<tools>`` may also list hammers and saws.
-    """
-    for block in _TOOLS.findall(text):
-        for parts in ([block], block.splitlines()):
-            with suppress(ValueError, RecursionError):
-                tools = [tool for part in parts if part.strip() for tool in objects_in(_value_of(part))]
-                if any(has_calls or tool.keys() & {"parameters", "input_schema", "description"} for tool in tools):
-                    return tools
-    return []
-
-
-def without_tools(system: str) -> str:
-    """Remove the tools from a system message, and the sentences that name their tags. Other instructions stay."""
-    marked = _CALL.sub(" <tool_call>", _TOOLS.sub("<tools>", system))
-    parts = _SENTENCE_END.split(marked)
-    sentences = zip(parts[::2], [*parts[1::2], ""], strict=True)
-    return "".join(text + space for text, space in sentences if not _TAG.search(text)).strip()
-
-
-def untagged(turn: Raw, role: str, key: str, tools: Sequence[str]) -> list[Raw]:
-    """Rewrite an answer's tagged calls as JSON, or split tagged results into messages. ``turn[key]`` is the text."""
-    text = turn[key]
-    if role == "assistant":
-        written = _CALL.sub(lambda tagged: _as_json(tagged, tools), text)
-        return [turn if written == text else turn | {key: written.strip()}]
-    results = _RESULT.findall(text)
-    if results and not _RESULT.sub("", text).strip():
-        return [{"role": "tool", "content": result.strip()} for result in results]
-    return [turn]
-
-
-def _as_json(tagged: re.Match[str], tools: Sequence[str]) -> str:
-    """Rewrite one tagged call as JSON. An unreadable call is left unchanged, and counted as a fault later."""
-    expected = expected_in(_value_of(tagged[1]), tools)
-    return "\n" + with_calls("", [call.example() for call in expected]) if expected else tagged[0]
-
-
-def _value_of(text: str) -> Any:
-    text = _PADDING.sub("", text).rstrip()
-    return parse_nested(text.removesuffix("\\n"))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Read the calls of OLMo's conversations: one line of Python for each. Only constants are evaluated.
-
-_ESCAPE_SUFFIX = "_is_a_keyword"
-_JSON_TO_PYTHON = {"true": "True", "false": "False", "null": "None"}
-_PARSE_ERRORS = (SyntaxError, ValueError, TypeError, RecursionError, MemoryError, tokenize.TokenError)
-
-
-def calls_in_lines(text: str, tools: Sequence[Schema]) -> list[dict[str, Any]] | None:
-    """Return the name and the arguments of each call; None unless all can be read."""
-    with suppress(*_PARSE_ERRORS):
-        return [*map(_call_in, ast.parse(_as_python(text.strip())).body)]
-    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())  # invalid Python, as in get-time(): parse by the schemas
-    calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)[1]
-    return [*map(vars, calls)] if calls and all(call.name != UNREADABLE for call in calls) else None
-
-
-def _call_in(line: ast.stmt) -> dict[str, Any]:
-    call = line.value if isinstance(line, ast.Expr) else None
-    if not isinstance(call, ast.Call) or call.args or not all(argument.arg for argument in call.keywords):
-        raise ValueError("not a call with named arguments")
-    arguments = {
-        str(argument.arg).removesuffix(_ESCAPE_SUFFIX): ast.literal_eval(argument.value) for argument in call.keywords
-    }
-    return {"name": ast.unparse(call.func), "arguments": json.loads(json.dumps(arguments))}
-
-
-def _as_python(text: str) -> str:
-    """Rename arguments such as ``from``, and constants such as ``true``."""
-    tokens = [(token.type, token.string) for token in tokenize.generate_tokens(io.StringIO(text).readline)]
-    renamed = [
-        (kind, word + _ESCAPE_SUFFIX * keyword.iskeyword(word) if following == "=" else _JSON_TO_PYTHON.get(word, word))
-        for (kind, word), (_, following) in pairwise(tokens)
-    ]
-    return str(tokenize.untokenize(renamed))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Read the calls of an answer in the data, mend those whose meaning is clear, and name the fault of the others.
-
-_ENDS_OF_CALLS = ("]", "}", ">", "```")
-
-
-def calls_of(message: Message, tools: Sequence[Schema]) -> list[Call]:
-    """List the calls of an answer, in any common form. One that cannot be read has no name."""
+def _calls_of(message: Message, tools: Sequence[Schema]) -> list[Call]:
+    """List the calls of an answer: the structured ones, then any in its text. An unreadable call has no name."""
     text, calls = split_calls(message["content"])
-    called = _calls_in_prose(text, tools, has_others=bool(calls))
-    as_text = called.calls if called else ()
-    return [*calls, *(Call("", call.arguments) if call.name == UNREADABLE else call for call in as_text)]
-
-
-def _calls_in_prose(text: str, tools: Sequence[Schema], *, has_others: bool) -> Called | None:
-    """Find calls in an answer's text. If it ``has_others``, require call markup, since the text may quote a call."""
-    return None if has_others and not CALL_OPENER.search(text) else _parse_leniently(text, tools)
+    may_only_quote = calls and not CALL_OPENER.search(text)  # next to structured calls, a call in the text needs markup
+    called = None if may_only_quote else _parse_leniently(text, tools)
+    in_text = called.calls if called else ()
+    return [*calls, *(Call("", call.arguments) if call.name == UNREADABLE else call for call in in_text)]
 
 
 def _parse_leniently(text: str, tools: Sequence[Schema]) -> Called | None:
     """Parse calls in any known format. Leniency is safe, because the chat template renders the calls again."""
-    thoughts, _, words, calls = calls_in_text(text, tools)
-    return Called((thoughts + words).strip(), tuple(calls)) if calls else None
+    thoughts, _, prose, calls = calls_in_text(text, tools)
+    return Called((thoughts + prose).strip(), tuple(calls)) if calls else None
 
 
-def with_mended_calls(row: Row, tools: Sequence[Schema]) -> Row:
+def with_repaired_calls(row: Row, tools: Sequence[Schema]) -> Row:
     """Convert calls written as plain text to structured calls, and cast quoted values to their declared types.
 
     Samples, rejected responses and turns without a loss are not changed, since their faults may be intended.
     """
-    if is_sampled(row):
+    if row.is_sample:
         return row
 
     def repair_turn(turn: Message) -> Message:
@@ -451,7 +468,10 @@ def _repair_calls(content: str, tools: Sequence[Schema]) -> str:
     calls = [repaired(call, tools) for call in tagged_calls]
     # Convert only a text that ends with its calls, because parsing drops any words after them.
     if not tagged_calls and text.rstrip().endswith(_ENDS_OF_CALLS) and (called := _parse_leniently(text, tools)):
-        is_example = split_calls(called.text)[0].rpartition("</think>")[2].strip() and not CALL_OPENER.search(text)
+        prose_before_calls = split_calls(called.text)[0].rpartition("</think>")[2].strip()
+        is_example = prose_before_calls and not CALL_OPENER.search(
+            text
+        )  # the answer shows a call, and does not make it
         return content if is_example or any(call.name == UNREADABLE for call in called.calls) else called.text
     return content if calls == tagged_calls else with_calls(text, calls)
 
@@ -462,48 +482,54 @@ def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> s
     Args:
         as_pair: whether the answers within a pair's prompt are only context.
     """
-    if "response_mask" in row.extra:  # an episode, in which the tools have judged the calls
+    if "response_mask" in row.extra:  # a stored episode, in which the tools have judged the calls
         return ""
-    turns = (row.as_chosen() if row.kind == "preference" else row).messages
-    start = len(row.messages) if as_pair else len(turns) - 1 if is_sampled(row) else 0
-    answers = [
-        turn for i, turn in enumerate(turns) if i >= start and turn["role"] == "assistant" and i not in row.no_loss
-    ]
+    turns = _chosen_messages(row)
     if row.response_tokens and (called := Called.from_stored_sample(row.extra)):
         answers = [assistant(called.text)]
-    expects_calls = answers and not is_sampled(row) and _stored_calls(row, tools)
-    if expects_calls and not any(calls_of(turn, tools) for turn in turns if turn["role"] == "assistant"):
+    elif as_pair:
+        answers = _answers_with_loss(row, start=len(row.messages))
+    else:
+        answers = _answers_with_loss(row, start=len(turns) - 1 if row.is_sample else 0)
+    expects_calls = answers and not row.is_sample and _expected_examples(row, tools)
+    if expects_calls and not any(_calls_of(turn, tools) for turn in turns if _is_answer(turn)):
         return "response without the calls that its reference has"
-    faults = (fault for answer in answers for fault in _faults_in(answer, tools, is_sampled(row)))
-    return next(filter(None, faults), "")
-
-
-def _faults_in(answer: Message, tools: Sequence[Schema], may_be_text: bool) -> Iterator[str]:
-    tagged_calls = split_calls(answer["content"])[1]
-    for call in calls_of(answer, tools):
-        yield _fault_of(call, tools) or (
-            "" if may_be_text or call in tagged_calls else "call as text among other words"
-        )
+    for answer in answers:
+        structured_calls = split_calls(answer["content"])[1]
+        for call in _calls_of(answer, tools):
+            if fault := _fault_of(call, tools):
+                return fault
+            if not row.is_sample and call not in structured_calls:
+                return "call as text among other words"
+    return ""
 
 
 def has_unreadable_call(row: Row) -> bool:
     """Whether a row that lists no tools would teach a call that is not valid JSON."""
     if not uses_tools(row.messages) or "response_mask" in row.extra:
         return False
-    turns = enumerate((row.as_chosen() if row.kind == "preference" else row).messages)
-    answers = (turn["content"] for i, turn in turns if turn["role"] == "assistant" and i not in row.no_loss)
-    return any(call.name == UNREADABLE for answer in answers for call in split_calls(answer)[1])
+    calls = (call for answer in _answers_with_loss(row) for call in split_calls(answer["content"])[1])
+    return any(call.name == UNREADABLE for call in calls)
+
+
+def _answers_with_loss(row: Row, start: int = 0) -> list[Message]:
+    turns = _chosen_messages(row)
+    return [turns[i] for i in range(start, len(turns)) if _is_answer(turns[i]) and i not in row.no_loss]
 
 
 def fault_of_reference(prompt: Row, tools: Sequence[Schema]) -> str:
     """Name the first fault in the calls that a checker would require for a prompt; "" if they have none."""
     turns = (*prompt.messages, *prompt._later)
-    calls = [*_stored_calls(prompt, tools), *(call for step in prompt._steps for call in calls_of(turns[step], tools))]
+    calls = [
+        *_expected_examples(prompt, tools),
+        *(call for step in prompt._steps for call in _calls_of(turns[step], tools)),
+    ]
     faults = (_fault_of(call, tools) for call in calls)
     return next((fault for fault in faults if fault not in ("", WRONG_VALUE)), "")  # the checker converts its values
 
 
-def _stored_calls(row: Row, tools: Sequence[Schema]) -> list[Call]:
+def _expected_examples(row: Row, tools: Sequence[Schema]) -> list[Call]:
+    """Return a correct call for each call that the row expects."""
     return [call.example() for call in expected_in(row.extra.get(CALLS_COLUMN), [tool["name"] for tool in tools]) or ()]
 
 

@@ -210,29 +210,29 @@ def test_neighbours_are_sharded_by_hand() -> None:
 
 def test_groups_by_hand() -> None:
     # 100 and 90 cost 200 positions together, 190 and a pass separately. Adding the 10 costs 100, or 10 and a pass.
-    assert min_padding_groups([100, 90, 10], most=8, pass_cost=20) == [2, 1]
-    assert min_padding_groups([100, 90, 10], most=8, pass_cost=9) == [1, 1, 1]
-    assert min_padding_groups([100, 90, 10], most=8, pass_cost=91) == [3]
-    assert min_padding_groups([7, 7, 7, 7, 7], most=2, pass_cost=1) == [2, 2, 1]
-    assert min_padding_groups([], most=2, pass_cost=1) == []
+    assert min_padding_groups([100, 90, 10], max_rows=8, pass_cost=20) == [2, 1]
+    assert min_padding_groups([100, 90, 10], max_rows=8, pass_cost=9) == [1, 1, 1]
+    assert min_padding_groups([100, 90, 10], max_rows=8, pass_cost=91) == [3]
+    assert min_padding_groups([7, 7, 7, 7, 7], max_rows=2, pass_cost=1) == [2, 2, 1]
+    assert min_padding_groups([], max_rows=2, pass_cost=1) == []
 
 
 @given(
     lengths=st.lists(st.integers(1, 60), min_size=1, max_size=9).map(lambda found: sorted(found, reverse=True)),
-    most=st.integers(1, 5),
+    max_rows=st.integers(1, 5),
     pass_cost=st.integers(0, 40),
 )
-def test_no_other_groups_are_cheaper(lengths: list[int], most: int, pass_cost: int) -> None:
+def test_no_other_groups_are_cheaper(lengths: list[int], max_rows: int, pass_cost: int) -> None:
     def cost(sizes: Sequence[int]) -> int:
         starts = [sum(sizes[:i]) for i in range(len(sizes))]
         return sum(size * lengths[start] + pass_cost for start, size in zip(starts, sizes, strict=True))
 
-    found = min_padding_groups(lengths, most, pass_cost)
+    found = min_padding_groups(lengths, max_rows, pass_cost)
     assert sum(found) == len(lengths)
-    assert max(found) <= most
+    assert max(found) <= max_rows
     cuts = itertools.product([False, True], repeat=len(lengths) - 1)
     ways = ([len(list(run)) for _, run in itertools.groupby(itertools.accumulate([0, *way]))] for way in cuts)
-    assert cost(found) == min(cost(way) for way in ways if max(way) <= most)
+    assert cost(found) == min(cost(way) for way in ways if max(way) <= max_rows)
 
 
 @given(

@@ -1,8 +1,10 @@
 """Encoding of rows: every dropped row is counted, and packed documents do not attend to each other."""
 
 import copy
+import pickle
+import tracemalloc
 from collections import Counter
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import pairwise
 from typing import Any
 
@@ -270,3 +272,15 @@ def test_a_conversation_that_the_template_refuses_is_named(template: Conversatio
         encode_scored_pairs([Row("x.jsonl:7", twice, chosen="c", rejected="d")], alternating, max_length=99)
     with pytest.raises(UserError, match=message):
         encode_prompts([Row("x.jsonl:7", twice)], alternating, max_length=99, flag="--dataset_path")
+
+
+def test_compact_rows_are_equal_and_small():
+    sizes, rows = {}, {}
+    for compact in (True, False):
+        tracemalloc.start()
+        rows[compact] = pack([range(1000, 2000)] * 20, 2000, compact=compact)
+        sizes[compact] = tracemalloc.get_traced_memory()[0] / 20_000
+        tracemalloc.stop()
+    assert sizes[True] < 11 < 70 < sizes[False]  # bytes per token, with its mask and position
+    assert pickle.loads(pickle.dumps(rows[True])) == rows[False]
+    assert repr(asdict(rows[True][0])) == repr(asdict(rows[False][0]))

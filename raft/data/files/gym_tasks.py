@@ -1,4 +1,8 @@
-"""Generate the rows of ``reasoning-gym:TASK[,size=N][,seed=N][,split=test][,OPTION=VALUE]``."""
+"""Generate rows with the library reasoning-gym, whose tasks create questions and score answers.
+
+A ``--dataset_path`` names a task as ``reasoning-gym:TASK[,size=N][,seed=N][,split=test][,OPTION=VALUE]``. An *entry* is
+the library's dict for one question, with its answer and what the task's scorer needs.
+"""
 
 import math
 import os
@@ -19,9 +23,9 @@ from raft.core.terminal import warn_once
 
 GYM_COLUMN = "reasoning_gym"
 """The column with the task's path and the entry for its scorer. The entry is a Python literal: JSON has no tuples."""
-REQUEST = "Write your final answer between <answer> and </answer>."
-SIZE, NUM_HELD_OUT = 1000, 128
-MAX_REPEATS = 200  # questions in a row that are not new, after which a task is exhausted
+ANSWER_INSTRUCTION = "Write your final answer between <answer> and </answer>."
+DEFAULT_SIZE, NUM_HELD_OUT = 1000, 128
+MAX_REPEATS = 200  # after this many repeated questions in a row, a task has no new ones left
 HASH_DEPENDENT_TASKS = ("isomorphic_strings", "knight_swap", "polynomial_multiplication", "ransom_note", "word_ladder")
 """Tasks that sample from sets of strings, whose order differs between processes."""
 SEED_STRIDE = 10**7  # a task draws item i from seed + i, so near seeds would give the same questions
@@ -37,20 +41,21 @@ def registry() -> dict[str, tuple[Any, Any]]:
 
 
 def _parse_task_path(path: str) -> tuple[str, dict[str, Any]]:
+    """Return the name of a task and its options; raise UserError for an unknown or invalid one."""
     name, *items = (part.strip() for part in path.removeprefix(GYM).split(","))
     if name not in (tasks := sorted(registry().keys() - {"composite"})):
         raise UserError(
             f"{path}: found the task {name}, expected one of {', '.join(tasks)}.{did_you_mean(name, tasks)}"
         )
     keys = [*(item.name for item in fields(registry()[name][1])), "split"]
-    options: dict[str, Any] = {"size": SIZE, "seed": 0, "split": "train"}
+    options: dict[str, Any] = {"size": DEFAULT_SIZE, "seed": 0, "split": "train"}
     for key, _, text in (item.partition("=") for item in items):
         if key not in keys:
             raise UserError(
                 f"{path}: found the option {key}, expected one of {', '.join(keys)}.{did_you_mean(key, keys)}"
             )
         options[key] = text
-        with suppress(ValueError, SyntaxError):  # it stays a text
+        with suppress(ValueError, SyntaxError):  # any other value stays a string
             options[key] = literal_eval(text.capitalize() if text in ("true", "false") else text)
     for key, lowest in (("size", 1), ("seed", 0)):
         if type(options[key]) is not int or options[key] < lowest:
@@ -66,10 +71,9 @@ def task_of(path: str) -> Any:
     name, options = _parse_task_path(path)
     task_class, config_class = registry()[name]
     del options["split"]
+    options |= {"seed": 1 + options["seed"] * SEED_STRIDE, "size": NUM_HELD_OUT + DEFAULT_SIZE}
     try:
-        return task_class(
-            config=config_class(**options | {"seed": 1 + options["seed"] * SEED_STRIDE, "size": NUM_HELD_OUT + SIZE})
-        )
+        return task_class(config=config_class(**options))
     except (AssertionError, TypeError, ValueError) as error:
         raise UserError(f"{path}: reasoning-gym refuses the options: {error}") from error
 
@@ -90,22 +94,25 @@ def gym_rows(path: str) -> list[dict[str, Any]]:
     finally:
         random.setstate(state)
     if len(entries) < size:
-        text = f"{path}: found {len(entries)} different questions" + f" after the {start} held-out ones" * bool(start)
+        text = f"{path}: found {len(entries)} different questions"
+        if start:
+            text += f" after the {start} held-out ones"
         if not entries:
             raise UserError(f"{text}, expected {size}. Choose options that allow more.")
         warn_once(f"{text}, not {size}.")
     return [
         {
-            "prompt": f"{entry['question'].strip()}\n\n{REQUEST}",
+            "prompt": f"{entry['question'].strip()}\n\n{ANSWER_INSTRUCTION}",
             "answer": entry["answer"],
-            GYM_COLUMN: {"task": path, "entry": repr(_literal(entry))},
+            GYM_COLUMN: {"task": path, "entry": repr(_as_literal(entry))},
         }
         for entry in entries
     ]
 
 
 def _distinct_entries(path: str) -> Iterator[dict[str, Any]]:
-    task, seen, index, last_new = task_of(path), set[str](), 0, 0
+    task, seen = task_of(path), set[str]()
+    index = last_new = 0
     while index - last_new < MAX_REPEATS:
         random.seed(task.seed + index)  # some tasks draw from the global generator
         try:
@@ -119,13 +126,16 @@ def _distinct_entries(path: str) -> Iterator[dict[str, Any]]:
         index += 1
 
 
-def _literal(value: Any) -> Any:
+def _as_literal(value: Any) -> Any:
     """Convert a value so that ``literal_eval`` can read its ``repr``."""
     value = value.tolist() if hasattr(value, "tolist") else value
     if isinstance(value, dict):
-        return {_literal(key): _literal(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        items = [*map(_literal, value if isinstance(value, list | tuple) else sorted(value, key=str))]
-        return tuple(items) if isinstance(value, tuple) else items
+        return {_as_literal(key): _as_literal(item) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return tuple(map(_as_literal, value))
+    if isinstance(value, list):
+        return [*map(_as_literal, value)]
+    if isinstance(value, set | frozenset):
+        return [*map(_as_literal, sorted(value, key=str))]
     is_plain = value is None or type(value) in (str, int, bool) or (type(value) is float and math.isfinite(value))
     return value if is_plain else str(value)

@@ -3,6 +3,9 @@
 Collections are recognised by their methods, so that no library is imported for them. They are not converted to a
 ``datasets.Dataset``, which gives each column one type: it would turn the answer 4 into 4.0 next to 2.5, and drop a
 column that the first row lacks.
+
+Tensors and NumPy values become numbers and lists, or a rule would compare an answer with the text "tensor(2)". If a
+user's function fails because it expects arrays, :func:`with_arrays` converts the values back.
 """
 
 import os
@@ -10,7 +13,7 @@ import re
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
-from itertools import count, islice
+from itertools import islice
 from numbers import Real
 from typing import Any
 
@@ -18,13 +21,17 @@ from raft.core import memory
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.data.files.locations import split_of
-from raft.data.files.raw_rows import Types, in_memory, splits_in_memory, typed, types_of
+from raft.data.files.raw_rows import ColumnTypes, column_types_of, in_memory, splits_in_memory, with_column_types
 from raft.data.split import ROWS_THAT_SUFFICE
 
 PREFIX = "python:"
-LONG_ROWS, LONG_SECONDS = 50_000, 10.0  # after either, a stream may be endless
-MIN_FREE_FRACTION = 0.05  # of the host's memory
-_END = object()
+LONG_ROWS, LONG_SECONDS = 50_000, 10.0  # after either, a stream gets a warning that it may be endless
+MIN_FREE_FRACTION = 0.05  # of the host's memory, below which a stream is refused
+ARRAYS_REMEDY = "Tensors and NumPy values in rows become numbers and lists: use x for x.item(), or torch.as_tensor(x)"
+_ARRAY_CLASSES = {"torch": "Tensor", "numpy": "ndarray"}
+
+array_libraries: dict[str, str] = {}
+"""Column -> "torch" or "numpy", if its original values were arrays of that library."""
 
 
 def is_collection(value: object) -> bool:
@@ -47,32 +54,36 @@ def register_rows(name: str, rows: Any) -> str:
         if hasattr(rows, "collect_schema") and hasattr(rows, "collect"):  # a LazyFrame of polars
             rows = rows.collect()
         in_memory[path] = stored = _rows_of(name, rows)
-        stored.types, stored.given = types_of(rows), original
+        stored.types, stored.original = column_types_of(rows), original
     return path
 
 
 def start_streams(path: str, num_rows: int | None, *, takes_num_rows: bool) -> None:
-    """Pass a command's limit to the streams at a path, and read a generator up to that limit.
+    """Pass a command's ``num_rows`` to the streams at a path, and read a generator up to that limit.
 
     A generator may use global random numbers, so it must run before the command seeds them.
+
+    Args:
+        takes_num_rows: whether the command has the flag ``num_rows``, which a warning can then recommend.
     """
     for rows in rows_by_path(path).values():
         if isinstance(rows, _Stream):
             rows.num_rows, rows.takes_num_rows = num_rows, takes_num_rows
             if isinstance(rows.source, Iterator) and path not in splits_in_memory:
+                # The size of the held-out split depends on the first ROWS_THAT_SUFFICE rows.
                 for _ in islice(rows.raw(), num_rows and max(num_rows, ROWS_THAT_SUFFICE)):
                     pass
 
 
 def rows_by_path(path: str) -> dict[str, _Rows]:
-    """Return the rows at a path, or each of its splits; nothing for a file."""
-    paths = splits_in_memory.get(path, [path])
-    return {name: rows for name in paths if isinstance(rows := in_memory.get(name), _Rows)}
+    """Return the rows at a pseudo-path, or the rows of each of its splits; {} for a file."""
+    candidates = {name: in_memory.get(name) for name in splits_in_memory.get(path, [path])}
+    return {name: rows for name, rows in candidates.items() if isinstance(rows, _Rows)}
 
 
 def are_one_object(first: str, second: str) -> bool:
     """Whether the caller passed the same Python object for both paths."""
-    object_ids = [[id(rows.given) for rows in rows_by_path(path).values()] for path in (first, second)]
+    object_ids = [[id(rows.original) for rows in rows_by_path(path).values()] for path in (first, second)]
     return bool(object_ids[0]) and object_ids[0] == object_ids[1]
 
 
@@ -119,10 +130,6 @@ def _copied(value: Any, depth: int = 8) -> Any:
     return [_copied(item, depth - 1) for item in value] if depth and type(value) is list else value
 
 
-def _is_missing(value: object) -> bool:
-    return type(value).__name__ in ("NAType", "NaTType")  # of pandas
-
-
 def _transposed(name: str, columns: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Turn a dict of columns, such as ``dataset[:100]``, into rows."""
     for column, values in columns.items():
@@ -138,15 +145,22 @@ def _transposed(name: str, columns: Mapping[str, Any]) -> list[dict[str, Any]]:
 
 
 class _Rows:
-    """Rows that can be read several times, and whose values are converted while they are read."""
+    """Rows that can be read several times, and whose values are converted while they are read.
+
+    Attributes:
+        source: the collection of rows.
+        has_one_schema: see ``raft.data.files.raw_rows.has_one_schema``.
+        has_converted: whether any value so far was an array or a scalar of a library.
+        num_read: the most rows that one iteration has reached.
+    """
 
     def __init__(self, source: Any, *, has_one_schema: bool = False) -> None:
         self.source, self.has_one_schema = source, has_one_schema
         self.has_converted = False
         self.num_read = 0
         self._format = ""  # the format that a Hugging Face Dataset had, such as "torch"
-        self.types: Types = {}
-        self.given: object = None  # the object that the caller has passed
+        self.types: ColumnTypes = {}
+        self.original: object = None  # the object that the caller has passed
 
     def __iter__(self) -> Iterator[object]:
         for number, row in enumerate(self.raw(), 1):
@@ -155,10 +169,10 @@ class _Rows:
                 plain = self._plain(dict(row) if isinstance(row, Mapping) else row)
                 if self.has_converted and isinstance(row, Mapping):
                     for column, value in row.items():
-                        remember_arrays(column, self._format or library_of(value))
+                        _remember_arrays(column, self._format or _library_of(value))
             except RecursionError:  # the row reader rejects the row and reports its location
                 plain = row
-            yield typed(plain, self.types)
+            yield with_column_types(plain, self.types)
 
     def raw(self) -> Iterator[object]:
         """Iterate over the rows before their values are converted."""
@@ -181,15 +195,17 @@ class _Rows:
         return rows
 
     def _plain(self, value: Any) -> Any:
+        """Convert the arrays and library scalars in a value, at any depth."""
         kind = type(value)
         if kind is str or isinstance(value, type):
             return value
         if isinstance(value, dict):
             plain = {key: self._plain(item) for key, item in value.items()}
-            return plain if kind is dict or any(plain[key] is not value[key] for key in value) else value
+            is_unchanged_subclass = kind is not dict and all(plain[key] is value[key] for key in value)
+            return value if is_unchanged_subclass else plain
         if kind in (list, tuple):
             return kind(map(self._plain, value))
-        if _is_missing(value):
+        if kind.__name__ in ("NAType", "NaTType"):  # the missing values of pandas
             self.has_converted = True
             return None
         if convert := _converter(value):
@@ -228,25 +244,23 @@ class _Stream(_Rows):
         self._generated: list[object] = []
 
     def raw(self) -> Iterator[object]:
-        """Iterate over the rows. A generator runs only once, so its rows are kept."""
+        """Iterate over the rows. A generator runs only once, so its rows are stored for later iterations."""
         if not isinstance(self.source, Iterator):
-            yield from self._watched(super().raw(), 0)
+            yield from self._monitored(super().raw(), 0)
             return
         yield from islice(self._generated, len(self._generated))
-        for row in self._watched(self.source, len(self._generated)):
+        for row in self._monitored(self.source, len(self._generated)):
             self._generated.append(_copied(row))  # the generator may mutate and yield the same object again
             yield row
 
-    def _watched(self, rows: Iterator[object], num_before: int) -> Iterator[object]:
+    def _monitored(self, rows: Iterator[object], num_before: int) -> Iterator[object]:
         """Show the progress of a long stream, say how to limit it, and refuse it before it fills the memory."""
         from raft.core.progress import tqdm
 
         started, memory_at_start = time.monotonic(), memory.resident_memory()
         bar = None
         try:
-            for number in count(num_before + 1):
-                if (row := next(rows, _END)) is _END:
-                    return
+            for number, row in enumerate(rows, num_before + 1):
                 if bar is None and (number - num_before >= LONG_ROWS or time.monotonic() - started > LONG_SECONDS):
                     if self.num_rows is None:
                         warn_once(f"{self.name} is a long stream, and is read to its end first. {self._remedy()}")
@@ -269,47 +283,38 @@ class _Stream(_Rows):
 
     def _remedy(self) -> str:
         limited = "stream.take(N)" if hasattr(self.source, "take") else "itertools.islice(stream, N)"
-        return f"If it is endless or too long, pass {'num_rows=N or ' * self.takes_num_rows}{limited}."
+        options = f"num_rows=N or {limited}" if self.takes_num_rows else limited
+        return f"If it is endless or too long, pass {options}."
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Remember which columns of a call's rows were tensors or NumPy values, for functions that rely on their methods.
-#
-# Rows are converted to plain values, because a rule would otherwise compare an answer with the text "tensor(2)".
-
-array_libraries: dict[str, str] = {}
-"""Column -> "torch" or "numpy", if its original values were arrays of that library."""
-ARRAYS_REMEDY = "Tensors and NumPy values in rows become numbers and lists: use x for x.item(), or torch.as_tensor(x)"
-_CLASSES = {"torch": "Tensor", "numpy": "ndarray"}
-
-
-def remember_arrays(column: str, library: str) -> None:
-    """Record the format of a column, or the module of its values, if it is that of torch or NumPy."""
-    if library in _CLASSES and library in sys.modules:
+def _remember_arrays(column: str, library: str) -> None:
+    """Record that a column had the arrays of ``library``, if that is torch or NumPy."""
+    if library in _ARRAY_CLASSES and library in sys.modules:
         array_libraries[column] = library
 
 
-def library_of(value: Any) -> str:
+def _library_of(value: Any) -> str:
     """Name the module of a value, or of the first array within it. The first item of a list stands for all."""
     if isinstance(value, dict | list | tuple):
         items = value.values() if isinstance(value, dict) else value[:1]
-        return next((name for name in map(library_of, items) if name in _CLASSES), "")
+        return next((name for name in map(_library_of, items) if name in _ARRAY_CLASSES), "")
     return type(value).__module__
 
 
 def misses_arrays(error: BaseException) -> bool:
     """Whether an error suggests that user code expected a tensor or an array, but got the converted plain value."""
-    used_libraries = {*array_libraries.values()}
-    if missing := re.match(r"'(?:bool|int|float|list)' object has no attribute '(\w+)'", str(error)):
-        return any(hasattr(getattr(sys.modules[name], _CLASSES[name]), missing[1]) for name in used_libraries)
-    mentions_list = (
-        bool(used_libraries) and re.search(r"""['"]list['"]|^list indices|multiply sequence""", str(error)) is not None
-    )
-    return isinstance(error, TypeError) and (mentions_list or ("torch" in used_libraries and "Tensor" in str(error)))
+    libraries, message = {*array_libraries.values()}, str(error)
+    if missing := re.match(r"'(?:bool|int|float|list)' object has no attribute '(\w+)'", message):
+        array_classes = (getattr(sys.modules[name], _ARRAY_CLASSES[name]) for name in libraries)
+        return any(hasattr(array_class, missing[1]) for array_class in array_classes)
+    if not (libraries and isinstance(error, TypeError)):
+        return False
+    mentions_list = re.search(r"""['"]list['"]|^list indices|multiply sequence""", message) is not None
+    return mentions_list or ("torch" in libraries and "Tensor" in message)
 
 
 def with_arrays(columns: Mapping[str, Any]) -> dict[str, Any]:
-    """Turn the numbers in the remembered columns into the values of their library again."""
+    """Convert the columns in ``array_libraries`` back to arrays. Each column is a list with one value per row."""
     return {
         name: [_as_array(value, array_libraries[name]) for value in values] if name in array_libraries else values
         for name, values in columns.items()
@@ -320,7 +325,7 @@ def _as_array(value: Any, library: str) -> Any:
     if type(value) is dict:
         return {key: _as_array(item, library) for key, item in value.items()}
     if _shape(value) is not None:
-        return sys.modules[library].asarray(value)[()]
+        return sys.modules[library].asarray(value)[()]  # [()] turns a NumPy array without dimensions into a scalar
     return [_as_array(item, library) for item in value] if type(value) is list else value
 
 

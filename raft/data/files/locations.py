@@ -1,4 +1,8 @@
-"""Find data sets: files, directories of them, a split among them, and data sets on the hub."""
+"""Resolve a ``--dataset_path`` to the files of one split, and load the data sets that it names on the hub.
+
+A path is a list with commas. Each part is a file, a directory (or ``directory::split``), a hub name
+(``owner/name[:config[:split]]``), a reasoning-gym task, or the pseudo-path of rows in memory.
+"""
 
 import os
 import re
@@ -17,24 +21,28 @@ from raft.data.files.gym_tasks import task_of
 from raft.data.files.raw_rows import (
     FORMATS,
     SUFFIXES,
+    column_types_of,
     in_memory,
     is_local,
     iter_values,
     splits_in_memory,
     suffix_of,
-    typed,
-    types_of,
+    with_column_types,
 )
-from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_foreign
+from raft.data.files.streams import COMPRESSIONS, compression_of, refuse_unsupported_format
 from raft.data.reading import ReadingConfig
 from raft.data.rows import plain_name
 
 _ALLOWED_SUFFIXES = f"{', '.join(FORMATS)}, also with {', '.join(COMPRESSIONS)}"
+# A directory's other files are often copies or notes, so only one group of formats is read: the files in _FIRST_CHOICE,
+# or else the first of _FORMAT_GROUPS that the directory has.
 _FIRST_CHOICE = (".json", ".jsonl", ".json.gz", ".jsonl.gz", ".parquet")
-# Only the first of these groups that a directory has is read, because the other files are often copies or notes.
 _FORMAT_GROUPS = ((".json", ".jsonl", ".ndjson", ".parquet"), (".arrow",), (".csv", ".tsv"), (".xlsx",), (".txt",))
+# A file name with the name of its split: "train_sft-00000-of-00003.parquet" (group 1) or "test_prefs.jsonl" (group 2).
 _NAMED_SPLIT = re.compile(r"(.+)-\d{5}-of-\d{5}\b.*|([a-z]+[-_](?:prefs|sft|gen|dpo|rm|rl))\..*")
-MAX_SIDECAR = 1 << 22  # bytes
+# Hidden files, READMEs, Excel's lock files, the caches of `datasets`, licences and requirements.
+_OTHER_FILE = re.compile(r"\.|readme|~\$|cache-.*\.arrow$|(licen[cs]e|requirements)\.txt$")
+MAX_METADATA_BYTES = 1 << 22  # a larger JSON file always counts as data
 _HUB_NAME = re.compile(r"(?P<owner>[\w.-]+)/[\w.-]+(:[\w.-]*(:[\w.-]+)?)?")
 # Words in file and directory names that mark a split, as in `datasets`.
 _SPLITS = {
@@ -61,14 +69,9 @@ def check_dataset_path(dataset_path: str, flag: str) -> None:
             hub.check_available(name.partition(":")[0], "datasets", flag)
 
 
-def find_files(
-    dataset_path: str,
-    flag: str,
-    splits: Sequence[str],
-    reading: ReadingConfig | None = None,
-) -> list[str]:
-    """Expand a path into files and hub names, in reading order; name the files of a directory that are ignored."""
-    paths, reading = list[str](), reading or ReadingConfig()
+def find_files(dataset_path: str, flag: str, splits: Sequence[str], reading: ReadingConfig) -> list[str]:
+    """Expand a path into files and hub names, in reading order. ``splits`` are the wanted splits, the best first."""
+    paths: list[str] = []
     for name, split in map(without_split, listed_paths(dataset_path, flag)):
         files = files_of(name, flag)
         if name in splits_in_memory:
@@ -83,26 +86,28 @@ def find_files(
 
 
 def without_split(name: str) -> tuple[str, str]:
-    """Split ``directory::split``."""
+    """Split ``directory::split`` into its two parts. Return any other name with the split ""."""
     directory, _, split = name.rpartition("::")
     return (directory, split) if os.path.isdir(directory) else (name, "")
 
 
 def _select_format(files: list[str], directory: str, reading: ReadingConfig) -> list[str]:
-    data = [path for path in files if not _is_sidecar(path, reading)] or files
-    groups = ([path for path in data if suffix_of(path) in group] for group in _FORMAT_GROUPS)
-    chosen = [path for path in data if path.lower().endswith(_FIRST_CHOICE)] or next(filter(None, groups))
+    """Select the files of the preferred format, and print the names of the others."""
+    data_files = [path for path in files if not _is_metadata_file(path, reading)] or files
+    groups = ([path for path in data_files if suffix_of(path) in group] for group in _FORMAT_GROUPS)
+    chosen = [path for path in data_files if path.lower().endswith(_FIRST_CHOICE)] or next(filter(None, groups))
     if ignored := sorted(os.path.relpath(path, directory) for path in {*files} - {*chosen}):
-        note(f"{directory}: ignoring {', '.join(ignored[:10])}{f', ... ({len(ignored)} files)' * (len(ignored) > 10)}")
+        more = f", ... ({len(ignored)} files)" if len(ignored) > 10 else ""
+        note(f"{directory}: ignoring {', '.join(ignored[:10])}{more}")
     return chosen
 
 
-def _is_sidecar(path: str, reading: ReadingConfig) -> bool:
+def _is_metadata_file(path: str, reading: ReadingConfig) -> bool:
     """Whether a file is one JSON object without any known column, such as statistics about the data."""
-    if not path.lower().endswith(".json") or not os.path.isfile(path) or os.path.getsize(path) > MAX_SIDECAR:
+    if not path.lower().endswith(".json") or not os.path.isfile(path) or os.path.getsize(path) > MAX_METADATA_BYTES:
         return False
     source, value = next(iter_values(path, encoding=reading.encoding), ("", None))
-    if source != path or not isinstance(value, dict):
+    if source != path or not isinstance(value, dict):  # the source of one row among several has a line or an index
         return False
     names = {plain_name(key) for key, item in value.items() if not isinstance(item, int | float)}
     return not names & {"instances", *reading.header_names}
@@ -120,7 +125,9 @@ def _select_named_split(files: list[str], directory: str, split: str, flag: str)
         else:
             files_by_split[split_of(os.path.relpath(path, directory)) if split else None].append(path)
     split_names = sorted(filter(None, files_by_split))
-    if split not in files_by_split if split else len(split_names) > 1:
+    is_missing = split and split not in files_by_split
+    is_ambiguous = not split and len(split_names) > 1
+    if is_missing or is_ambiguous:
         remedy = f" Choose one: {flag} {directory}::{split_names[0]}" if split_names else ""
         listing = ", ".join(split_names) or "(none)"
         raise UserError(f"{flag}: {directory} has the splits {listing}, expected {split or 'one'}.{remedy}")
@@ -165,7 +172,7 @@ def files_of(name: str, flag: str) -> list[str]:
         if not name.lower().endswith(SUFFIXES):
             expected = f"expected a file that ends with one of {_ALLOWED_SUFFIXES}"
             if os.path.isfile(name) and not compression_of(name):
-                refuse_foreign(name)
+                refuse_unsupported_format(name)
             raise UserError(f"{flag}: got {name}, {expected}")
         return [name]
     match = _HUB_NAME.fullmatch(name)
@@ -182,7 +189,7 @@ def _files_under(directory: str, flag: str) -> list[str]:
     files: list[str] = []
     for folder, subfolders, names in os.walk(directory):
         subfolders[:] = sorted(name for name in subfolders if not (name.startswith(".") or is_leftover(name)))
-        files += [os.path.join(folder, name) for name in names if _is_data(name.lower())]
+        files += [os.path.join(folder, name) for name in names if _is_data_file(name.lower())]
     if not files:
         raise UserError(f"{flag}: found no data file in {directory}, expected at least one of {_ALLOWED_SUFFIXES}")
     for path in files:
@@ -200,7 +207,7 @@ def _select_split(files: list[str], directory: str, splits: Sequence[str]) -> li
     others = Counter(other for other in split_by_path.values() if other not in (split, None))
     if split is None or not others:
         return files
-    ignored = ", ".join(f"{other} ({count} file{'s' * (count > 1)})" for other, count in sorted(others.items()))
+    ignored = ", ".join(f"{other} ({n} {'files' if n > 1 else 'file'})" for other, n in sorted(others.items()))
     remedy = "Pass files or directories explicitly to use them."
     as_held_out = f"--eval_dataset_path {directory}"
     if directory in splits_in_memory:
@@ -226,18 +233,18 @@ def advice_on_unsplit_file(error: str, dataset_path: str, flag: str) -> str:
 
 
 def split_of(path: str) -> str | None:
-    """The split that a file or directory name contains; None if there is none, or several."""
+    """Return the split that a file or directory name contains; None if there is none, or several."""
     words = set(re.split(r"[-._ 0-9/\\]+", path.lower()))
     matches = [split for split, names in _SPLITS.items() if words.intersection(names)]
     return matches[0] if len(matches) == 1 else None
 
 
-def _is_data(name: str) -> bool:
-    is_other = re.match(r"\.|readme|~\$|cache-.*\.arrow$|(licen[cs]e|requirements)\.txt$", name) or name in _NOT_DATA
-    return name.endswith(SUFFIXES) and not is_other
+def _is_data_file(name: str) -> bool:
+    return name.endswith(SUFFIXES) and not _OTHER_FILE.match(name) and name not in _NOT_DATA
 
 
 def iter_hub_values(name: str, flag: str, splits: Sequence[str]) -> Iterator[tuple[str, object]]:
+    """Yield (source, raw row) for a hub data set: the split in its name, or else the first of ``splits`` it has."""
     try:
         from datasets import get_dataset_split_names, load_dataset
     except ImportError as error:
@@ -256,6 +263,6 @@ def iter_hub_values(name: str, flag: str, splits: Sequence[str]) -> Iterator[tup
             f"{flag}: {name} does not exist locally and could not be loaded from the hub ({reason}); "
             "expected a file, a directory or a reachable hub data set"
         ) from error
-    types = types_of(dataset)
+    types = column_types_of(dataset)
     for i, row in enumerate(dataset):
-        yield f"{name}[{i}]", typed(row, types)
+        yield f"{name}[{i}]", with_column_types(row, types)

@@ -1,4 +1,9 @@
-"""Read raw rows with their locations from a data file of any format, from memory, or from a reasoning-gym task."""
+"""Read the raw rows of a data file in any format, of rows in memory, or of a reasoning-gym task.
+
+A *raw row* is a value as the file has it, usually a dict of columns. It comes with its *source*, the location that
+errors name: ``rows.jsonl:12`` for a line, counted from 1, or ``rows.parquet[11]`` for an item, counted from 0.
+``raft.data.files.tables`` has the readers of CSV and Excel.
+"""
 
 import json
 import os
@@ -16,9 +21,9 @@ from raft.data.files.streams import (
     TextFile,
     check_expansion,
     compression_of,
-    is_small,
+    is_quick_to_unpack,
     open_bytes,
-    refuse_foreign,
+    refuse_unsupported_format,
 )
 from raft.data.files.tables import csv_rows, excel_rows, find_header
 from raft.data.messages import quote
@@ -34,7 +39,19 @@ _JSON_DOCUMENT_START = re.compile(r'\[|\{\s*\n|\{\s*("type"\s*:\s*"\w+"\s*,\s*)?
 in_memory: dict[str, Iterable[object]] = {}
 """Rows passed to the Python API, by the pseudo-path (``python:NAME``) that names them in flags and records."""
 splits_in_memory: dict[str, list[str]] = {}
-"""For a dict of splits, the names of its splits in ``in_memory``. They are chosen like the files of a directory."""
+"""The pseudo-path of a dict of splits -> the pseudo-paths of its splits, which are chosen like a directory's files."""
+ColumnTypes = dict[str, Any]
+"""The types that Python's values do not show, by column or field.
+
+A type is "float16", "float32", the list of a ``ClassLabel``'s names, or the ``ColumnTypes`` of an object's fields. A
+list has the type of its items. Example: ``{"score": "float32", "label": ["negative", "positive"]}``.
+"""
+
+
+class TypedRow(dict[str, Any]):
+    """A raw row that knows the types of its table."""
+
+    types: ColumnTypes
 
 
 def is_local(path: str) -> bool:
@@ -72,15 +89,19 @@ def iter_values(
     """
     with _errors_naming(path):
         if path in in_memory:
-            yield from ((f"{path}[{i}]", row) for i, row in enumerate(in_memory[path]))
+            yield from _with_sources(path, in_memory[path])
         elif path.startswith(GYM):
-            yield from ((f"{path}[{i}]", row) for i, row in enumerate(gym_rows(path)))
+            yield from _with_sources(path, gym_rows(path))
         elif suffix_of(path) in (".parquet", ".arrow"):
-            yield from ((f"{path}[{i}]", row) for i, row in enumerate(arrow_rows(path, suffix_of(path)[1:])))
+            yield from _with_sources(path, _arrow_rows(path, suffix_of(path)[1:]))
         elif suffix_of(path) == ".xlsx":
             yield from excel_rows(path, names)
         else:
             yield from _text_rows(TextFile.at(path, encoding), names, documents)
+
+
+def _with_sources(path: str, rows: Iterable[object]) -> Iterator[tuple[str, object]]:
+    return ((f"{path}[{i}]", row) for i, row in enumerate(rows))
 
 
 def effective_suffix(path: str, *, encoding: str | None, names: Collection[str]) -> str:
@@ -92,12 +113,15 @@ def effective_suffix(path: str, *, encoding: str | None, names: Collection[str])
 
 
 def _format_of_txt(file: TextFile, names: Collection[str]) -> str:
-    """Editors append .txt to a name such as rows.jsonl, and Excel saves a table with tabs under that suffix."""
+    """Return the suffix that fits the contents of a .txt file.
+
+    Editors append .txt to a name such as rows.jsonl, and Excel saves a table with tabs under that suffix.
+    """
     start = file.peek(1000).lstrip()
     if _JSON_START.match(start):
         return ".jsonl"
-    (num_known_names, _), _ = find_header([re.split("[\t,;]", start.partition("\n")[0])], names)
-    return ".csv" if num_known_names > 1 else ".txt"
+    first_cells = re.split("[\t,;]", start.partition("\n")[0])
+    return ".csv" if find_header([first_cells], names).num_known > 1 else ".txt"
 
 
 @contextmanager
@@ -122,14 +146,16 @@ def _text_rows(file: TextFile, names: Collection[str], documents: bool) -> Itera
     if suffix in (".csv", ".tsv"):
         return csv_rows(file, names)
     if suffix == ".json" or _JSON_DOCUMENT_START.match(file.peek(1000).lstrip()):
-        return json_document(file)
-    return json_lines(file)
+        return _json_document(file)
+    return _json_lines(file)
 
 
 def _plain_texts(file: TextFile, documents: bool) -> Iterator[tuple[str, object]]:
+    """Yield a ``text`` row for each line, or with ``documents`` for each run of lines between blank ones."""
     text, first_line = "", 1
     for number, line in enumerate(file.lines(), 1):
-        if text and not (documents and line.strip() and len(text) < MAX_DOCUMENT):
+        continues_document = documents and line.strip() and len(text) < MAX_DOCUMENT
+        if text and not continues_document:
             yield f"{file.path}:{first_line}", {"text": text.rstrip()}
             text = ""
         if line.strip():
@@ -139,7 +165,7 @@ def _plain_texts(file: TextFile, documents: bool) -> Iterator[tuple[str, object]
         yield f"{file.path}:{first_line}", {"text": text.rstrip()}
 
 
-def json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
+def _json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
     """Yield the value of each line that is not blank."""
     for number, line in enumerate(file.lines(), 1):
         text = line.rstrip("\n")  # or errors would name the next line
@@ -150,7 +176,7 @@ def json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
             yield f"{file.path}:{number}", value
 
 
-def json_document(file: TextFile) -> Iterator[tuple[str, object]]:
+def _json_document(file: TextFile) -> Iterator[tuple[str, object]]:
     """Yield the items of an array, the rows of a data frame, one object, or several objects in a row."""
     text, path = file.read(), file.path
     start = _skip_space(text, 0)
@@ -189,7 +215,7 @@ def _consecutive_objects(text: str, start: int, path: str) -> Iterator[tuple[str
         next_start = _skip_space(text, end)
         is_only_one = position == start and next_start == len(text)
         if is_only_one and (rows := _frame_rows(value)) is not None:
-            yield from ((f"{path}[{i}]", row) for i, row in enumerate(rows))
+            yield from _with_sources(path, rows)
         else:
             yield path if is_only_one else f"{path}:{line}", value
         position = next_start
@@ -227,19 +253,22 @@ def _fail_json(error: json.JSONDecodeError, path: str, first_line: int = 1) -> N
 
 
 def _frame_rows(value: Any) -> list[Any] | None:
-    """Read the rows of an object that pandas wrote with ``to_json``, in any orientation; None for other values."""
+    """Read the rows of an object that pandas wrote with ``to_json``, in any ``orient``; None for other values."""
     if not isinstance(value, dict) or not value:
         return None
     if isinstance(data := value.get("data"), list) and value.keys() <= {"data", "columns", "index", "schema"}:
         names = value.get("columns")
-        is_split = isinstance(names, list) and all(isinstance(row, list) and len(row) == len(names) for row in data)
-        return [dict(zip(map(str, value["columns"]), row, strict=True)) for row in data] if is_split else data
+        if isinstance(names, list) and all(isinstance(row, list) and len(row) == len(names) for row in data):
+            return [dict(zip(map(str, names), row, strict=True)) for row in data]  # orient="split"
+        return data  # orient="table"
     if not all(isinstance(inner, dict) and inner for inner in value.values()):
         return None
-    if all(map(str.isdecimal, value)):
+    if all(map(str.isdecimal, value)):  # orient="index": {"0": {"prompt": ...}}
         return list(value.values())
     index = dict.fromkeys(key for column in value.values() for key in column)
-    return [{name: value[name].get(i) for name in value} for i in index] if all(map(str.isdecimal, index)) else None
+    if all(map(str.isdecimal, index)):  # orient="columns": {"prompt": {"0": ...}}
+        return [{name: value[name].get(i) for name in value} for i in index]
+    return None
 
 
 def _skip_space(text: str, start: int) -> int:
@@ -267,24 +296,27 @@ def _parse_constant(name: str) -> None:
 _DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_parse_constant)
 
 
-def arrow_rows(path: str, kind: str) -> Iterator[Any]:
+def _arrow_rows(path: str, kind: str) -> Iterator[Any]:
     """Yield the rows of a file of the ``kind`` parquet or arrow."""
-    if is_small(path):
+    if is_quick_to_unpack(path):
         # Check the size first, since converting rows is far slower.
         for _ in _size_checked_batches(path, kind, batch_size=16):
             pass
     for batch in _size_checked_batches(path, kind, batch_size=1024):
         json_fields = [field for field in batch.schema if "arrow.json" in str(field.type)]
-        types = types_of(batch)
+        types = column_types_of(batch)
         for row in batch.to_pylist():
-            yield typed(row | {field.name: _decoded(row[field.name], field.type) for field in json_fields}, types)
+            yield with_column_types(
+                row | {field.name: _decoded(row[field.name], field.type) for field in json_fields}, types
+            )
 
 
 def _size_checked_batches(path: str, kind: str, *, batch_size: int) -> Iterator[Any]:
     """Yield batches under the limit on unpacked bytes. Parquet's own sizes count a repeated value only once."""
     size = 0
-    for batch in record_batches(path, kind, batch_size):
-        check_expansion(path, size := size + sum(map(_num_bytes, batch.columns)), kind)
+    for batch in _record_batches(path, kind, batch_size):
+        size += sum(map(_num_bytes, batch.columns))
+        check_expansion(path, size, kind)
         yield batch
 
 
@@ -300,7 +332,7 @@ def _num_bytes(array: Any) -> int:
     return _num_bytes(array.flatten()) if is_list else int(array.nbytes)
 
 
-def record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
+def _record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
     """Yield the batches of a file as pyarrow reads them."""
     import pyarrow
     import pyarrow.parquet
@@ -308,7 +340,7 @@ def record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
     with open_bytes(path) as stream:
         start = stream.peek(64)
         if not (kind == "parquet" and start.startswith(b"PAR1")):
-            refuse_foreign(path, start)
+            refuse_unsupported_format(path, start)
         source = pyarrow.BufferReader(stream.read()) if compression_of(path) else pyarrow.OSFile(path)
     try:
         if kind == "parquet":
@@ -327,7 +359,7 @@ def record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
 def _decoded(value: Any, arrow_type: Any) -> Any:
     """Parse the parts of a value that have Arrow's JSON type, as ``datasets`` stores columns of mixed types."""
     if isinstance(value, str) and getattr(arrow_type, "extension_name", None) == "arrow.json":
-        with suppress(ValueError, RecursionError):  # it stays text
+        with suppress(ValueError, RecursionError):  # invalid JSON stays a string
             return json.loads(value)
     if isinstance(value, list) and hasattr(arrow_type, "value_type"):
         return [_decoded(item, arrow_type.value_type) for item in value]
@@ -336,23 +368,7 @@ def _decoded(value: Any, arrow_type: Any) -> Any:
     return value
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the column types that Python values do not show: float16, float32 and ``ClassLabel``.
-
-Types = dict[str, Any]
-"""A column or a field -> "float16" or "float32", the list of its class names, or the Types of its fields.
-
-A list has the type of its items.
-"""
-
-
-class TypedRow(dict[str, Any]):
-    """A raw row that knows the types of its table."""
-
-    types: Types
-
-
-def typed(row: Any, types: Types) -> Any:
+def with_column_types(row: Any, types: ColumnTypes) -> Any:
     """Attach types to a row, if there are any."""
     if types and isinstance(row, dict):
         row = TypedRow(row)
@@ -360,23 +376,25 @@ def typed(row: Any, types: Types) -> Any:
     return row
 
 
-def types_of(table: Any) -> Types:
-    """Read the types of a Dataset, a frame, or a table or batch of pyarrow; nothing for other collections."""
+def column_types_of(table: Any) -> ColumnTypes:
+    """Read the types of a Dataset, a data frame, or a table or batch of pyarrow; {} for other collections."""
     schema: Any = getattr(getattr(table, "features", None), "arrow_schema", None) or getattr(table, "schema", None)
     if hasattr(schema, "field") and hasattr(schema, "metadata"):
         features = {}
         with suppress(LookupError, TypeError, ValueError):  # only Hugging Face datasets writes this metadata
             features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
         return _types_of_fields(schema, features)
-    if hasattr(table, "dtypes") and hasattr(table, "columns"):
+    if hasattr(table, "dtypes") and hasattr(table, "columns"):  # a dtype prints as "float32" or "List(Float32)"
         floats = (re.fullmatch(r"(?:list\()*(float(?:16|32))\)*", str(dtype).lower()) for dtype in table.dtypes)
         return {name: match[1] for name, match in zip(table.columns, floats, strict=True) if match}
     return {}
 
 
-def _types_of_fields(fields: Any, features: Any) -> Types:
+def _types_of_fields(fields: Any, features: Any) -> ColumnTypes:
+    """Read the types of Arrow's ``fields``. ``features`` is their description by Hugging Face datasets, if any."""
     features = features if isinstance(features, dict) else {}
-    return {field.name: entry for field in fields if (entry := _type_entry(field.type, features.get(field.name)))}
+    types = {field.name: _type_entry(field.type, features.get(field.name)) for field in fields}
+    return {name: entry for name, entry in types.items() if entry}
 
 
 def _type_entry(arrow_type: Any, feature: Any) -> Any:

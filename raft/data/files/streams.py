@@ -1,4 +1,4 @@
-"""Open data files as bytes or text: compression, encodings, limits, and files that are not what their name says."""
+"""Open a data file as bytes or text: unpack and decode it, limit its size, and refuse formats that are not read."""
 
 import importlib
 import io
@@ -13,10 +13,11 @@ from raft.core.errors import UserError
 
 COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "zstd"}  # suffix -> module in `compression`
 MAX_EXPANSION = 200  # a file may unpack to this many times its size; text has a ratio of 3 to 20
-ALWAYS_ALLOWED = 64 << 20  # bytes that it may unpack to in any case
-MAX_MEASURED = 8 << 20  # bytes; files up to this size are unpacked once in advance, to check their size
+ALWAYS_ALLOWED = 64 << 20  # bytes that even the smallest file may unpack to
+MAX_QUICK_BYTES = 8 << 20  # bytes; files up to this size are unpacked once in advance, to check their size
 MAX_LINE = 64_000_000  # characters; JSON may spell each character of a row with six
 
+# A pattern for the first bytes of a file -> what the file is, and the remedy.
 _UNSUPPORTED_SIGNATURES = {
     rb"version https://git-lfs": "a Git LFS pointer, not the data. Download it: git lfs pull",
     rb"PK\x03\x04": "a zip archive. Unpack it and pass its folder; an Excel workbook must end with .xlsx",
@@ -35,8 +36,8 @@ def compression_of(path: str) -> str | None:
     return COMPRESSIONS.get(os.path.splitext(path)[1].lower())
 
 
-def refuse_foreign(path: str, start: bytes | None = None) -> None:
-    """Raise UserError if the first bytes of a file are those of a known format that is not read."""
+def refuse_unsupported_format(path: str, start: bytes | None = None) -> None:
+    """Raise UserError if a file starts like a known format that is not read. ``start``: its first bytes, if known."""
     if start is None:
         with open(path, "rb") as file:
             start = file.read(64)
@@ -53,12 +54,12 @@ def check_expansion(path: str, size: int, kind: str) -> None:
 
 
 class _TooLarge(UserError):
-    """A file beyond ``MAX_EXPANSION``."""
+    """The error for a file that unpacks to more than ``MAX_EXPANSION`` times its size."""
 
 
-def is_small(path: str) -> bool:
+def is_quick_to_unpack(path: str) -> bool:
     """Whether a file is small enough to check its unpacked size before reading it. The check takes only seconds."""
-    return os.path.isfile(path) and os.path.getsize(path) <= MAX_MEASURED
+    return os.path.isfile(path) and os.path.getsize(path) <= MAX_QUICK_BYTES
 
 
 @lru_cache(maxsize=64)
@@ -70,7 +71,7 @@ def _check_unpacked_size(path: str, compression: str, version: tuple[int, int]) 
                 pass
     except _TooLarge:
         raise
-    except UserError:  # reading reports it, if it gets that far
+    except UserError:  # a corrupt file fails when its rows are read, unless the caller needs only the first ones
         pass
 
 
@@ -79,7 +80,7 @@ def open_bytes(path: str) -> io.BufferedReader:
     compression = compression_of(path)
     if not compression:
         return open(path, "rb")
-    if is_small(path):
+    if is_quick_to_unpack(path):
         _check_unpacked_size(path, compression, (os.stat(path).st_mtime_ns, os.path.getsize(path)))
     return io.BufferedReader(_Unpacked(path, compression), 1 << 16)
 
@@ -106,8 +107,8 @@ class _Unpacked(io.RawIOBase):
         except MemoryError:
             raise
         except Exception as error:  # each compression module has its own exception types
-            if not self._first_bytes.startswith(b"\x1f\x8b"):
-                refuse_foreign(self._path, self._first_bytes)
+            if not self._first_bytes.startswith(b"\x1f\x8b"):  # gzip's signature
+                refuse_unsupported_format(self._path, self._first_bytes)
             problem = f"found a corrupt {self._compression} file ({error}); was it copied completely?"
             if "too much memory" in str(error):
                 problem = "found a zstd file with a window of over 128 MiB. Unpack it: zstd -d --long=31 FILE"
@@ -136,7 +137,7 @@ class TextFile:
         One ``--encoding`` serves all files of a command, and would silently garble those that are in UTF-8.
         """
         with open_bytes(path) as stream:
-            refuse_foreign(path, stream.peek(64))
+            refuse_unsupported_format(path, stream.peek(64))
         as_utf8 = cls(path, "utf-8-sig")
         return cls(path, encoding) if encoding and not as_utf8._is_decodable() else as_utf8
 
@@ -170,7 +171,9 @@ class TextFile:
 
     def _checked(self, text: str, first_line: int) -> str:
         """Return ``text``, or raise UserError with the line of its first byte that could not be decoded."""
-        if (text.isascii() and "\0" not in text) or not (match := _NOT_TEXT.search(text)):
+        if text.isascii() and "\0" not in text:  # far faster than the search
+            return text
+        if not (match := _NOT_TEXT.search(text)):
             return text
         line = first_line + text.count("\n", 0, match.start())
         expected = self.encoding.removesuffix("-sig").upper()

@@ -11,70 +11,80 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from decimal import ROUND_HALF_UP, Decimal, localcontext
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 from raft.core.errors import UserError
 from raft.core.terminal import note
-from raft.data.files.streams import MAX_LINE, TextFile, check_expansion, open_bytes, refuse_foreign
+from raft.data.files.streams import MAX_LINE, TextFile, check_expansion, open_bytes, refuse_unsupported_format
 from raft.data.messages import quote
 from raft.data.rows import plain_name
 
 SEPARATORS = ",\t;|"
-MAX_TITLE_ROWS = 30
-_FORMULA, _STALE = re.compile(rb"<(\w+:)?f[ >]"), re.compile(rb'fullCalcOnLoad="(1|true)"')
-Record = tuple[int, list[str]]  # first line, cells
+MAX_TITLE_ROWS = 30  # the header is within this many rows of the top
+_NO_SEPARATOR = "\x1f"  # a character that no text has, for tables with a single column
+_FORMULA = re.compile(rb"<(\w+:)?f[ >]")  # the XML element of a formula in a sheet
+_RECOMPUTES_ON_LOAD = re.compile(rb'fullCalcOnLoad="(1|true)"')
+_NUMBER_FORMAT = re.compile(r"(?P<digits>0+(?:\.(?P<decimals>0+))?)(?P<percent>%?)")  # such as 000, 0.00 or 0%
+Record = tuple[int, list[str]]  # the number of a row's first line, and its cells
 
 
-def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> tuple[tuple[int, int], int]:
-    """Find the header below any title: by known column names, or else the first of the widest records.
+class Header(NamedTuple):
+    """The record that names the columns of a table."""
 
-    Returns:
-        ``((number of known names, number of filled cells), index)`` of the header.
-    """
-    best, index = (0, 0), 0
-    for i, cells in enumerate(islice(records, MAX_TITLE_ROWS)):
-        num_known, width = sum(plain_name(cell) in names for cell in cells), sum(bool(cell.strip()) for cell in cells)
-        # A row of data may have a cell such as "text", and a title may be "Prompt".
-        is_wider, is_clear_header = width > best[1], num_known > 1 or 2 * num_known > width
-        # Once a record has known names, only a wider one with more of them replaces it.
-        if (is_wider and num_known > best[0]) if best[0] else (is_wider or is_clear_header):
-            best, index = (num_known, width), i
-    return best, index
+    position: int  # among the records, from 0
+    num_known: int  # cells with a known column name
+    width: int  # cells that are not blank; 0 for an empty table
+
+
+def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> Header:
+    """Find the header below any title: by the known column ``names``, or else as the first of the widest records."""
+    best = Header(0, 0, 0)
+    for position, cells in enumerate(islice(records, MAX_TITLE_ROWS)):
+        num_known = sum(plain_name(cell) in names for cell in cells)
+        width = sum(bool(cell.strip()) for cell in cells)
+        if best.num_known:
+            is_better = width > best.width and num_known > best.num_known
+        else:  # one known name is weak evidence, because a row of data may have a cell such as "text"
+            is_better = width > best.width or num_known > 1 or 2 * num_known > width
+        if is_better:
+            best = Header(position, num_known, width)
+    return best
 
 
 def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, object]]:
-    """Yield the rows of a table with any usual separator; a row that does not fit the header is a UserError."""
+    """Yield the location and row of each record in a CSV file with any of ``SEPARATORS``."""
     with closing(file.lines()) as lines:
         first_lines = list(islice(lines, MAX_TITLE_ROWS))
     with long_cells_allowed():
         tables = {separator: list(csv.reader(first_lines, delimiter=separator)) for separator in SEPARATORS}
-    has_names = any(find_header(table, names)[0][0] for table in tables.values())
-
-    def separator_score(separator: str) -> tuple[int, ...]:
-        """Rank by the header's known names and cells; without such names, by valid quotes and rows of equal width."""
-        (num_known, width), _ = find_header(tables[separator], names)
-        if has_names:
-            return num_known, width
-        widths = Counter(len(cells) for cells in tables[separator] if len(cells) > 1)
-        if not widths:
-            return ()
-        num_cells, num_rows = widths.most_common(1)[0]
-        splits_first_line = len(next(filter(None, tables[separator]))) > 1
-        is_valid = splits_first_line and (separator == "\t" or _has_valid_quotes(file, {"delimiter": separator}))
-        return is_valid, num_rows, num_cells
-
-    separator = max(tables, key=separator_score)
-    (_, width), index = find_header(tables[separator], names)
-    if not width:
+    headers = {separator: find_header(table, names) for separator, table in tables.items()}
+    if any(header.num_known for header in headers.values()):
+        separator = max(headers, key=lambda separator: (headers[separator].num_known, headers[separator].width))
+    else:
+        separator = max(tables, key=lambda separator: _regularity(tables[separator], separator, file))
+    header = headers[separator]
+    if not header.width:
         return
-    header = tables[separator][index]
-    is_spaced = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:]) and not header[0].startswith(" ")
-    # A single column has no separator: commas in it are text.
-    dialect: dict[str, Any] = {"delimiter": separator if header[1:] else "\x1f", "skipinitialspace": is_spaced}
-    if dialect["delimiter"] in "\t\x1f" and not _has_valid_quotes(file, dialect):
+
+    first_name, *other_names = tables[separator][header.position]
+    delimiter = separator if other_names else _NO_SEPARATOR  # in a single column, commas are text
+    is_spaced = bool(other_names) and all(name.startswith(" ") for name in other_names)  # as in "prompt, answer"
+    dialect: dict[str, Any] = {"delimiter": delimiter, "skipinitialspace": is_spaced and not first_name.startswith(" ")}
+    if delimiter in ("\t", _NO_SEPARATOR) and not _has_valid_quotes(file, dialect):
         dialect["quoting"] = csv.QUOTE_NONE  # such files are often written without quoting
         note(f"{file.path}: its quotation marks do not enclose whole cells, so they are read as text")
-    yield from _below_header(_records(file, dialect), index, file.path)
+    yield from _rows_below_header(_records(file, dialect), header.position, file.path)
+
+
+def _regularity(table: list[list[str]], separator: str, file: TextFile) -> tuple[int, ...]:
+    """Rank a separator by the ``table`` that it gives: first by valid quotes, then by its rows of equal width."""
+    widths = Counter(len(cells) for cells in table if len(cells) > 1)
+    if not widths:
+        return ()
+    num_cells, num_rows = widths.most_common(1)[0]
+    splits_first_line = len(next(filter(None, table))) > 1
+    is_valid = splits_first_line and (separator == "\t" or _has_valid_quotes(file, {"delimiter": separator}))
+    return is_valid, num_rows, num_cells
 
 
 @contextmanager
@@ -110,8 +120,9 @@ def _records(file: TextFile, dialect: dict[str, Any]) -> Iterator[Record]:
         raise UserError(f'{file.path}:{line}: {problem}. Quote the cell, and write "" for each mark in it.') from None
 
 
-def _below_header(records: Iterator[Record], index: int, path: str) -> Iterator[tuple[str, object]]:
-    *above, (line, header) = islice(records, index + 1)
+def _rows_below_header(records: Iterator[Record], header_position: int, path: str) -> Iterator[tuple[str, object]]:
+    """Yield the location and row of each record. For a record that does not fit the header, yield a UserError."""
+    *above, (line, header) = islice(records, header_position + 1)
     if any("".join(cells).strip() for _, cells in above):
         note(f"{path}: the header is in line {line}; ignoring the text above it")
     names = [cell.strip() for cell in header]
@@ -120,7 +131,7 @@ def _below_header(records: Iterator[Record], index: int, path: str) -> Iterator[
     width = max(i for i, name in enumerate(names, 1) if name)
     for line, cells in records:
         source = f"{path}:{line}"
-        if cells == header or "".join(cells).strip() in ("", "```"):
+        if cells == header or "".join(cells).strip() in ("", "```"):  # a repeated header, a blank, or a code fence
             continue
         if len(cells) < width or "".join(cells[len(names) :]).strip():
             remedy = "Quote cells that contain the separator or a line break"
@@ -130,51 +141,58 @@ def _below_header(records: Iterator[Record], index: int, path: str) -> Iterator[
             yield source, {name or f"column_{i}": cell for i, (name, cell) in named if name or cell.strip()}
 
 
-def shown(cell: Any) -> str:
+def _cell_as_displayed(cell: Any) -> str:
     """Format a cell as a spreadsheet shows it, with its leading and trailing zeros; dates as in ISO 8601."""
     value = cell.value
+    if value is None:
+        return ""
     if isinstance(value, datetime.datetime):
         return str(value).removesuffix(" 00:00:00")
     if type(value) not in (int, float):
-        return "" if value is None else str(value).replace("_x000D_", "")
-    if number_format := re.fullmatch(r"(0+(?:\.(0+))?)(%?)", cell.number_format or ""):
-        format_spec = f"0{len(number_format[1])}.{len(number_format[2] or '')}f"
-        with localcontext() as context:
-            context.rounding = ROUND_HALF_UP
-            digits = f"{abs(Decimal(f'{value:.15g}')) * (100 if number_format[3] else 1):{format_spec}}"
-        return "-" * (value < 0 and float(digits) > 0) + digits + number_format[3]
-    return f"{value:.15g}" if isinstance(value, float) else str(value)
+        return str(value).replace("_x000D_", "")  # Excel's escape for a carriage return
+    excel_digits = f"{value:.15g}"  # Excel keeps 15 significant digits
+    number_format = _NUMBER_FORMAT.fullmatch(cell.number_format or "")
+    if not number_format:
+        return excel_digits if isinstance(value, float) else str(value)
+    width, num_decimals = len(number_format["digits"]), len(number_format["decimals"] or "")
+    with localcontext(rounding=ROUND_HALF_UP):
+        magnitude = abs(Decimal(excel_digits)) * (100 if number_format["percent"] else 1)
+        digits = f"{magnitude:0{width}.{num_decimals}f}"
+    sign = "-" if value < 0 and float(digits) > 0 else ""
+    return sign + digits + number_format["percent"]
 
 
 def excel_rows(path: str, names: Collection[str]) -> Iterator[tuple[str, object]]:
     """Yield the rows of the first visible sheet with known column names, and name the other sheets."""
     sheets = _read_sheets(path)
     headers = {title: find_header(rows, names) for title, rows in sheets.items()}
-    nonempty_titles = [title for title in sheets if headers[title][0][1]]
+    nonempty_titles = [title for title in sheets if headers[title].width]
     if not nonempty_titles:
         return
-    title = max(nonempty_titles, key=lambda title: headers[title][0][0] > 0)
+    title = max(nonempty_titles, key=lambda title: headers[title].num_known > 0)
     if others := [other for other in nonempty_titles if other != title]:
         note(f"{path}: reading the sheet {title}, ignoring {', '.join(others)}")
     width = max(map(len, sheets[title]))
     records = enumerate((cells + [""] * (width - len(cells)) for cells in sheets[title]), 1)
-    yield from _below_header(records, headers[title][1], path)
+    yield from _rows_below_header(records, headers[title].position, path)
 
 
 def _read_sheets(path: str) -> dict[str, list[list[str]]]:
+    """Return the texts of each visible sheet's cells, by the sheet's title."""
     with open_bytes(path) as stream:
         data = stream.read()
-    if not data.startswith(b"PK"):
-        refuse_foreign(path, data[:64])
+    if not data.startswith(b"PK"):  # a workbook is a zip archive
+        refuse_unsupported_format(path, data[:64])
     try:
         with zipfile.ZipFile(io.BytesIO(data)) as archive, warnings.catch_warnings():
             warnings.simplefilter("ignore")  # about styles
             check_expansion(path, sum(part.file_size for part in archive.infolist()), "zip")
             values = dict(_cells(data, data_only=True))
-            sheets = {title: [[*map(shown, row)] for row in rows] for title, rows in values.items()}
+            sheets = {title: [[*map(_cell_as_displayed, row)] for row in rows] for title, rows in values.items()}
             parts = [name for name in archive.namelist() if "sheets/" in name]
             if any(_FORMULA.search(archive.read(name)) for name in parts):
-                _add_formulas(path, sheets, values, data, is_stale=bool(_STALE.search(_workbook_part(archive))))
+                workbook = b"".join(archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
+                _add_formulas(path, sheets, values, data, is_stale=bool(_RECOMPUTES_ON_LOAD.search(workbook)))
             return sheets
     except UserError, MemoryError:
         raise
@@ -192,16 +210,15 @@ def _cells(data: bytes, *, data_only: bool) -> Iterator[tuple[str, list[Any]]]:
             yield sheet.title, [*sheet.iter_rows()]
 
 
-def _workbook_part(archive: zipfile.ZipFile) -> bytes:
-    return b"".join(archive.read(name) for name in archive.namelist() if name.endswith("workbook.xml"))
-
-
 def _add_formulas(
     path: str, sheets: dict[str, list[list[str]]], values: dict[str, list[Any]], data: bytes, *, is_stale: bool
 ) -> None:
     """Fill each never-computed formula's cell with its text, since libraries save any ``=...`` string as a formula.
 
     Args:
+        sheets: the texts to correct, in place.
+        values: openpyxl's cells with the stored results of the formulas.
+        data: the bytes of the workbook.
         is_stale: whether the workbook asks to be computed when it is opened; XlsxWriter then stores 0.
     """
     addresses = []

@@ -1,14 +1,17 @@
-"""Collate token rows into tensors, and assign rows to ranks and optimizer steps.
+"""Turn token rows into micro-batches: choose the rows of each step, rank and batch, and collate them into tensors.
 
-Shapes: R input sequences, B tensor rows (1 if packed, otherwise R), L tokens, N preference pairs.
+A batch is either *padded*, with one tensor row per sequence, or *packed* into a single tensor row, in which a prefix
+that several sequences share appears only once (see ``raft.data.tokens.prefix_tree``).
+
+Shapes: R input sequences, B tensor rows (1 if packed, otherwise R), L tokens, K positions that need logits,
+N preference pairs.
 """
 
-import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
-from itertools import pairwise
+from itertools import accumulate, batched, chain, pairwise
 from typing import Any
 
 import numpy as np
@@ -17,19 +20,32 @@ import torch
 from raft.data.tokens.prefix_tree import MIN_SHARED, Segment, common_prefix_length, prefix_tree
 from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 
-IGNORED = -100
+IGNORED = -100  # the label of a token without a loss
+LONG_PREFIX = 128
+"""Minimum tokens of a long shared prefix. A list of tools usually exceeds it, and a chat template's header does not."""
+
+
+class SoftLimit(int):
+    """A token limit for efficiency, not for memory. A long prefix that all rows of a batch share does not count.
+
+    Such a prefix would otherwise fill the limit, and force batches of one row. A batch has at most the limit plus the
+    length of one of its rows. A limit that protects a device's memory is a plain ``int``.
+    """
+
+
+MEASURING_LIMIT = SoftLimit(1024)  # tokens per batch of a forward pass without gradients
 
 
 @dataclass(frozen=True)
 class Batching:
-    """Turns rows into micro-batches.
+    """A way to turn rows into micro-batches: ``PACKED``, :func:`padded` or :func:`batching_for_pairs`.
 
     Attributes:
         length: counts the tokens of a row. By default, rows of similar length form a micro-batch.
         collate: builds a batch, whose ``weight`` normalises the loss.
         order: a sort key that groups rows by shared prefix instead of by length.
         count_tokens: replaces the sum of the lengths in :meth:`size`, such as for padded rows.
-        is_long: marks the rows that never share a batch with unmarked ones.
+        is_long: marks the rows that must not share a batch with unmarked ones. LongRoPE needs this.
         beginnings: returns the shareable prefix of each sequence in a row; None if ``collate`` does not share prefixes.
     """
 
@@ -41,7 +57,7 @@ class Batching:
     beginnings: Callable[[Any], list[list[int]]] | None = None
 
     def size(self, rows: Sequence[Any]) -> int:
-        """Count the most tokens that the batch of these rows can have, including padding."""
+        """Count the tokens of the batch of these rows, with padding and without any shared prefix."""
         if self.count_tokens:
             return self.count_tokens(rows)
         return sum(map(self.length, rows))
@@ -51,17 +67,17 @@ class Batching:
         key = self.order or (lambda row: -self.length(row))
         return sorted(indices, key=lambda i: key(rows[i]))
 
-    def sides(self, rows: Sequence[Any], indices: Sequence[int]) -> list[Sequence[int]]:
-        """Separate the indices of long rows from the others, keeping their order."""
+    def split_long_from_short(self, rows: Sequence[Any], indices: Sequence[int]) -> list[Sequence[int]]:
+        """Split indices by ``is_long`` into one or two lists, keeping their order."""
         if self.is_long is None:
             return [indices]
-        sides = [[i for i in indices if self.is_long(rows[i]) == is_long] for is_long in (True, False)]
-        return [side for side in sides if side]
+        parts = [[i for i in indices if self.is_long(rows[i]) == is_long] for is_long in (True, False)]
+        return [part for part in parts if part]
 
     def groups(self, rows: Sequence[Any], batch_size: int) -> list[Sequence[int]]:
         """Divide the indices of all rows into batches of neighbours."""
-        sides = self.sides(rows, self.arranged(rows, range(len(rows))))
-        return [side[at : at + batch_size] for side in sides for at in range(0, len(side), batch_size)]
+        parts = self.split_long_from_short(rows, self.arranged(rows, range(len(rows))))
+        return [[*batch] for part in parts for batch in batched(part, batch_size, strict=False)]
 
 
 @dataclass(frozen=True)
@@ -73,7 +89,7 @@ class Batch:
         attention_mask: (B, L), or None for packed rows, whose documents are separated by ``position_ids`` only.
         position_ids: (B, L).
         labels: (B, L), IGNORED where there is no loss; the label at position t is predicted from position t - 1.
-        columns: (K,) positions that predict a target in any row: the only ones that need logits.
+        columns: (K,) positions that predict a target (a token with a loss) in any row. Only these need logits.
         weight: sum of the rows' weights (by default their number of targets), which normalises the step's loss.
         tree: segments of a packed row (B=1), if attention is computed per segment.
         values: name -> (B, L, ...), the rows' values per token; 0 at padding.
@@ -99,15 +115,20 @@ class Batch:
         """The labels (B, K) that ``columns`` predict."""
         return self.labels[:, self.columns + 1]
 
+    @property
+    def _target_owners(self) -> torch.Tensor:
+        """The row (B, K) that each target belongs to; -1 where there is no target."""
+        return self.owners[:, self.columns + 1].where(self.targets >= 0, -1)
+
     def sum_by_row(self, values: torch.Tensor) -> torch.Tensor:
         """Sum values (B, K) over the targets of each row, (R,)."""
-        owners = self.owners[:, self.columns + 1].where(self.targets >= 0, -1).flatten()
+        owners = self._target_owners.flatten()
         rows = torch.arange(self.ends.shape[1], device=owners.device)
         return values.flatten().where(owners == rows[:, None], 0.0).sum(1)  # a scatter is not deterministic on GPUs
 
     def split_by_row(self, values: torch.Tensor) -> list[list[float]]:
         """List values (B, K) at the targets of each row."""
-        owners, values = self.owners[:, self.columns + 1].where(self.targets >= 0, -1).cpu(), values.cpu()
+        owners, values = self._target_owners.cpu(), values.cpu()
         return [values[owners == row].tolist() for row in range(self.ends.shape[1])]
 
     def at_targets(self, name: str) -> torch.Tensor:
@@ -154,7 +175,7 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
     num_targets = (labels != IGNORED).sum(1).tolist()
     columns = (labels[:, 1:] != IGNORED).any(0).nonzero().flatten()
     if not len(columns):
-        columns = torch.zeros(1, dtype=torch.long)
+        columns = torch.zeros(1, dtype=torch.long)  # a batch without targets still needs a forward pass
     weight = sum(num if row.weight is None else row.weight for row, num in zip(rows, num_targets, strict=True))
     owners = torch.arange(len(rows))[:, None].expand_as(labels)
     ends = torch.tensor([(i, span.stop - 1) for i, span in enumerate(slices)]).T
@@ -163,8 +184,9 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
 
 def _padded_slices(rows: Sequence[TokenRow]) -> list[slice]:
     """Return the columns that each row takes in the batch of :func:`collate`."""
-    packed = any(row.positions is not None for row in rows)
-    first_targets = [0 if packed else row.loss_mask.index(True) if any(row.loss_mask) else 0 for row in rows]
+    if any(row.positions is not None for row in rows):
+        return [slice(0, len(row.tokens)) for row in rows]
+    first_targets = [row.loss_mask.index(True) if any(row.loss_mask) else 0 for row in rows]
     column = max(first_targets)
     return [
         slice(column - first, column - first + len(row.tokens)) for row, first in zip(rows, first_targets, strict=True)
@@ -184,9 +206,9 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
             the same prompt. Prefixes end before the token that predicts a row's first target.
     """
     indexed_documents = [(i, document) for i, row in enumerate(rows) for document in unpack([row])]
-    row_indices, documents = zip(
-        *(sorted(indexed_documents, key=lambda entry: entry[1].tokens) if sharing else indexed_documents), strict=True
-    )
+    if sharing:
+        indexed_documents.sort(key=lambda entry: entry[1].tokens)
+    row_indices, documents = zip(*indexed_documents, strict=True)
     shareable = [_num_shareable(row) if sharing else 0 for row in documents]
     pieces = prefix_tree([row.tokens for row in documents], shareable)
     assert all(row.values.keys() == rows[0].values.keys() for row in rows), "all rows need the same values per token"
@@ -205,7 +227,7 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
     )
     tree, owners = tuple(piece.segment for piece in pieces), [row_indices[piece.row] for piece in pieces]
     lengths = [segment.length for segment in tree]
-    ends = dict(zip(owners, itertools.accumulate(lengths), strict=True))
+    ends = dict(zip(owners, accumulate(lengths), strict=True))  # the last piece of each row wins
     return replace(
         collate([packed], pad_token_id=0),
         tree=tree,
@@ -222,20 +244,15 @@ def _num_shareable(row: TokenRow) -> int:
 
 
 def row_length(row: TokenRow) -> int:
-    """Number of tokens."""
+    """Count the tokens of a row."""
     return len(row.tokens)
-
-
-def row_tokens(row: TokenRow) -> list[int]:
-    """Token IDs, by which rows that start alike are sorted together."""
-    return row.tokens
 
 
 def _shareable_prefixes(row: TokenRow) -> list[list[int]]:
     return [document.tokens[: _num_shareable(document)] for document in unpack([row])]
 
 
-PACKED = Batching(row_length, collate_packed, row_tokens, beginnings=_shareable_prefixes)
+PACKED = Batching(row_length, collate_packed, order=lambda row: row.tokens, beginnings=_shareable_prefixes)
 """Rows packed as a tree, for models that pass ``raft.models.packed_attention.supports_packed_attention``."""
 
 
@@ -250,30 +267,31 @@ def batching_for_pairs(batching: Batching) -> Batching:
     Perturbed responses (``pair.spoiled``) come last. ``Batch.pair_values["spoiled"]`` has the index of each one's pair.
     """
 
-    def collate_both(pairs: Sequence[PreferencePair]) -> Batch:
+    def collate_pairs(pairs: Sequence[PreferencePair]) -> Batch:
         spoiled = {i: pair.spoiled for i, pair in enumerate(pairs) if pair.spoiled is not None}
-        batch = batching.collate([*(pair.rows[side] for side in (0, 1) for pair in pairs), *spoiled.values()])
+        rows = [*(pair.chosen for pair in pairs), *(pair.rejected for pair in pairs), *spoiled.values()]
         values = {name: torch.tensor([pair.values[name] for pair in pairs]) for name in pairs[0].values}
         if spoiled:
             values["spoiled"] = torch.tensor([*spoiled])
-        return replace(batch, weight=len(pairs), pair_values=values)
+        return replace(batching.collate(rows), weight=len(pairs), pair_values=values)
 
     def length(pair: PreferencePair) -> int:
         rows = [row.tokens for row in pair.all_rows]
-        if batching.order is None:
+        if batching.order is None:  # padded
             return max(map(len, rows))
         return sum(map(len, rows)) - sum(common_prefix_length([rows[0], other]) for other in rows[1:])
 
     def count_tokens(pairs: Sequence[PreferencePair]) -> int:
         return batching.size([row for pair in pairs for row in pair.all_rows])
 
-    order, is_long = (lambda pair: pair.rows[0].tokens) if batching.order else None, batching.is_long
-    has_long_row = (lambda pair: any(map(is_long, pair.all_rows))) if is_long else None
-    row_prefixes = batching.beginnings
-    beginnings = (
-        (lambda pair: [tokens for row in pair.all_rows for tokens in row_prefixes(row)]) if row_prefixes else None
-    )
-    return Batching(length, collate_both, order, count_tokens, has_long_row, beginnings)
+    for_pairs = Batching(length, collate_pairs, count_tokens=count_tokens)
+    if batching.order:
+        for_pairs = replace(for_pairs, order=lambda pair: pair.chosen.tokens)
+    if is_long := batching.is_long:
+        for_pairs = replace(for_pairs, is_long=lambda pair: any(map(is_long, pair.all_rows)))
+    if prefixes_of := batching.beginnings:
+        for_pairs = replace(for_pairs, beginnings=lambda pair: [*chain.from_iterable(map(prefixes_of, pair.all_rows))])
+    return for_pairs
 
 
 def pad_right(sequences: Sequence[Sequence[int]], pad_token_id: int) -> tuple[torch.Tensor, torch.Tensor]:
@@ -296,7 +314,7 @@ def pad_left(sequences: Sequence[Sequence[int]], pad_token_id: int) -> tuple[tor
 def plan_epoch(
     num_rows: int, *, rows_per_step: int, seed: int, epoch: int, num_steps: int | None = None
 ) -> list[list[int]]:
-    """Row indices of every optimizer step of an epoch, shuffled by (seed, epoch).
+    """Return the row indices of every optimizer step of an epoch, shuffled by (seed, epoch).
 
     Args:
         rows_per_step: the last step may have fewer.
@@ -322,72 +340,91 @@ def shard_rows(
     pass_cost: int | None = None,
     max_tokens: int | None = None,
 ) -> list[list[int]]:
-    """Return the rows of one rank's micro-batches in one optimizer step.
+    """Return the row indices of one rank's micro-batches in one optimizer step.
 
     All ranks get the same number of micro-batches; some may be empty, and the caller gives these weight 0.
 
     Args:
-        rows, step: all rows, and the indices of those in the step.
+        rows, step: all rows, and the indices of the rows in the step.
         pass_cost: see :func:`shard_step`.
         max_tokens: limit for a micro-batch with several rows, counting a shared prefix once; None or 0: no limit.
     """
     options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
-    if len(sides := batching.sides(rows, step)) > 1:
-        shards = (
-            shard_rows(rows, side, batching, **options, pass_cost=pass_cost, max_tokens=max_tokens) for side in sides
-        )
-        return [*itertools.chain(*shards)]
-    if max_tokens:
-        groups = fill_to_limits(rows, step, batching, micro_batch_size, max_tokens)
-        size = cache(lambda *group: num_tokens([rows[i] for i in group], batching))
-        return _distribute_to_ranks(groups, lambda group: size(*group), world_size)[rank]
-    if batching.order is None:
-        return shard_step(step, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
-    order, sizes = batching.arranged(rows, step), {"micro_batch_size": micro_batch_size, "world_size": world_size}
-    neighbours = [shard_neighbours(order, rank=each_rank, **sizes) for each_rank in range(world_size)]
+    micro_batches: list[list[int]] = []
+    for indices in batching.split_long_from_short(rows, step):
+        if max_tokens:
+            batches = _fill_to_limits(rows, indices, batching, micro_batch_size, max_tokens)
+            micro_batches += _distribute_to_ranks(rows, batches, batching, world_size)[rank]
+        elif batching.order is None:
+            micro_batches += shard_step(indices, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
+        else:
+            micro_batches += _shard_packed(rows, indices, batching, micro_batch_size, world_size)[rank]
+    return micro_batches
+
+
+def _shard_packed(
+    rows: Sequence[Any], indices: Sequence[int], batching: Batching, micro_batch_size: int, world_size: int
+) -> list[list[list[int]]]:
+    """Return the packed micro-batches of every rank.
+
+    Batches of neighbours share more tokens, but every rank waits for the largest batch. So this compares them with
+    batches of equal size, and takes the faster plan.
+    """
+    order = batching.arranged(rows, indices)
+    neighbours = [
+        shard_neighbours(order, micro_batch_size=micro_batch_size, rank=rank, world_size=world_size)
+        for rank in range(world_size)
+    ]
     if world_size == 1:
-        return neighbours[0]
-    key, lengths = batching.order, {i: batching.length(rows[i]) for i in step}
-    balanced = equal_budgets(lengths, len(neighbours[0]) * world_size, micro_batch_size)
+        return neighbours
+    tokens_of, lengths = batching.order, {i: batching.length(rows[i]) for i in indices}
+    assert tokens_of is not None
+    batches = _balanced_batches(lengths, len(neighbours[0]) * world_size, micro_batch_size)
+    balanced = [batches[rank::world_size] for rank in range(world_size)]
 
-    def num_positions(part: Sequence[int]) -> int:
-        adjacent_pairs = pairwise(sorted(key(rows[i]) for i in part))
-        return sum(lengths[i] for i in part) - sum(map(common_prefix_length, adjacent_pairs))
+    def num_positions(batch: Sequence[int]) -> int:
+        adjacent_rows = pairwise(sorted(tokens_of(rows[i]) for i in batch))
+        return sum(lengths[i] for i in batch) - sum(map(common_prefix_length, adjacent_rows))
 
-    # Batches of neighbours share more tokens, but every rank waits for the largest batch, so compare both plans.
-    plans = neighbours, [balanced[each_rank::world_size] for each_rank in range(world_size)]
-    return min(plans, key=lambda plan: sum(max(map(num_positions, parts)) for parts in zip(*plan, strict=True)))[rank]
+    def duration(plan: list[list[list[int]]]) -> int:
+        return sum(max(map(num_positions, simultaneous)) for simultaneous in zip(*plan, strict=True))
+
+    return min(neighbours, balanced, key=duration)
 
 
 def _distribute_to_ranks(
-    groups: Sequence[list[int]], size: Callable[[list[int]], int], world_size: int
+    rows: Sequence[Any], batches: list[list[int]], batching: Batching, world_size: int
 ) -> list[list[list[int]]]:
-    """Give all ranks the same number of micro-batches, so that those that run simultaneously have similar sizes."""
-    groups = list(groups)
-    while len(groups) % world_size and (divisible := [group for group in groups if len(group) > 1]):
-        largest = max(divisible, key=size)  # halved, so that no rank is idle
-        groups.remove(largest)
-        groups += [largest[: len(largest) // 2], largest[len(largest) // 2 :]]
-    groups.sort(key=size, reverse=True)
-    groups += [[] for _ in range(-len(groups) % world_size)]
-    return [groups[rank::world_size] for rank in range(world_size)]
+    """Give all ranks the same number of micro-batches, so that the batches that run together have similar sizes."""
+
+    @cache
+    def size(*batch: int) -> int:
+        return num_tokens([rows[i] for i in batch], batching)
+
+    while len(batches) % world_size and (divisible := [batch for batch in batches if len(batch) > 1]):
+        largest = max(divisible, key=lambda batch: size(*batch))  # halved, so that no rank is idle
+        batches.remove(largest)
+        batches += [largest[: len(largest) // 2], largest[len(largest) // 2 :]]
+    batches.sort(key=lambda batch: size(*batch), reverse=True)
+    batches += [[] for _ in range(-len(batches) % world_size)]
+    return [batches[rank::world_size] for rank in range(world_size)]
 
 
-def equal_budgets(lengths: Mapping[int, int], number: int, max_rows: int) -> list[list[int]]:
+def _balanced_batches(lengths: Mapping[int, int], num_batches: int, max_rows: int) -> list[list[int]]:
     """Fill micro-batches with nearly equal numbers of tokens: the longest remaining row goes to the emptiest."""
-    parts, tokens = [list[int]() for _ in range(number)], [0] * number
+    batches, sizes = [list[int]() for _ in range(num_batches)], [0] * num_batches
     for row in sorted(lengths, key=lambda i: (-lengths[i], i)):
-        emptiest = min((i for i in range(number) if len(parts[i]) < max_rows), key=tokens.__getitem__)
-        parts[emptiest].append(row)
-        tokens[emptiest] += lengths[row]
-    return parts
+        emptiest = min((i for i in range(num_batches) if len(batches[i]) < max_rows), key=sizes.__getitem__)
+        batches[emptiest].append(row)
+        sizes[emptiest] += lengths[row]
+    return batches
 
 
 def shard_neighbours(order: Sequence[int], *, micro_batch_size: int, rank: int, world_size: int) -> list[list[int]]:
     """Divide sorted rows into as few micro-batches of neighbours as possible, of nearly equal size."""
     num_batches = math.ceil(len(order) / (micro_batch_size * world_size)) * world_size
     bounds = [len(order) * i // num_batches for i in range(num_batches + 1)]
-    return [[*order[start:end]] for start, end in itertools.pairwise(bounds)][rank::world_size]
+    return [[*order[start:end]] for start, end in pairwise(bounds)][rank::world_size]
 
 
 def shard_step(
@@ -399,7 +436,7 @@ def shard_step(
     world_size: int,
     pass_cost: int | None = None,
 ) -> list[list[int]]:
-    """Return one rank's micro-batches of rows of similar length, as :func:`shard_rows` does.
+    """Return one rank's padded micro-batches for the row indices in ``step``.
 
     Rows are distributed by length, so that micro-batches need little padding and ranks have similar work.
 
@@ -410,24 +447,24 @@ def shard_step(
     """
     longest_first = sorted(step, key=lambda i: (-length(i), i))
     # Each round has one row per rank.
-    rounds = [longest_first[at : at + world_size] for at in range(0, len(longest_first), world_size)]
+    rounds = [*batched(longest_first, world_size, strict=False)]
     if pass_cost is None:
         sizes = [micro_batch_size] * math.ceil(len(rounds) / micro_batch_size)
     else:
         sizes = min_padding_groups([length(rows[0]) for rows in rounds], micro_batch_size, pass_cost)
-    ends = list(itertools.accumulate(sizes))
-    groups = [rounds[end - size : end] for end, size in zip(ends, sizes, strict=True)]
+    groups = [rounds[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
     return [[rows[rank] for rows in group if rank < len(rows)] for group in groups]
 
 
-def min_padding_groups(lengths: Sequence[int], most: int, pass_cost: int) -> list[int]:
-    """Split rows (longest first) into groups of at most ``most``, each padded to its longest, with the lowest cost.
+def min_padding_groups(lengths: Sequence[int], max_rows: int, pass_cost: int) -> list[int]:
+    """Split rows (longest first) into groups of at most ``max_rows``, each padded to its longest, with the lowest cost.
 
     ``pass_cost`` is the cost of a group in addition to its positions. Returns the sizes of the groups.
     """
-    costs, starts = [0.0], [0]  # lowest cost of the first rows, and where their last group starts
+    # Dynamic programming: costs[n] is the lowest cost of the first n rows, and their last group starts at starts[n].
+    costs, starts = [0.0], [0]
     for end in range(1, len(lengths) + 1):
-        candidate_starts = range(end - 1, max(0, end - most) - 1, -1)
+        candidate_starts = range(end - 1, max(0, end - max_rows) - 1, -1)
         best_start = min(candidate_starts, key=lambda start: costs[start] + (end - start) * lengths[start])
         costs.append(costs[best_start] + (end - best_start) * lengths[best_start] + pass_cost)
         starts.append(best_start)
@@ -439,56 +476,41 @@ def min_padding_groups(lengths: Sequence[int], most: int, pass_cost: int) -> lis
     return sizes
 
 
-LONG_PREFIX = 128
-"""Minimum tokens of a long shared prefix. A list of tools usually exceeds it, and a chat template's header does not."""
-
-
-class SoftLimit(int):
-    """A token limit for efficiency, not for memory. A long prefix that all rows of a batch share does not count.
-
-    Such a prefix would otherwise fill the limit, and force batches of one row. A batch has at most the limit plus the
-    length of one of its rows. A limit that protects a device's memory is a plain ``int``.
-    """
-
-
-MEASURING_LIMIT = SoftLimit(1024)
-
-
 class Neighbours:
-    """Rows in the order of their batches, and the sizes of the batches ``rows[start:stop]``.
+    """A counter of the tokens in the batches ``rows[start:stop]``, which counts a shared prefix once.
+
+    The rows must be in the order of ``Batching.arranged``. A row may hold several sequences, as a pair does.
 
     Attributes:
-        num_shared_with_previous: for each row, the tokens that it shares with the row before it.
+        num_shared_with_previous: for each row, the length of the prefix that it shares with the row before it.
     """
 
     def __init__(self, rows: Sequence[Any], batching: Batching) -> None:
         self._rows, self._batching = rows, batching
         self.num_shared_with_previous: list[int] = []
-        self._within: list[list[int]] = []  # what each row's own sequences share, such as the prompt of a pair
-        beginnings = batching.beginnings
+        self._num_shared_within: list[list[int]] = []  # between the sequences of each row, such as a pair's prompt
         previous_prefix: list[int] = []
         for row in rows:
-            prefixes = sorted(beginnings(row)) if beginnings else [[]]
+            prefixes = sorted(batching.beginnings(row)) if batching.beginnings else [[]]
             self.num_shared_with_previous.append(common_prefix_length([previous_prefix, prefixes[0]]))
-            self._within.append([*map(common_prefix_length, pairwise(prefixes))])
+            self._num_shared_within.append([*map(common_prefix_length, pairwise(prefixes))])
             previous_prefix = prefixes[-1]
 
     def num_tokens(self, start: int, stop: int) -> int:
         """Return an upper bound on a batch's tokens, given that segments below ``MIN_SHARED`` are not shared."""
-        saved = sum(max(0, length - (MIN_SHARED - 1)) for length in self._shared(start, stop))
+        saved = sum(max(0, length - (MIN_SHARED - 1)) for length in self._prefix_lengths(start, stop))
         return self._batching.size(self._rows[start:stop]) - saved
 
     def excess(self, start: int, stop: int, limit: int) -> int:
-        """Count the tokens by which a batch exceeds a limit; negative if it has room."""
-        common = min(self._shared(start, stop), default=0)
-        omitted = common if isinstance(limit, SoftLimit) and common >= LONG_PREFIX else 0
-        return self.num_tokens(start, stop) - omitted - limit
+        """Count the tokens by which a batch exceeds a limit; negative if it is below the limit."""
+        shared_by_all = min(self._prefix_lengths(start, stop), default=0)
+        if isinstance(limit, SoftLimit) and shared_by_all >= LONG_PREFIX:
+            limit += shared_by_all
+        return self.num_tokens(start, stop) - limit
 
-    def _shared(self, start: int, stop: int) -> list[int]:
-        return [
-            *self.num_shared_with_previous[start + 1 : stop],
-            *(length for row in self._within[start:stop] for length in row),
-        ]
+    def _prefix_lengths(self, start: int, stop: int) -> list[int]:
+        within_rows = chain.from_iterable(self._num_shared_within[start:stop])
+        return [*self.num_shared_with_previous[start + 1 : stop], *within_rows]
 
 
 def num_tokens(rows: Sequence[Any], batching: Batching) -> int:
@@ -497,7 +519,7 @@ def num_tokens(rows: Sequence[Any], batching: Batching) -> int:
 
 
 def fills(rows: Sequence[Any], batching: Batching, limit: int) -> bool:
-    """Whether a batch has no room left under a limit."""
+    """Whether the batch of these rows reaches a token limit."""
     return _as_batch(rows, batching).excess(0, len(rows), limit) >= 0
 
 
@@ -505,10 +527,10 @@ def _as_batch(rows: Sequence[Any], batching: Batching) -> Neighbours:
     return Neighbours([rows[i] for i in batching.arranged(rows, range(len(rows)))], batching)
 
 
-def fill_to_limits(
+def _fill_to_limits(
     rows: Sequence[Any], indices: Sequence[int], batching: Batching, max_rows: int, max_tokens: int
 ) -> list[list[int]]:
-    """Group neighbouring rows into batches within both limits. A longer row gets one of its own."""
+    """Group neighbouring rows into batches within both limits. A row over ``max_tokens`` is a batch by itself."""
     order = batching.arranged(rows, indices)
     neighbours = Neighbours([rows[i] for i in order], batching)
     shared = neighbours.num_shared_with_previous
@@ -529,5 +551,5 @@ def fill_to_limits(
 
 def measuring_groups(rows: Sequence[Any], batching: Batching, max_rows: int) -> list[list[int]]:
     """Group row indices into batches for a measurement, under ``MEASURING_LIMIT`` instead of training's token limit."""
-    sides = batching.sides(rows, range(len(rows)))
-    return [group for side in sides for group in fill_to_limits(rows, side, batching, max_rows, MEASURING_LIMIT)]
+    parts = batching.split_long_from_short(rows, range(len(rows)))
+    return [batch for part in parts for batch in _fill_to_limits(rows, part, batching, max_rows, MEASURING_LIMIT)]

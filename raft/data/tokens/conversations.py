@@ -1,4 +1,13 @@
-"""Tokenise one conversation, and decide which of its tokens have a loss."""
+"""Tokenise one conversation, and decide which of its tokens have a loss.
+
+Each answer is trained after the prompt that the model would have seen when it wrote that answer:
+
+* A *sample*, which is a row that a run has stored, keeps its sampled token IDs if they fit this tokenizer. An *episode*
+  is a sample with several turns, such as tool calls and their results.
+* An answer without *thoughts* (reasoning in ``<think>`` tags) gets a prompt with thinking turned off. Otherwise the
+  model would learn to stop thinking.
+* An answer that the chat template rewrites in later prompts, such as by dropping its thoughts, gets a separate row.
+"""
 
 import json
 import re
@@ -37,10 +46,14 @@ from raft.data.rows import Row, Tally
 from raft.data.tokens.token_rows import TokenRow
 
 TrainOn = Literal["responses", "last_response", "all", "by_format"]
+WITH_MARKUP = ("all", "by_format")
+"""Values of ``--train_on`` that also train on what the chat template writes after the last end token, as TRL does."""
 
 Overlong = Literal["drop", "truncate"]
+_EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{END_THINK}\s*")
 
 
+# Reasons and remarks by which rows are counted.
 TOO_LONG = "dropped: too long"
 
 
@@ -66,12 +79,15 @@ OPEN_THOUGHTS = "dropped: an answer that does not close its thoughts"
 
 
 FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
+THINKING_OFF = "no thoughts: trained with thinking turned off"
+STRIPPED = "earlier answer not trained on: it has no thoughts, but a later answer has"
+ONLY_PROMPT = "only the prompt is trained on: no response within the length limit"
 
 
 def encode_for_sft(
     row: Row, template: ConversationTemplate, max_length: int, overlong: Overlong, counts: Tally, train_on: TrainOn
 ) -> list[TokenRow]:
-    """Encode a conversation as one token row, or as several if its answers need prompts of their own."""
+    """Encode a conversation as one token row, or as several if its answers need different prompts."""
     if not _is_episode(row) and is_rejected(row, template, counts):
         return []
     if has_unfinished_thoughts(row):
@@ -79,18 +95,17 @@ def encode_for_sft(
         return []
     parts = [row]
     if train_on == "responses":
-        parts = split_by_prompt(without_stripped_answers(row, template, counts), template)
-    elif train_on == "last_response" and template.thinking_switch:  # only the last answer decides the mode
+        parts = _split_by_prompt(_without_stripped_answers(row, template, counts), template)
+    elif train_on == "last_response" and template.thinking_switch:  # only the last answer decides about thinking
         parts = [replace(row, no_loss=row.no_loss | {*row.trained_answers[:-1]})]
-    of_parts = Tally()  # separate, so that the row counts only once for each reason
-    token_rows = [
-        encode_conversation(in_mode, template, max_length, overlong, of_parts, train_on=train_on)
-        for part in parts
-        for in_mode in with_thinking_mode([part], template, of_parts)
-    ]
-    for reason in of_parts.left_out:
+    part_counts = Tally()  # separate, so that the row counts only once for each reason
+    token_rows = []
+    for part in parts:
+        (part,) = with_thinking_mode([part], template, part_counts)
+        token_rows.append(encode_conversation(part, template, max_length, overlong, part_counts, train_on=train_on))
+    for reason in part_counts.left_out:
         counts.add(reason, row.source)
-    counts.remark(*of_parts.remarks, source=row.source)
+    counts.remark(*part_counts.remarks, source=row.source)
     return [token_row for token_row in token_rows if token_row]
 
 
@@ -106,8 +121,9 @@ def encode_conversation(
 ) -> TokenRow | None:
     """Encode a conversation. If it is dropped, such as for its length, count the reason and return None.
 
-    A row that a run has sampled keeps its token IDs, if they are those of this tokenizer. Any other row is encoded
-    from its text. The side of a pair needs ``keeps_answers``, because it cannot be split into several rows.
+    Args:
+        keeps_answers: render earlier answers unchanged, even if the chat template would rewrite them. The side of a
+            pair needs this, because it cannot be split into several rows.
     """
     options = max_length, overlong, counts, train_on, keeps_answers
     if not _is_episode(row) or _has_reusable_episode_tokens(row, template):
@@ -125,25 +141,6 @@ def encode_conversation(
             template.render_prompt(row.messages[:-1])
         counts.add(_REJECTED, row.source)
         return None
-
-
-def _sorted_response(row: Row, template: ConversationTemplate) -> tuple[list[int], list[bool]]:
-    """Return the sampled tokens with their arguments in the order that llama-server allows, and their loss mask."""
-    tokens = row.response_tokens or ()
-    loss_mask = _episode_mask(row) or [True] * len(tokens)
-    return with_sorted_turns(template, row.messages[:-1], row.extra.get("prompt_tail"), tokens, loss_mask)
-
-
-def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
-    """Write the calls of another model's sample so that this template can put them into its own form."""
-    if "sample_id" not in row.extra or _is_episode(row):
-        return row
-    if not (schemas := schemas_of(row.messages)) or _has_reusable_tokens(row, template):
-        return row
-    *prompt, answer = row.messages
-    called = Called.from_stored_sample(row.extra) if row.response_tokens else None  # an edited sample has no tokens
-    called = called or called_in_text(answer["content"], schemas)
-    return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
 
 
 def _encode_row(
@@ -164,7 +161,7 @@ def _encode_row(
     reuses_tokens = _has_reusable_tokens(row, template)
     if row.response_tokens is not None and not reuses_tokens:
         counts.remark(FOREIGN_TOKENS, source=row.source)
-    if not reuses_tokens and _is_cut_off_sample(row):
+    if not reuses_tokens and "sample_id" in row.extra and row.extra.get("finish_reason") == "length":
         counts.add(CUT_OFF, row.source)
         return None
     if not reuses_tokens and _loses_calls(row, template):
@@ -182,7 +179,7 @@ def _encode_row(
             tokens, loss_mask = _encode_messages(row, segments, template, counts, train_on)
     last_response = None
     if train_on != "responses":
-        response_mask, loss_mask = loss_mask, chosen_mask(loss_mask, train_on, row)
+        response_mask, loss_mask = loss_mask, _loss_mask_for(loss_mask, train_on, row)
         last_response = last_span(response_mask[:max_length])
         if not last_response and overlong == "truncate" and any(loss_mask[1:max_length]):
             counts.remark(ONLY_PROMPT, source=row.source)
@@ -232,11 +229,46 @@ def _encode_messages(
 def _encode_as_sampled(row: Row, template: ConversationTemplate, counts: Tally) -> tuple[list[int], list[bool]]:
     """Encode the prompt of a sample, and append its sampled tokens; return the token IDs and the loss mask."""
     counts.remark(*template.remarks(row.messages), source=row.source)
-    response, response_mask = _sorted_response(row, template)
+    response, response_mask = _with_sorted_arguments(row, template)
     tokens, loss_mask = template.encode(row.messages, response_tokens=response)
     if _episode_mask(row):
         loss_mask[-len(response_mask) :] = response_mask
     return tokens, loss_mask
+
+
+def _loss_mask_for(response_mask: list[bool], train_on: TrainOn, row: Row) -> list[bool]:
+    """Build the loss mask for a ``train_on`` other than "responses", from the mask of all responses.
+
+    "by_format" follows TRL: it trains on all of a ``messages`` row, and on the completion of any other row.
+    """
+    if train_on == "all" or (train_on == "by_format" and row.is_dialogue):
+        return [True] * len(response_mask)
+    span = last_span(response_mask)
+    if not span:
+        return response_mask
+    if train_on == "by_format":
+        for _ in range(_num_completion_turns(row) - 1):
+            span = last_span(response_mask[: span.start]) or span
+        span = range(span.start, len(response_mask))
+    return [position in span for position in range(len(response_mask))]
+
+
+def _num_completion_turns(row: Row) -> int:
+    completion = row.extra.get("completion")
+    if not isinstance(completion, list):
+        return 1
+    return sum(isinstance(turn, dict) and turn.get("role") == "assistant" for turn in completion)
+
+
+def last_span(loss_mask: Sequence[bool]) -> range:
+    """Return the positions of the last run of consecutive targets; an empty range if the mask has no target."""
+    span, start = range(0), 0
+    for is_target, group in groupby(loss_mask):
+        stop = start + len([*group])
+        if is_target:
+            span = range(start, stop)
+        start = stop
+    return span
 
 
 def _within_limit(row: TokenRow, max_length: int, overlong: Overlong, counts: Tally) -> TokenRow | None:
@@ -267,16 +299,32 @@ def is_rejected(row: Row, template: ConversationTemplate, counts: Tally) -> bool
     return False
 
 
-def _is_cut_off_sample(row: Row) -> bool:
-    """Whether the row is a stored sample whose response stopped at the length limit."""
-    return "sample_id" in row.extra and row.extra.get("finish_reason") == "length"
+def _with_sorted_arguments(row: Row, template: ConversationTemplate) -> tuple[list[int], list[bool]]:
+    """Return the sampled tokens and their loss mask, with the arguments of tool calls in llama-server's order."""
+    tokens = row.response_tokens or ()
+    loss_mask = _episode_mask(row) or [True] * len(tokens)
+    return with_sorted_turns(template, row.messages[:-1], row.extra.get("prompt_tail"), tokens, loss_mask)
+
+
+def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
+    """Rewrite the tool calls in another model's sample in the neutral form, which any chat template can render."""
+    if "sample_id" not in row.extra or _is_episode(row):
+        return row
+    if not (schemas := schemas_of(row.messages)) or _has_reusable_tokens(row, template):
+        return row
+    *prompt, answer = row.messages
+    called = Called.from_stored_sample(row.extra) if row.response_tokens else None  # an edited sample has no tokens
+    called = called or called_in_text(answer["content"], schemas)
+    return replace(row, messages=(*prompt, answer | {"content": called.text})) if called else row
 
 
 def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
     """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
     if _is_episode(row):
         return _has_reusable_episode_tokens(row, template)
-    return _has_reusable_tokens(row, template) and _sorted_response(row, template)[0] == [*(row.response_tokens or ())]
+    return _has_reusable_tokens(row, template) and _with_sorted_arguments(row, template)[0] == [
+        *(row.response_tokens or ())
+    ]
 
 
 def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
@@ -285,7 +333,7 @@ def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
         return False
     if _episode_mask(row):  # see _has_reusable_episode_tokens
         return True
-    if not _starts_as_sampled(row, template):
+    if not _opens_thoughts_as_sampled(row, template):
         return False
     response = row.messages[-1]["content"].strip()
     full_text = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
@@ -294,15 +342,17 @@ def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
     return full_text.strip().startswith(response) or answer.strip().startswith(response)
 
 
-def _starts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+def _opens_thoughts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
     """Whether this template and the sampling model's agree on whether the prompt opens thoughts (``<think>``).
 
-    Two models may share a tokenizer and still differ in this.
+    Two models may share a tokenizer and still differ in this. A sample's ``prompt_tail`` is the end of its rendered
+    prompt, after the last message.
     """
     before, tail = row.messages[:-1], row.extra.get("prompt_tail")
     if not before or before[-1].get(PREFILL):
         return True
-    opened = opened_by(template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}]).rpartition(PROBE)[2])
+    rendered = template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}])
+    opened = opened_by(rendered.rpartition(PROBE)[2])
     if isinstance(tail, str) and tail:
         return opened_by(tail) == opened
     if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
@@ -324,7 +374,7 @@ def _episode_mask(row: Row) -> Sequence[int] | None:
 
 
 def _has_reusable_episode_tokens(row: Row, template: ConversationTemplate) -> bool:
-    """Whether the tokens of an episode are those of this tokenizer and template."""
+    """Whether an episode was sampled with this tokenizer and chat template."""
     tokens = row.response_tokens
     mask = row.extra["response_mask"] or ()
     if not tokens or len(mask) != len(tokens) or max(tokens) >= len(template.tokenizer):
@@ -335,7 +385,7 @@ def _has_reusable_episode_tokens(row: Row, template: ConversationTemplate) -> bo
             return False
     if UNREADABLE in template.tokenizer.decode([*compress(tokens, mask)]):
         return False  # these tokens spell the record of a malformed call, which no model wrote
-    start_of_answer = row.messages[-1]["content"][:8]
+    start_of_answer = row.messages[-1]["content"][:8]  # enough to notice that another tokenizer wrote the IDs
     return start_of_answer in template.tokenizer.decode([*tokens])
 
 
@@ -359,11 +409,6 @@ def _with_episode_as_messages(row: Row) -> Row | None:
     return replace(row, messages=messages, response_tokens=None, no_loss=frozenset(range(len(prompt))))
 
 
-THINKING_OFF = "no thoughts: trained with thinking turned off"
-_EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{END_THINK}\s*")
-STRIPPED = "earlier answer not trained on: it has no thoughts, but a later answer has"
-
-
 def sides_of(pair: Row) -> list[Row]:
     """Turn a pair into two conversations, with a loss only on the answers after the shared prompt."""
     in_prompt = frozenset(i for i, message in enumerate(pair.messages) if message["role"] == "assistant")
@@ -383,16 +428,16 @@ def thinking_settings_for(rows: Iterable[Row], template: ConversationTemplate) -
         return None
     conversations = (side for row in rows for side in (sides_of(row) if row.kind == "preference" else [row]))
     undecided = [row for row in conversations if row.kind == "conversation" and not switch.is_set_by(row.messages)]
-    thinks = any(_thinking_answers(row, template) or _has_sampled_tags(row) for row in undecided)
+    thinks = any(_thinking_answers(row, template) or _was_sampled_thinking(row) for row in undecided)
     if not undecided or thinks == switch.is_on_by_default:
         return None
     return json.dumps({switch.name: switch.on if thinks else switch.off})
 
 
 def with_thinking_mode(rows: Sequence[Row], template: ConversationTemplate, counts: Tally) -> list[Row]:
-    """Turn thinking off if no answer has thoughts. ``rows`` is one conversation, or the two sides of a pair."""
+    """Turn the template's thinking off if no answer has thoughts. ``rows`` is one conversation, or a pair's sides."""
     switch, messages = template.thinking_switch, rows[0].messages
-    if not switch or any(map(_is_prescribed, rows)):
+    if not switch or any(map(_needs_unchanged_prompt, rows)):
         return [*rows]
     if switch.is_on(messages):
         if switch.is_set_by(messages) or any(_thinking_answers(row, template) for row in rows):
@@ -403,24 +448,24 @@ def with_thinking_mode(rows: Sequence[Row], template: ConversationTemplate, coun
 
 
 def _without_empty_thoughts(message: Message) -> Message:
-    """Remove the empty thoughts with which data marks an answer as direct. The template has its own mark."""
+    """Remove an empty ``<think></think>`` from an answer, because the template marks a direct answer itself."""
     if message["role"] != "assistant":
         return message
     return message | {"content": _EMPTY_THOUGHTS.sub("", message["content"])}
 
 
 def has_unfinished_thoughts(row: Row) -> bool:
-    """Whether a trained answer opens thoughts and never closes them. Sampled tokens have rules of their own."""
+    """Whether a trained answer opens thoughts and never closes them. Always False for a sample."""
     if row.response_tokens is not None or "sample_id" in row.extra:
         return False
     answers = (row.messages[i]["content"] for i in row.trained_answers)
     return any(answer.lstrip().startswith(THINK) and END_THINK not in answer for answer in answers)
 
 
-def without_stripped_answers(row: Row, template: ConversationTemplate, counts: Tally) -> Row:
+def _without_stripped_answers(row: Row, template: ConversationTemplate, counts: Tally) -> Row:
     """Exclude answers without thoughts that precede one with thoughts: data sets often keep only the last thoughts."""
     switch = template.thinking_switch
-    if not _is_plain_dialogue(row) or (switch and not switch.is_on(row.messages)):
+    if not _has_several_text_answers(row) or (switch and not switch.is_on(row.messages)):
         return row
     thinking = _thinking_answers(row, template)
     stripped = {i for i in row.trained_answers if i < max(thinking, default=0) and i not in thinking}
@@ -429,37 +474,41 @@ def without_stripped_answers(row: Row, template: ConversationTemplate, counts: T
     return replace(row, no_loss=row.no_loss | stripped)
 
 
-def split_by_prompt(row: Row, template: ConversationTemplate) -> list[Row]:
-    """Split a dialogue so that every answer is trained once, after its own prompt. The whole dialogue comes last."""
-    if not _is_plain_dialogue(row):
+def _split_by_prompt(row: Row, template: ConversationTemplate) -> list[Row]:
+    """Split a dialogue so that every answer is trained once, after the prompt that it answered.
+
+    The last row is the whole dialogue, with a loss on all answers that it renders correctly. Each other answer gets a
+    row that ends with that answer.
+    """
+    if not _has_several_text_answers(row):
         return [row]
     whole, switch = row, template.thinking_switch
-    thinking = _thinking_answers(row, template) if switch and switch.is_on(row.messages) else []
-    if thinking and row.trained_answers[-1] not in thinking:  # the last answers need thinking turned off
-        whole = replace(row, no_loss=row.no_loss | {*thinking})
-    trained = {*whole.trained_answers}
+    with_thoughts = _thinking_answers(row, template) if switch and switch.is_on(row.messages) else []
+    if with_thoughts and row.trained_answers[-1] not in with_thoughts:  # the last answers need thinking turned off
+        whole = replace(row, no_loss=row.no_loss | {*with_thoughts})
+    trained_in_whole = {*whole.trained_answers}
     if template.rewrites_answers:
-        (in_mode,) = with_thinking_mode([whole], template, Tally())
+        (rendered_row,) = with_thinking_mode([whole], template, Tally())
         with row.named():
-            segments = template.segments(in_mode.messages, no_loss=whole.no_loss)
-        trained &= {segment.message_index for segment in segments if segment.is_response}
-    others = [i for i in row.trained_answers if i not in trained]
-    own_rows = [replace(row, messages=row.messages[: i + 1], no_loss=frozenset(range(i))) for i in others]
-    return [*own_rows, replace(row, no_loss=row.no_loss | {*others})]
+            segments = template.segments(rendered_row.messages, no_loss=whole.no_loss)
+        trained_in_whole &= {segment.message_index for segment in segments if segment.is_response}
+    separate = [i for i in row.trained_answers if i not in trained_in_whole]
+    shorter_rows = [replace(row, messages=row.messages[: i + 1], no_loss=frozenset(range(i))) for i in separate]
+    return [*shorter_rows, replace(row, no_loss=row.no_loss | {*separate})]
 
 
-def _is_plain_dialogue(row: Row) -> bool:
+def _has_several_text_answers(row: Row) -> bool:
     """Whether a row has several trained answers as text. A conversation with tools is always trained as one episode."""
     return len(row.trained_answers) > 1 and row.response_tokens is None and not uses_tools(row.messages)
 
 
-def _is_prescribed(row: Row) -> bool:
-    """Whether a row only fits the prompt as it is: it was sampled that way, or continues the start of an answer."""
+def _needs_unchanged_prompt(row: Row) -> bool:
+    """Whether a row's thinking mode must stay: the row was sampled in that mode, or continues a prefilled answer."""
     is_sampled_episode = row.response_tokens is not None and bool(row.extra.get("episode"))
-    return is_sampled_episode or _has_sampled_tags(row) or any(message.get(PREFILL) for message in row.messages)
+    return is_sampled_episode or _was_sampled_thinking(row) or any(message.get(PREFILL) for message in row.messages)
 
 
-def _has_sampled_tags(row: Row) -> bool:
+def _was_sampled_thinking(row: Row) -> bool:
     """Whether a row's token IDs were sampled with thinking on, even if its thoughts are empty or cut off."""
     if row.response_tokens is None:
         return False
@@ -472,48 +521,12 @@ def _thinking_answers(row: Row, template: ConversationTemplate) -> list[int]:
 
 
 def _has_thoughts(content: str, template: ConversationTemplate) -> bool:
-    """Whether an answer has thoughts in ``<think>`` tags or in the model's own markup. Other markup is only text."""
+    """Whether an answer has thoughts in ``<think>`` tags or in this model's markup. Other markup is only text."""
     split = split_thoughts(content) if may_have_markup(content) else None
     if split is None or not split.thoughts.strip():
         return False
-    layout = template.layout.markup.thoughts
-    if split.tags[0]:
-        return split.tags[0] == THINK or (layout is not None and split.tags[0] == layout.opening)
-    return bool(unopened_thoughts(content, is_opened=bool(opened_by(template.render_prompt(QUESTION)))))
-
-
-WITH_MARKUP = ("all", "by_format")
-"""Choices that also train on what the chat template writes after the last end token, as TRL does."""
-ONLY_PROMPT = "only the prompt is trained on: no response within the length limit"
-
-
-def last_span(loss_mask: Sequence[bool]) -> range:
-    """Return the positions of the last run of consecutive targets; an empty range if the mask has no target."""
-    span, start = range(0), 0
-    for is_target, group in groupby(loss_mask):
-        stop = start + len([*group])
-        if is_target:
-            span = range(start, stop)
-        start = stop
-    return span
-
-
-def chosen_mask(responses: list[bool], train_on: TrainOn, row: Row) -> list[bool]:
-    """Turn the mask of a conversation's responses into its loss mask."""
-    if train_on == "all" or (train_on == "by_format" and row.is_dialogue):
-        return [True] * len(responses)
-    span = last_span(responses)
-    if train_on == "responses" or not span:
-        return responses
-    if train_on == "by_format":
-        for _ in range(_num_completion_turns(row) - 1):
-            span = last_span(responses[: span.start]) or span
-        span = range(span.start, len(responses))
-    return [position in span for position in range(len(responses))]
-
-
-def _num_completion_turns(row: Row) -> int:
-    completion = row.extra.get("completion")
-    if not isinstance(completion, list):
-        return 1
-    return sum(isinstance(turn, dict) and turn.get("role") == "assistant" for turn in completion)
+    opening_tag, layout = split.tags[0], template.layout.markup.thoughts
+    if opening_tag:
+        return opening_tag == THINK or (layout is not None and opening_tag == layout.opening)
+    prompt_opens_thoughts = bool(opened_by(template.render_prompt(QUESTION)))
+    return bool(unopened_thoughts(content, is_opened=prompt_opens_thoughts))

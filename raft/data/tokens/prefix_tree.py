@@ -1,16 +1,18 @@
-"""Prefix sharing: pack sequences into one row as a tree, and form batches whose shared prefixes count once.
+"""Prefix sharing: arrange token sequences as a tree, so that a forward pass encodes each shared prefix only once.
 
 Rows of a batch often start alike: with the system message, and with the prompt if they answer the same one. So
 ``1 2 3 4``, ``1 2 3 7 8`` and ``1 2 3 7 9`` become the segments ``1 2 3``, ``4``, ``7``, ``8`` and ``9``.
 """
 
-from collections.abc import Hashable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Any
 
 MIN_SHARED = 4
 """Minimum tokens of a shared prefix. Shorter ones are repeated, since each segment adds an attention call per layer."""
+MAX_COST_FRACTION = 0.9  # share prefixes only if that needs at most this fraction of the unshared positions
 
 
 @dataclass(frozen=True)
@@ -49,28 +51,30 @@ def prefix_tree(rows: Sequence[Sequence[int]], shareable: Sequence[int]) -> list
         shareable: the number of leading tokens of each row that may be shared; must be less than the row's length.
 
     Returns:
-        The pieces, depth first. Each row ends with a piece of its own; these are in the order of the rows.
+        The pieces, depth first. Each row ends with an unshared piece, and these leaves are in the order of the rows.
     """
     pieces: list[Piece] = []
 
-    def add(part: Sequence[int], start: int, parent: int | None) -> None:
-        if len(part) == 1:
-            pieces.append(Piece(part[0], start, len(rows[part[0]]), parent))
+    def add_subtree(indices: Sequence[int], start: int, parent: int | None) -> None:
+        """Add the tokens of the rows ``indices``, from position ``start`` on."""
+        first = indices[0]
+        if len(indices) == 1:
+            pieces.append(Piece(first, start, len(rows[first]), parent))
             return
-        common = common_prefix_length([rows[i][: shareable[i]] for i in part])
-        if common - start >= MIN_SHARED:
-            pieces.append(Piece(part[0], start, common, parent))
-            start, parent = common, len(pieces) - 1
-        for branch in _branches(part, common):
-            add(branch, start, parent)
+        prefix_end = common_prefix_length([rows[i][: shareable[i]] for i in indices])
+        if prefix_end - start >= MIN_SHARED:
+            pieces.append(Piece(first, start, prefix_end, parent))
+            start, parent = prefix_end, len(pieces) - 1
 
-    def _branches(part: Sequence[int], common: int) -> Iterator[list[int]]:
-        """Group the adjacent rows that also share the token at position ``common``."""
-        for _, branch in groupby(part, key=lambda i: rows[i][common] if common < shareable[i] else -1 - i):
-            yield [*branch]
+        def next_token(i: int) -> int:
+            # A row that cannot share this token gets a unique negative key, and so its own branch.
+            return rows[i][prefix_end] if prefix_end < shareable[i] else -1 - i
+
+        for _, branch in groupby(indices, key=next_token):
+            add_subtree([*branch], start, parent)
 
     if rows:
-        add(range(len(rows)), 0, None)
+        add_subtree(range(len(rows)), 0, None)
     return pieces
 
 
@@ -84,52 +88,45 @@ def paths_of(tree: Sequence[Segment]) -> list[list[int]]:
     return paths
 
 
-MAX_COST_FRACTION = 0.9  # share prefixes only if that needs at most this fraction of the unshared positions
-
-
 def plan_batches(
     rows: Sequence[Sequence[int]], groups: Sequence[Hashable], *, batch_size: int, sharing: bool = True
 ) -> list[list[int]]:
-    """Divide rows into batches with little padding; keep each group together if sharing its prefix saves enough work.
+    """Divide row indices into padded batches: by length, or by group if sharing a group's prefix saves enough work.
 
     Args:
         groups: one label per row. Rows of a group should share a prefix, as responses to the same prompt do.
         sharing: whether prefixes may be shared.
     """
-    by_length = _by_length(rows, batch_size)
+    longest_first = sorted(range(len(rows)), key=lambda i: (-len(rows[i]), i))
+    by_length = [[*batch] for batch in batched(longest_first, batch_size, strict=False)]
     if not sharing or len(set(groups)) == len(rows):
         return by_length
-    members: dict[Hashable, list[int]] = {}
-    for row, group in enumerate(groups):
-        members.setdefault(group, []).append(row)
-    num_shared = [0] * len(rows)
-    for group_rows in members.values():
-        length = common_prefix_length([rows[row][:-1] for row in group_rows])  # each row keeps a token of its own
-        for row in group_rows:
-            num_shared[row] = length
-    if min(num_shared) == 0:
+
+    members: dict[Hashable, list[int]] = defaultdict(list)
+    for i, group in enumerate(groups):
+        members[group].append(i)
+    # The last token of a row is never shared.
+    prefix_length = {group: common_prefix_length([rows[i][:-1] for i in members[group]]) for group in members}
+    if 0 in prefix_length.values():
         return by_length
-    num_unshared = [len(row) - length for row, length in zip(rows, num_shared, strict=True)]
-    order = sorted(members.values(), key=lambda group: (-num_shared[group[0]], group[0]))
-    ordered = [row for group in order for row in sorted(group, key=lambda row: (-num_unshared[row], row))]
-    shared_batches = [ordered[at : at + batch_size] for at in range(0, len(ordered), batch_size)]
-    num_positions = sum(
-        len({groups[row] for row in batch}) * max(num_shared[row] for row in batch)
-        + len(batch) * max(num_unshared[row] for row in batch)
-        for batch in shared_batches
-    )
-    saves_enough = num_positions <= MAX_COST_FRACTION * sum(
-        len(batch) * max(len(rows[row]) for row in batch) for batch in by_length
-    )
-    return shared_batches if saves_enough else by_length
+    order = [
+        i
+        for group in sorted(members, key=lambda group: -prefix_length[group])
+        for i in sorted(members[group], key=lambda i: -len(rows[i]))
+    ]
+    by_group = [[*batch] for batch in batched(order, batch_size, strict=False)]
+
+    def num_positions_with_sharing(batch: list[int]) -> int:
+        prefixes = [prefix_length[group] for group in {groups[i] for i in batch}]
+        suffixes = [len(rows[i]) - prefix_length[groups[i]] for i in batch]
+        return len(prefixes) * max(prefixes) + len(suffixes) * max(suffixes)
+
+    shared_cost = sum(map(num_positions_with_sharing, by_group))
+    unshared_cost = sum(len(batch) * max(len(rows[i]) for i in batch) for batch in by_length)
+    return by_group if shared_cost <= MAX_COST_FRACTION * unshared_cost else by_length
 
 
 def common_prefix_length(sequences: Sequence[Any]) -> int:
-    """Length of the common prefix of texts or lists."""
+    """Return the length of the common prefix of texts or lists."""
     first, last = min(sequences), max(sequences)  # the lexicographic extremes share the shortest prefix
     return next((i for i, (a, b) in enumerate(zip(first, last, strict=False)) if a != b), len(first))
-
-
-def _by_length(rows: Sequence[Sequence[int]], batch_size: int) -> list[list[int]]:
-    order = sorted(range(len(rows)), key=lambda i: (-len(rows[i]), i))
-    return [order[at : at + batch_size] for at in range(0, len(order), batch_size)]

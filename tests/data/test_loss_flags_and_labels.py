@@ -207,9 +207,7 @@ def test_reward_functions_receive_reference_answers_unchanged(
     assert (row.messages, row.extra) == (({"role": "user", "content": "What is it?"},), {reply: value})
     is_ranking = reply == "output" and value == ["Paris", "paris"]  # LLaMA-Factory's pairs
     if type(value) not in (str, int, float, bool) and not is_ranking:
-        with pytest.raises(
-            UserError, match=f'rows.jsonl:1: field "{reply}": found .*, expected a string, a message or'
-        ):
+        with pytest.raises(UserError, match=f'rows.jsonl:1: field "{reply}": found (list|dict)'):
             load(tmp_path, raw, kinds=CONVERSATION)
 
 
