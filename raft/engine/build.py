@@ -32,6 +32,7 @@ from raft.models.sharding import layer_by_layer, sharded_loading
 from raft.runs import resume_policy
 
 TokenChooser = Callable[[Any], Sequence[int]]
+"""A function that takes the base model, and returns the IDs of the tokens whose embeddings LoRA also trains."""
 
 
 @contextmanager
@@ -70,7 +71,7 @@ def build_policy(
         seed: for the initial adapters.
         total_steps: optimizer steps of the entire run, or a function that computes them from the loaded model.
         num_micro_batches: see :class:`Engine`.
-        tokens: see :func:`load_trainable`.
+        tokens: see ``TokenChooser``.
     """
     bf16 = model.dtype == "bf16"
     with loading_for(training, model):
@@ -91,11 +92,7 @@ def build_policy(
 
 
 def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: TokenChooser = lambda model: ()) -> Any:
-    """Load a language model for training, with LoRA adapters if requested.
-
-    Args:
-        tokens: takes the base model, and returns the IDs of the tokens whose embeddings LoRA also trains.
-    """
+    """Load a language model for training, with LoRA adapters if requested. See :func:`build_policy`."""
     # The engine would round to the same weights; loading in bf16 avoids an fp32 copy.
     with linear_layers_in(stored_16bit_dtype(model, lora)):
         module: Any = load_causal_lm(model, dtype=torch.bfloat16 if model.dtype == "bf16" else torch.float32)
@@ -140,8 +137,12 @@ def supports_prefix_sharing(engine: Engine) -> bool:
     if (is_classifier and not has_score_head(model)) or not may_pack(model.config):
         return False
     with engine.generating(by_layer=True):
-        passes = can_pack(model)
-    return not distributed.all_reduce_max(int(not passes))
+        is_supported = can_pack(model)
+    return _holds_on_all_ranks(is_supported)
+
+
+def _holds_on_all_ranks(condition: bool) -> bool:
+    return not distributed.all_reduce_max(0 if condition else 1)
 
 
 def text_batching(engines: Sequence[Engine], tokenizer: Any) -> Batching:
@@ -173,6 +174,12 @@ def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
     return padded(tokenizer.pad_token_id if has_embedding else 0)  # masked, so any valid ID works
 
 
+def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
+    """Batch preference pairs as prefix trees if the model supports them, else padded. Call on all ranks together."""
+    batching = PACKED if share_prompts and supports_prefix_sharing(engine) else padded(0)
+    return batching_for_pairs(split_at_rope_switch(batching, engine.module))
+
+
 def isolates_documents(module: Any, training: TrainingConfig) -> bool:
     """Test whether training will avoid cross-document attention in packed rows; on all ranks together.
 
@@ -182,10 +189,10 @@ def isolates_documents(module: Any, training: TrainingConfig) -> bool:
     was_training = module.training
     module.eval().to(distributed.device())
     with layer_by_layer(module):
-        can_pack = distributed.device().type == "cpu" and supports_packed_attention(module)
-        isolates = can_pack or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
+        takes_trees = distributed.device().type == "cpu" and supports_packed_attention(module)
+        isolates = takes_trees or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
     module.train(was_training)
-    return not distributed.all_reduce_max(int(not isolates))
+    return _holds_on_all_ranks(isolates)
 
 
 def initial_weights(config: Any, engine: Engine) -> dict[str, str]:
@@ -203,12 +210,5 @@ def digest_of_model(path: str, engine: Engine) -> str:
 
 
 def num_embeddings(module: Any) -> int:
-    """Number of token embeddings of a language model, also if ZeRO-3 has partitioned them."""
+    """Count the token embeddings of a language model, also if ZeRO-3 has partitioned them."""
     return full_shape(module.get_input_embeddings().weight)[0]
-
-
-def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
-    """Batch preference pairs as prefix trees if the model supports them, else padded. Call on all ranks together."""
-    if not (share_prompts and supports_prefix_sharing(engine)):
-        return batching_for_pairs(split_at_rope_switch(padded(0), engine.module))
-    return batching_for_pairs(split_at_rope_switch(PACKED, engine.module))

@@ -1,8 +1,11 @@
 """Save and restore a run's checkpoints atomically.
 
+A checkpoint has ``state.json`` with the stage's own state, and a folder for each engine with its weights, optimizer,
+schedule and random states. Its name is ``000003`` after iteration or step 3, or ``000003-000050`` at optimizer step 50
+inside iteration 4.
+
 A checkpoint is written to a temporary directory, gets a manifest with checksums, and is then renamed. Only then are old
-checkpoints deleted. Its name is ``000003`` after iteration or step 3, or ``000003-000050`` at optimizer step 50 inside
-iteration 4.
+checkpoints deleted. The run's write queue, its *backlog*, may do the writing in a background thread.
 """
 
 import os
@@ -11,7 +14,6 @@ import shutil
 import sys
 from collections.abc import Hashable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from contextvars import ContextVar
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -46,6 +48,9 @@ from raft.runs.run_directory import RunDirectory
 STATE = "state.json"
 
 
+SNAPSHOT = "snapshot.safetensors"
+
+
 def save_checkpoint(
     engines: Mapping[str, Engine],
     run: RunDirectory,
@@ -71,37 +76,38 @@ def save_checkpoint(
     final = checkpoints / (f"{number:06d}-{num_steps:06d}" if within else f"{number:06d}")
     temporary = final.with_name(f"{final.name}.part")
     files, state = StateFiles(defers=run.backlog.defers), deepcopy(state)
+    # A background thread needs its own channel between the ranks.
     gather: Any = distributed.make_background_gather() if files.defers else distributed.all_gather
 
     def finish_writing() -> None:
         with _deleted_after_error(temporary):
             with failing_together(gather), disk_full_as_oserror(checkpoints):
                 rank_entries = files.finish(temporary)
-            entries = {name: entry for part in gather(rank_entries) for name, entry in part.items()}
+            all_entries = {name: entry for part in gather(rank_entries) for name, entry in part.items()}
             with failing_together(gather):
                 if run.writes and distributed.is_main():
-                    move_into_place(entries)
+                    move_into_place(all_entries)
 
-    def move_into_place(entries: Mapping[str, Any]) -> None:
+    def move_into_place(all_entries: Mapping[str, Any]) -> None:
         position = {"number": number, "num_steps": num_steps, "log_length": run.log_length()}
         write_json(temporary / STATE, position | state)
-        manifest.write_manifest(temporary, needs, entries)
+        manifest.write_manifest(temporary, needs, all_entries)
         shutil.rmtree(final, ignore_errors=True)
         os.replace(temporary, final)
         sync_directory(checkpoints)
         _remove_old(checkpoints, final, keep)
 
-    run.backlog.wait(until_mark=True)
+    run.backlog.wait(until_mark=True)  # for the previous checkpoint or export, so that only one copy is in memory
     with _deleted_after_error(temporary):
         with failing_together():
-            for leftover in entries(checkpoints, "*.part") if distributed.is_main() else ():
-                shutil.rmtree(leftover)
+            if distributed.is_main():
+                for leftover in entries(checkpoints, "*.part"):
+                    shutil.rmtree(leftover)
         with failing_together():
             for name in engines:
                 (temporary / name).mkdir(parents=True, exist_ok=True)
-        with files.collecting():
-            for name, engine in engines.items():
-                save_engine(engine, temporary / name)
+        for name, engine in engines.items():
+            save_engine(engine, temporary / name, files)
     run.backlog.add(finish_writing)
     run.backlog.mark()
     distributed.barrier()
@@ -122,11 +128,15 @@ def _deleted_after_error(temporary: Path) -> Iterator[None]:
 def _remove_old(checkpoints: Path, newest: Path, keep: int) -> None:
     """Keep the latest ``keep`` checkpoints between iterations, and ``newest``. Delete the rest, even partial ones."""
     paths = _all_checkpoints(checkpoints)
-    inside = [path for path in paths if "-" in path.name]  # checkpoints inside an iteration
+    inside = [path for path in paths if _is_inside_iteration(path)]
     between = [path for path in paths if path not in inside]
     for old in [*between[:-keep], *inside]:
         if old != newest:
             shutil.rmtree(old)
+
+
+def _is_inside_iteration(checkpoint: Path) -> bool:
+    return "-" in checkpoint.name
 
 
 def _all_checkpoints(checkpoints: Path) -> list[Path]:
@@ -168,9 +178,10 @@ def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
             f"--{changed[0]}: cannot change now: {run.path} is complete, without a checkpoint to continue from. To "
             f"train its model further, pass --model_name_or_path {run.path} with a new --output_dir, without --resume."
         )
-    if not changed:
+    if not (changed and paths and all(map(_is_inside_iteration, paths))):
         return
-    if paths and all("-" in path.name for path in paths) and (number := int(paths[-1].name.partition("-")[0])):
+    number = int(paths[-1].name.partition("-")[0])
+    if number > 0:  # the first iteration can start again without a checkpoint
         raise UserError(
             f"--{changed[0]}: cannot change now: the only checkpoint ({paths[-1]}) is inside iteration {number + 1}. "
             "Resume with the old value and --save_every_n_iterations 1 until that iteration is done."
@@ -180,7 +191,7 @@ def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
 def remove_unfinished(run: RunDirectory) -> None:
     """Delete checkpoints inside an iteration, on rank 0. They need the journal, a cache that a run's end deletes."""
     for path in _all_checkpoints(run.path / "checkpoints"):
-        if "-" in path.name:
+        if _is_inside_iteration(path):
             shutil.rmtree(path)
 
 
@@ -221,9 +232,6 @@ def load_latest(engines: Mapping[str, Engine], run: RunDirectory, *, keep: int =
     return state
 
 
-SNAPSHOT = "snapshot.safetensors"
-
-
 class StateFiles:
     """The files that one rank writes for a checkpoint, with the sizes and checksums for its manifest.
 
@@ -236,15 +244,6 @@ class StateFiles:
         self.defers = defers
         self._waiting: list[tuple[Any, Path]] = []
         self._entries: dict[Path, dict[str, Any]] = {}
-
-    @contextmanager
-    def collecting(self) -> Iterator[None]:
-        """Receive all states that are passed to :func:`write_state` inside the ``with`` block."""
-        token = _collector.set(self)
-        try:
-            yield
-        finally:
-            _collector.reset(token)
 
     def add(self, state: Any, path: Path) -> None:
         """Write a state to ``path``, now or in :meth:`finish`. The caller may change the state afterwards."""
@@ -266,15 +265,6 @@ class StateFiles:
             hashed: Any = HashedFile(file)
             torch.save(state, hashed)
             self._entries[path] = hashed.entry()
-
-
-_collector: ContextVar[StateFiles | None] = ContextVar("collector", default=None)
-
-
-def write_state(state: Any, path: Path) -> None:
-    """Save a state like ``torch.save``. Inside :meth:`StateFiles.collecting`, the file belongs to that checkpoint."""
-    files = _collector.get() or StateFiles()
-    files.add(state, path)
 
 
 def host_copy(state: Any) -> Any:
@@ -312,34 +302,34 @@ def _tensors(value: Any) -> Iterator[torch.Tensor]:
             yield from _tensors(part)
 
 
-def save_engine(engine: Engine, directory: Path) -> None:
-    """Write an engine's weights, optimizer, schedule, snapshot and random states to ``directory``."""
+def save_engine(engine: Engine, directory: Path, files: StateFiles | None = None) -> None:
+    """Write an engine's weights, optimizer, schedule, snapshot and random states to ``directory``.
+
+    Args:
+        files: collects the files for a checkpoint's manifest, and may write them later. By default, write them now.
+    """
+    files = files or StateFiles()
     counters = {"skipped_in_a_row": engine.skipped_in_a_row}
     errors: list[Exception] = []
 
     def write(state: Any, path: Path) -> None:
         try:
             if not errors:
-                write_state(state, path)
-        except Exception as error:  # the other ranks wait for this one inside DeepSpeed
+                files.add(state, path)
+        except Exception as error:  # raise it later, because the other ranks wait for this one inside DeepSpeed
             errors.append(error)
 
-    with engine.context(), ignore_warnings(), saving_by(engine.deepspeed, write):
-        write_other_files = save_states(engine.deepspeed, directory, counters)
-    with engine.context(), failing_together(), disk_full_as_oserror(directory):
-        if errors:
-            raise errors.pop()
-        write_other_files()
-        _save_rng_and_snapshot(engine, directory)
-
-
-def _save_rng_and_snapshot(engine: Engine, directory: Path) -> None:
-    random_states: dict[str, torch.Tensor | None] = {"cpu": torch.get_rng_state(), "cuda": None}
-    if torch.cuda.is_available():
-        random_states["cuda"] = torch.cuda.get_rng_state()
-    write_state(random_states, directory / f"random-{distributed.rank()}.pt")
-    if engine.snapshot and distributed.is_main():
-        save_file(engine.snapshot, directory / SNAPSHOT)
+    with engine.context():
+        with ignore_warnings(), saving_by(engine.deepspeed, write):
+            write_other_files = save_states(engine.deepspeed, directory, counters)
+        with failing_together(), disk_full_as_oserror(directory):
+            if errors:
+                raise errors.pop()
+            write_other_files()
+            cuda_state = torch.cuda.get_rng_state() if torch.cuda.is_available() else None
+            files.add({"cpu": torch.get_rng_state(), "cuda": cuda_state}, directory / f"random-{distributed.rank()}.pt")
+            if engine.snapshot and distributed.is_main():
+                save_file(engine.snapshot, directory / SNAPSHOT)
 
 
 def load_engine(engine: Engine, directory: Path) -> None:

@@ -93,7 +93,7 @@ class Engine:
         batch_limits: the size of its micro-batches. The training loop lowers it after an OOM.
         recomputes: whether gradient checkpointing is on.
         skipped_in_a_row: the number of non-finite steps since the last step that was taken.
-        snapshot: tensors that an algorithm keeps in the checkpoints, such as those of ``raft.engine.engine``.
+        snapshot: tensors that an algorithm keeps in the checkpoints, such as those of :func:`take_snapshot`.
     """
 
     def __init__(
@@ -289,7 +289,7 @@ class Engine:
                 try:
                     fp32_sums.collect()
                     if is_last:
-                        fp32_sums.hand_back()
+                        fp32_sums.restore_gradients()
                     self.deepspeed.set_gradient_accumulation_boundary(ends_step and is_last)
                     result = loss_fn(self.deepspeed, batch.to(distributed.device()))
                     self.deepspeed.backward(result.loss * scale.to(result.loss.dtype))
@@ -475,7 +475,10 @@ class Engine:
 
 
 def take_snapshot(engine: Engine) -> None:
-    """Replace the engine's snapshot by its current weights; on all ranks together."""
+    """Copy the trained weights to ``engine.snapshot`` in host memory, on all ranks together.
+
+    The snapshot serves as a reference policy that is updated to the policy at intervals.
+    """
     engine.snapshot = {}
     for name, weight in engine.module.named_parameters():
         if weight.requires_grad:

@@ -31,8 +31,8 @@ from raft.engine.checkpoint import host_copy
 from raft.engine.engine import Engine
 from raft.engine.precision import at_risk_in_bf16
 from raft.functional.rounding import narrow
-from raft.models.adapter_settings import record_base, record_quantisation, write_base_record
-from raft.models.config_json import complete_config, record_positions
+from raft.models.adapter_settings import write_record
+from raft.models.config_json import complete_config, positions_of
 from raft.models.export_check import check_export, copy_unloaded_tensors
 from raft.models.model_files import GENERATION, shapes
 from raft.models.saved_task import ModelTask, shared_by
@@ -75,7 +75,11 @@ def export(
     """Save the engine's model atomically, on all ranks together, at any ZeRO stage.
 
     If ``Engine.as_exported`` rounds the weights, the subdirectory ``exact`` gets a second model with unrounded weights.
-    ``complete`` is called with each model's directory to add further files.
+
+    Args:
+        base_model: the name or path of an adapter's base model.
+        card: the text of README.md. By default, a language model gets a card with a usage example.
+        complete: is called with each model's directory to add further files.
     """
     export_module(engine.module, engine.as_exported(), tokenizer, directory, base_model, card, complete)
 
@@ -128,13 +132,15 @@ def export_later(
     """
     model = engine.module
     is_plain_model = engine.zero_stage < 3 and not hasattr(model, "peft_config")
-    state = host_copy(model.state_dict()) if backlog.defers and is_plain_model and distributed.is_main() else None
+    state = None
+    if backlog.defers and is_plain_model and distributed.is_main():
+        state = host_copy(model.state_dict())
     if distributed.broadcast(state is None):
         backlog.wait()
         export(engine, tokenizer, directory, base_model=base_model, complete=complete)
-    elif state is not None:
-        trained_ids = {*map(id, engine.trained if engine.training.export_rounding != "none" else ())}
-        roundable = [state[name] for name, weight in model.named_parameters() if id(weight) in trained_ids]
+    elif state is not None:  # on rank 0
+        trained = set() if engine.training.export_rounding == "none" else {*engine.trained}
+        roundable = [state[name] for name, weight in model.named_parameters() if weight in trained]
         backlog.add(_save_copy, model, deepcopy(tokenizer), directory, base_model, state, roundable, complete)
         backlog.mark()
 
@@ -162,7 +168,11 @@ def _save_copy(
 
 
 def export_again(source: Path, directory: Path, *, keeps_card: bool = False) -> None:
-    """Copy the export in ``source`` to ``directory``, on rank 0. Hard-link the weight files if possible."""
+    """Copy the export in ``source`` to ``directory``, on rank 0. Hard-link the weight files if possible.
+
+    Args:
+        keeps_card: copy the model card too. By default, the copy gets a new card, whose code names ``directory``.
+    """
 
     def link_or_copy(file: str, target: str) -> None:
         if file.endswith(".safetensors"):
@@ -223,35 +233,37 @@ def _write_card(card: str, model: Any, temporary: Path, directory: Path) -> None
 def _write(
     model: Any, tokenizer: Any, directory: Path, *, base_model: str, state: Mapping[str, torch.Tensor] | None
 ) -> None:
+    """Write and check all files of a model except its card. ``state`` replaces the weights of a full model."""
     set_generation_eos(model, tokenizer)
     if hasattr(model, "peft_config"):
-        adapter_name = model.active_adapter  # skip frozen adapters: see raft.models.shared_base
-        model.peft_config[adapter_name].base_model_name_or_path = base_model
-        (directory / "README.md").write_text("---\nlibrary_name: peft\n---\n")  # instead of peft's empty form
-        model.save_pretrained(directory, selected_adapters=[adapter_name], save_embedding_layers=False)
-        original = getattr(model, "raft_original_fingerprint", None)
-        write_base_record(directory, model.raft_base_fingerprint, model.raft_base_bits, original)
-        record_base(directory, base_model)
-        record_quantisation(model, directory)
-        record_positions(directory, model.config)
-        if settings := getattr(model, "generation_config", None):
-            decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
-            write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
+        _write_adapter(model, tokenizer, directory, base_model)
     else:
-        import_silently()
+        import_silently()  # save_pretrained imports DeepSpeed
         model.save_pretrained(directory, state_dict=state and dict(state))
     _check_weights_written(directory)
-    if (directory / "config.json").is_file():
+    is_full_model = (directory / "config.json").is_file()
+    if is_full_model:
         complete_config(model, directory)
         copy_unloaded_tensors(model, directory)
     export_tokenizer(tokenizer, directory)
-    if (directory / "config.json").is_file() and model.can_generate():
+    if is_full_model and model.can_generate():
         write_modelfile(model, tokenizer, directory)
     check_export(model, tokenizer, directory)
 
 
+def _write_adapter(model: Any, tokenizer: Any, directory: Path, base_model: str) -> None:
+    adapter_name = model.active_adapter  # skip frozen adapters: see raft.models.shared_base
+    model.peft_config[adapter_name].base_model_name_or_path = base_model
+    (directory / "README.md").write_text("---\nlibrary_name: peft\n---\n")  # instead of peft's empty form
+    model.save_pretrained(directory, selected_adapters=[adapter_name], save_embedding_layers=False)
+    write_record(model, directory, base_model, positions_of(model.config))
+    if settings := getattr(model, "generation_config", None):
+        decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
+        write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
+
+
 def _unwrap(module: nn.Module) -> Any:
-    """The transformers or PEFT model inside a ScoringModel, or the module itself."""
+    """Return the transformers or PEFT model inside a ScoringModel, or the module itself."""
     return getattr(module, "model", module) if hasattr(module, "classifier") else module
 
 
@@ -338,7 +350,7 @@ def _make_consistent(settings: Any) -> Iterator[str]:
 
 
 def _unused_settings(settings: Any) -> set[str]:
-    """Names of the generation settings that have no effect according to ``transformers``."""
+    """Name the generation settings that have no effect according to ``transformers``."""
     try:
         settings.validate(strict=True)
     except ValueError as error:  # one line for each: "- `top_p`: `do_sample` is not set to `True`. However, ..."

@@ -1,7 +1,8 @@
 """The training loop that all commands share: it divides rows into optimizer steps, and steps into micro-batches.
 
-Several engines can train together on the same batches, as the policy and the critic of PPO do. The sections after the
-loop handle non-finite steps, and add a second loss such as replay to a step.
+Several engines can train together on the same batches, as the policy and the critic of PPO do. A step can include a
+*second loss* on other rows, such as :class:`Replay`. A step with a NaN or infinite loss or gradient is *non-finite*:
+its rows are written to a file, and the run stops or skips the step.
 """
 
 import math
@@ -33,6 +34,10 @@ OOM_REMEDY = (
     "Continue with --resume and with --gradient_checkpointing, a smaller --micro_batch_tokens or another --deepspeed: "
     "see docs/memory.md."
 )
+
+
+MEASURE_EVERY = 10
+"""Steps between measurements of the replay gradient's norm. With ZeRO or several ranks, each takes an extra pass."""
 
 
 def rows_per_step(training: TrainingConfig) -> int:
@@ -206,10 +211,6 @@ def train_step_jointly(trained: Trained, micro_batches: Sequence[WeightedBatch],
     return metrics
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Steps with a NaN or infinite loss or gradient: write their rows to a file, then stop the run or skip the step.
-
-
 @dataclass(frozen=True)
 class StepRows:
     """Rows of a step (``indices`` among all ``rows``), with the loss that they were trained with."""
@@ -261,11 +262,11 @@ class NonfiniteHandler:
                 "(--max_nonfinite_steps)."
             )
         engine.skip_step()
-        kept = {"learning_rate": error.metrics["learning_rate"], "weight": 0.0}
-        return dict.fromkeys(error.metrics, math.nan) | kept
+        known_values = {"learning_rate": error.metrics["learning_rate"], "weight": 0.0}
+        return dict.fromkeys(error.metrics, math.nan) | known_values
 
     def _records(self, engine: Engine, part: StepRows) -> list[dict[str, Any]]:
-        """A record for every row, with its own loss and the rank that processed it."""
+        """Describe every row, with its own loss and the rank that processed it."""
         losses = _row_losses(engine, part)
         return [
             {"row": i, "rank": rank, "loss": _as_json(losses[i]), **self._describe(part.rows[i])}
@@ -302,18 +303,17 @@ def _as_json(value: float) -> float | str:
     return value if math.isfinite(value) else str(value)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The interface of a second loss: a loss on other rows that the loop adds to a step, such as ``Replay`` below.
-
-
-class Added(Protocol):
+class SecondLossResult(Protocol):
     """The result of a second loss, which is read only after the step."""
 
     def metrics(self, grad_norm: float) -> Sums: ...
 
 
 class SecondLoss(Protocol):
-    """A loss on other rows, added to a step. ``backward`` returns None if it adds nothing to that step."""
+    """A loss on other rows, added to a step. :class:`Replay` describes the members.
+
+    ``backward`` returns None if it adds nothing to a step.
+    """
 
     @property
     def rows(self) -> Sequence[TokenRow]: ...
@@ -326,27 +326,22 @@ class SecondLoss(Protocol):
 
     def choose(self, engine: Engine, *, num_rows: int) -> list[int]: ...
 
-    def backward(self, engine: Engine, *, num_rows: int) -> Added | None: ...
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Replay: mix supervised rows into every update of a policy, so that it does not forget its fine-tuning.
-#
-# RAFT's replay and PPO's PTX (InstructGPT, arXiv 2203.02155, eq. 2) are the same term of the loss:
-#
-#     loss of a step = mean policy loss + coefficient * mean negative log-likelihood per token of supervised rows
-#
-# A convex mix, as in ColossalAI, also multiplies the policy loss by 1 - coefficient.
-#
-# Each mean is over its own tokens or responses: the coefficient means the same for every algorithm and batch size.
-
-MEASURE_EVERY = 10
-"""Steps between measurements of the replay gradient's norm. With ZeRO or several ranks, each takes an extra pass."""
+    def backward(self, engine: Engine, *, num_rows: int) -> SecondLossResult | None: ...
 
 
 @dataclass(frozen=True)
 class Replay:
-    """Supervised rows, the weight of their loss, and how they are batched."""
+    """A second loss that mixes supervised rows into every step, so that a policy does not forget its fine-tuning.
+
+    RAFT's replay and PPO's PTX (InstructGPT, arXiv 2203.02155, eq. 2) are the same term of the loss:
+
+        loss of a step = mean policy loss + coefficient * mean negative log-likelihood per token of supervised rows
+
+    Each mean is over its own tokens or responses, so the coefficient means the same for every algorithm and batch size.
+
+    Attributes:
+        is_convex: also multiply the policy loss by 1 - coefficient, as ColossalAI does.
+    """
 
     rows: Sequence[TokenRow]
     coefficient: float
@@ -369,7 +364,8 @@ class Replay:
         """Add the gradient of ``num_rows`` rows to the engine's next step."""
         indices = self.choose(engine, num_rows=num_rows)
         batches = micro_batches(self.rows, indices, self.batching, **engine.batch_limits)
-        is_local, norm = engine.zero_stage == 0 and distributed.world_size() == 1, None
+        is_local = engine.zero_stage == 0 and distributed.world_size() == 1  # this process has the whole gradient
+        norm = None
         if not is_local and engine.num_steps % MEASURE_EVERY == 0:
             norm = self.coefficient * engine.gradient_norm(batches, next_token_loss)
         totals, weight = engine.backward(batches, next_token_loss, factor=self.coefficient)

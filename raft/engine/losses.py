@@ -1,6 +1,8 @@
-"""Compute token losses for the engine, collate its micro-batches, and evaluate a loss row by row.
+"""The loss functions that the engine trains with, for tokens and for preference pairs, and their micro-batches.
 
 A loss function here is a forward pass followed by a pure function from ``raft.functional``.
+
+Shapes: B rows in a batch, K positions at which a row has a target token, V vocabulary size.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -33,6 +35,20 @@ from raft.runs.journal import flatten_units, map_units
 _Head = Callable[[torch.Tensor], torch.Tensor]
 MAX_LOGITS = 1 << 26
 """The most logits to compute together. They take 256 MiB in fp32, and the backward pass needs several times as much."""
+
+
+PASS_COST = 64  # fixed cost of a forward and backward pass on a CPU, in positions
+_ROW_INDEX = "number"  # the key of the row indices in a batch
+_NONFINITE_LOSS = 1e6  # replaces a non-finite loss
+PAIRS_PER_BATCH = 8
+"""Pairs per forward pass of the reference policy. It is fixed, so that a resumed run can reuse its journal."""
+
+
+@dataclass(frozen=True)
+class ItemisedSums(LossSums):
+    """Loss sums with a breakdown: ``terms()`` returns named values per pair (N,) or per target token (B, K)."""
+
+    terms: Callable[[], dict[str, torch.Tensor]] = field(kw_only=True, compare=False)
 
 
 def next_token_loss(model: Any, batch: Batch) -> LossSums:
@@ -75,7 +91,10 @@ def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Bat
         return torch.cat([checkpoint(values, *chunk, use_reentrant=False) for chunk in chunks], 1)
 
     result = _in_place_of_head(model, batch, in_chunks)
-    return in_chunks(lambda logits: logits, target_logits(model, batch)[0]) if result is None else result
+    if result is not None:
+        return result
+    logits, _ = target_logits(model, batch)
+    return in_chunks(lambda chunk: chunk, logits)  # at least the reader's fp32 copies are made in chunks
 
 
 def _positions_per_chunk(model: Any) -> int:
@@ -124,55 +143,9 @@ def _loss_in_chunks(
         return sft_loss(logits, labels)
 
     chunks = (part.flatten(0, 1).split(positions_per_chunk) for part in (hidden_states, targets, *settings.values()))
+    # Each chunk has a list in which as_sampled stores its top-p and top-k limits, for the recomputation to reuse.
     losses = [checkpoint(partial(loss_of, []), *chunk, use_reentrant=False) for chunk in zip(*chunks, strict=True)]
     return torch.stack(losses).sum().view(1, 1, 1)
-
-
-PASS_COST = 64  # fixed cost of a forward and backward pass on a CPU, in positions
-
-
-def micro_batches(
-    rows: Sequence[Any],
-    step: Sequence[int],
-    batching: Batching,
-    *,
-    micro_batch_size: int,
-    max_tokens: int | None = None,
-) -> list[Any]:
-    """Collate this rank's micro-batches of one step; a rank without rows gets one of weight 0, to stay in sync.
-
-    On a CPU, where padding costs as much as text, short rows are not padded to the length of long ones.
-    """
-    shards = shard_rows(
-        rows,
-        step,
-        batching,
-        micro_batch_size=micro_batch_size,
-        rank=distributed.rank(),
-        world_size=distributed.world_size(),
-        pass_cost=PASS_COST if distributed.device().type == "cpu" else None,
-        max_tokens=max_tokens,
-    )
-    collate, filler = batching.collate, rows[step[0]]
-    return [collate([rows[i] for i in shard]) if shard else replace(collate([filler]), weight=0) for shard in shards]
-
-
-def evaluation_batches(
-    rows: Sequence[Any], batching: Batching, *, micro_batch_size: int, max_tokens: int | None = None
-) -> list[Any]:
-    """Collate this rank's micro-batches of a data set, grouping similar rows."""
-    return micro_batches(rows, range(len(rows)), batching, micro_batch_size=micro_batch_size, max_tokens=max_tokens)
-
-
-_ROW_INDEX = "number"  # the key of the row indices in a batch
-_NONFINITE_LOSS = 1e6  # replaces a non-finite loss
-
-
-@dataclass(frozen=True)
-class ItemisedSums(LossSums):
-    """Loss sums with a breakdown: ``terms()`` returns named values per pair (N,) or per target token (B, K)."""
-
-    terms: Callable[[], dict[str, torch.Tensor]] = field(kw_only=True, compare=False)
 
 
 def itemised_token_loss(model: Any, batch: Batch) -> ItemisedSums:
@@ -186,65 +159,69 @@ def itemised_token_loss(model: Any, batch: Batch) -> ItemisedSums:
     return ItemisedSums(losses.sum(), terms=lambda: {"loss": losses, "weight": is_target})
 
 
-def evaluate_by_row(
-    engine: Engine, rows: Sequence[Any], batching: Batching, loss_fn: LossFn
-) -> tuple[Sums, dict[str, list[float]]]:
-    """Return the metrics of ``Engine.evaluate``, and each term of the loss summed per row; on all ranks together."""
-    *starts, total = accumulate(map(_num_documents, rows), initial=0)
-    first_indices = dict(zip(map(id, rows), starts, strict=True))
-    columns: dict[str, torch.Tensor] = {}
-
-    def collate(some: Sequence[Any]) -> Any:
-        """Collate ``some`` of the rows, and record their indices in the batch."""
-        indices = [first_indices[id(row)] for row in some]
-        if isinstance(some[0], TokenRow):
-            return batching.collate([*map(_with_row_indices, some, indices, strict=True)])
-        batch = batching.collate(some)
-        return replace(batch, pair_values=batch.pair_values | {_ROW_INDEX: torch.tensor(indices)})
-
-    def recording(model: Any, batch: Batch) -> LossSums:
-        sums = loss_fn(model, batch)
-        assert isinstance(sums, ItemisedSums)
-        indices = batch.pair_values[_ROW_INDEX] if batch.pair_values else batch.at_targets(_ROW_INDEX)
-        for name, terms in sums.terms().items():
-            column = columns.setdefault(name, torch.zeros(total, dtype=torch.float64))
-            if batch.weight:  # a batch of weight 0 only keeps the ranks in sync
-                column.index_add_(0, indices.flatten().long().cpu(), terms.flatten().cpu().double())
-        return sums
-
-    batches = evaluation_batches(rows, replace(batching, collate=collate), **engine.batch_limits)
-    metrics = engine.evaluate(batches, recording)
-    return metrics, {name: _sum_over_ranks(name, column) for name, column in columns.items()}
-
-
-def _num_documents(row: Any) -> int:
-    return row.positions.count(0) if isinstance(row, TokenRow) and row.positions else 1
-
-
-def _with_row_indices(row: TokenRow, first: int) -> TokenRow:
-    """Label each token with the index of its document, counting from ``first``."""
-    starts = (int(position == 0) for position in row.positions or range(len(row.tokens)))
-    indices = [first + count - 1 for count in accumulate(starts)]
-    return replace(row, values={**row.values, _ROW_INDEX: indices})
-
-
-def _sum_over_ranks(name: str, column: torch.Tensor) -> list[float]:
-    column = distributed.reduce_sum(column.to(distributed.device()))
-    return column.where(column.isfinite(), _NONFINITE_LOSS if name == "loss" else 0.0).tolist()
-
-
 def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
     """Compute the log-probabilities of both responses of each pair. Add the reference policy's from the batch."""
-    logprobs = read_in_chunks(model, batch, lambda logits, part: PLAIN_SAMPLING.logprobs(logits, part)[..., None])[
-        ..., 0
-    ]
+
+    def reader(logits: torch.Tensor, part: Batch) -> torch.Tensor:
+        return PLAIN_SAMPLING.logprobs(logits, part)[..., None]
+
+    logprobs = read_in_chunks(model, batch, reader)[..., 0]
+    # The first half of the rows has the chosen responses, and the second half the rejected ones.
+    sums = batch.sum_by_row(logprobs).chunk(2)
+    lengths = batch.sum_by_row(torch.ones_like(logprobs)).chunk(2)
     reference = batch.pair_values.get("reference")
-    sums, lengths = (batch.sum_by_row(values).chunk(2) for values in (logprobs, torch.ones_like(logprobs)))
-    return PairLogprobs(*sums, *lengths, *(() if reference is None else reference.unbind(1)))
+    reference_sums = () if reference is None else reference.unbind(1)
+    return PairLogprobs(*sums, *lengths, *reference_sums)
 
 
-PAIRS_PER_BATCH = 8
-"""Pairs per forward pass of the reference policy. It is fixed, so that a resumed run can reuse its journal."""
+def preference_loss(config: PreferenceLossConfig) -> LossFn:
+    """Build the loss function for preference pairs. Its metrics include log-probabilities and implicit rewards."""
+
+    def sums_of(pairs: PairLogprobs) -> LossSums:
+        loss = LOSSES[config.loss_type](pairs, **config.options) + config.sft_coef * sft_term(pairs)
+        return LossSums(loss, preference_metrics(pairs, beta=config.options["beta"]))
+
+    def terms_of(pairs: PairLogprobs) -> dict[str, torch.Tensor]:
+        columns = (column for column in vars(pairs).values() if column is not None)
+        per_pair = [sums_of(PairLogprobs(*pair)) for pair in zip(*columns, strict=True)]
+        losses = torch.stack([result.loss for result in per_pair])
+        margins = torch.stack([result.sums["margin"] for result in per_pair])
+        return {"loss": losses, "weight": torch.ones_like(losses), "margin": margins}
+
+    def loss_fn(model: Any, batch: Batch) -> LossSums:
+        pairs = pair_logprobs(model, batch)
+        total = sums_of(pairs)
+        return ItemisedSums(total.loss, total.sums, terms=lambda: terms_of(pairs))
+
+    return loss_fn
+
+
+def uses_reference(config: PreferenceLossConfig) -> bool:
+    """Whether the loss needs log-probabilities of a reference policy."""
+    return config.loss_type not in REFERENCE_FREE and not config.reference_free
+
+
+def add_reference(
+    pairs: Sequence[PreferencePair],
+    config: PreferenceLossConfig,
+    reference: AbstractContextManager[Any],
+    batching: Batching,
+    *,
+    name: str,
+) -> list[PreferencePair]:
+    """Add the log-probabilities of the reference policy that the loss needs, if any; on all ranks together.
+
+    Args:
+        reference: a context manager that yields the reference policy. It is entered only if the loss needs it.
+        batching: the same as in training.
+        name: the task's name in the journal, unique in the run.
+    """
+    if uses_reference(config):
+        with reference as model:
+            return with_reference_logprobs(pairs, model, batching, name=name)
+    if config.loss_type in REFERENCE_FREE:
+        return [*pairs]
+    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
 
 
 @torch.no_grad()
@@ -283,53 +260,92 @@ def with_reference_logprobs(
     ]
 
 
-def preference_loss(config: PreferenceLossConfig) -> LossFn:
-    """Build the loss function for preference pairs. Its metrics include log-probabilities and implicit rewards."""
-
-    def sums_of(pairs: PairLogprobs) -> LossSums:
-        loss = LOSSES[config.loss_type](pairs, **config.options) + config.sft_coef * sft_term(pairs)
-        return LossSums(loss, preference_metrics(pairs, beta=config.options["beta"]))
-
-    def terms_of(pairs: PairLogprobs) -> dict[str, torch.Tensor]:
-        columns = (column for column in vars(pairs).values() if column is not None)
-        per_pair = [sums_of(PairLogprobs(*pair)) for pair in zip(*columns, strict=True)]
-        losses, margins = (
-            torch.stack([result.loss for result in per_pair]),
-            torch.stack([result.sums["margin"] for result in per_pair]),
-        )
-        return {"loss": losses, "weight": torch.ones_like(losses), "margin": margins}
-
-    def loss_fn(model: Any, batch: Batch) -> LossSums:
-        pairs = pair_logprobs(model, batch)
-        total = sums_of(pairs)
-        return ItemisedSums(total.loss, total.sums, terms=lambda: terms_of(pairs))
-
-    return loss_fn
-
-
-def uses_reference(config: PreferenceLossConfig) -> bool:
-    """Whether the loss needs log-probabilities of a reference policy."""
-    return config.loss_type not in REFERENCE_FREE and not config.reference_free
-
-
-def add_reference(
-    pairs: Sequence[PreferencePair],
-    config: PreferenceLossConfig,
-    reference: AbstractContextManager[Any],
+def micro_batches(
+    rows: Sequence[Any],
+    step: Sequence[int],
     batching: Batching,
     *,
-    name: str,
-) -> list[PreferencePair]:
-    """Add the log-probabilities of the reference policy that the loss needs, if any; on all ranks together.
+    micro_batch_size: int,
+    max_tokens: int | None = None,
+) -> list[Any]:
+    """Collate this rank's micro-batches of one step; a rank without rows gets one of weight 0, to stay in sync.
+
+    On a CPU, where padding costs as much as text, short rows are not padded to the length of long ones.
 
     Args:
-        reference: a context manager that yields the reference policy. It is entered only if the loss needs it.
-        batching: the same as in training.
-        name: the task's name in the journal, unique in the run.
+        step: the indices of the step's rows, on all ranks.
     """
-    if uses_reference(config):
-        with reference as model:
-            return with_reference_logprobs(pairs, model, batching, name=name)
-    if config.loss_type in REFERENCE_FREE:
-        return [*pairs]
-    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
+    shards = shard_rows(
+        rows,
+        step,
+        batching,
+        micro_batch_size=micro_batch_size,
+        rank=distributed.rank(),
+        world_size=distributed.world_size(),
+        pass_cost=PASS_COST if distributed.device().type == "cpu" else None,
+        max_tokens=max_tokens,
+    )
+
+    def collate(shard: Sequence[int]) -> Any:
+        if not shard:
+            return replace(batching.collate([rows[step[0]]]), weight=0)
+        return batching.collate([rows[i] for i in shard])
+
+    return [collate(shard) for shard in shards]
+
+
+def evaluation_batches(
+    rows: Sequence[Any], batching: Batching, *, micro_batch_size: int, max_tokens: int | None = None
+) -> list[Any]:
+    """Collate this rank's micro-batches of a data set, grouping similar rows."""
+    return micro_batches(rows, range(len(rows)), batching, micro_batch_size=micro_batch_size, max_tokens=max_tokens)
+
+
+def evaluate_by_row(
+    engine: Engine, rows: Sequence[Any], batching: Batching, loss_fn: LossFn
+) -> tuple[Sums, dict[str, list[float]]]:
+    """Return the metrics of ``Engine.evaluate``, and each term of the loss summed per row; on all ranks together.
+
+    Each document in a packed row counts as a separate row. ``loss_fn`` must return :class:`ItemisedSums`.
+    """
+    *starts, total = accumulate(map(_num_documents, rows), initial=0)
+    first_indices = dict(zip(map(id, rows), starts, strict=True))
+    columns: dict[str, torch.Tensor] = {}
+
+    def collate(batch_rows: Sequence[Any]) -> Any:
+        """Collate rows, and record their indices in the batch."""
+        indices = [first_indices[id(row)] for row in batch_rows]
+        if isinstance(batch_rows[0], TokenRow):
+            return batching.collate([*map(_with_row_indices, batch_rows, indices, strict=True)])
+        batch = batching.collate(batch_rows)
+        return replace(batch, pair_values=batch.pair_values | {_ROW_INDEX: torch.tensor(indices)})
+
+    def recording(model: Any, batch: Batch) -> LossSums:
+        sums = loss_fn(model, batch)
+        assert isinstance(sums, ItemisedSums)
+        indices = batch.pair_values[_ROW_INDEX] if batch.pair_values else batch.at_targets(_ROW_INDEX)
+        for name, terms in sums.terms().items():
+            column = columns.setdefault(name, torch.zeros(total, dtype=torch.float64))
+            if batch.weight:  # a batch of weight 0 only keeps the ranks in sync
+                column.index_add_(0, indices.flatten().long().cpu(), terms.flatten().cpu().double())
+        return sums
+
+    batches = evaluation_batches(rows, replace(batching, collate=collate), **engine.batch_limits)
+    metrics = engine.evaluate(batches, recording)
+    return metrics, {name: _sum_over_ranks(name, column) for name, column in columns.items()}
+
+
+def _num_documents(row: Any) -> int:
+    return row.positions.count(0) if isinstance(row, TokenRow) and row.positions else 1
+
+
+def _with_row_indices(row: TokenRow, first: int) -> TokenRow:
+    """Label each token with the index of its document, counting from ``first``."""
+    starts = (1 if position == 0 else 0 for position in row.positions or range(len(row.tokens)))
+    indices = [first + count - 1 for count in accumulate(starts)]
+    return replace(row, values={**row.values, _ROW_INDEX: indices})
+
+
+def _sum_over_ranks(name: str, column: torch.Tensor) -> list[float]:
+    column = distributed.reduce_sum(column.to(distributed.device()))
+    return column.where(column.isfinite(), _NONFINITE_LOSS if name == "loss" else 0.0).tolist()

@@ -57,7 +57,7 @@ class GradientSums:
                 self.sums[parameter] = parameter.grad.float()
             parameter.grad = None
 
-    def hand_back(self) -> None:
+    def restore_gradients(self) -> None:
         """Make the sums the parameters' gradients again.
 
         Call this before the step's last backward pass, in which DeepSpeed averages the gradients over the ranks.

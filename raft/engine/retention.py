@@ -1,4 +1,4 @@
-"""Delete and restore the optional files of a run: default checkpoints and ``best/``.
+"""Delete and restore the optional files of a run: ``best/``, and *default checkpoints*, which no flag has asked for.
 
 ``raft.engine.keeper`` decides when they are written. If the disk is full, they are deleted to make room for ``final/``.
 
@@ -48,16 +48,13 @@ def checkpoint_size(module: Any, zero_stage: int, trained: Sequence[Any] = ()) -
             adapter on a shared base.
     """
     unique, with_aliases = dict(module.named_parameters()), module.named_parameters(remove_duplicate=False)
-    num_trained = sum(
-        full_shape(weight).numel()
-        for weight in trained or [weight for weight in unique.values() if weight.requires_grad]
-    )
-    num_tied = sum(
-        full_shape(weight).numel() for name, weight in with_aliases if name not in unique and not weight.requires_grad
-    )
+    trained = trained or [weight for weight in unique.values() if weight.requires_grad]
+    tied = [weight for name, weight in with_aliases if name not in unique and not weight.requires_grad]
+    num_trained, num_tied = (sum(full_shape(weight).numel() for weight in weights) for weights in (trained, tied))
     weight_bytes: int = next(module.parameters()).element_size()
     master_bytes = 4 if zero_stage or weight_bytes < 4 else 0
-    return num_trained * (weight_bytes + master_bytes + 8) + weight_bytes * num_tied
+    adam_bytes = 8  # two moments in fp32
+    return num_trained * (weight_bytes + master_bytes + adam_bytes) + weight_bytes * num_tied
 
 
 def usual_minutes(num_trained: int) -> int:
@@ -70,8 +67,8 @@ def delete_default_checkpoints(run: Path) -> str:
     deleted = ""
     for file in [*run.glob(f"checkpoints/*[0-9]/{STATE}")]:
         with suppress(UserError):  # keep a corrupt checkpoint: the user may have asked for it
-            if text_files.read_json_object(file).get("precaution"):
-                shutil.rmtree(file.parent.rename(f"{file.parent}.part"))
+            if text_files.read_json_object(file).get("precaution"):  # the mark of a default checkpoint
+                _delete_folder(file.parent)
                 deleted = "the default checkpoints"
     if deleted:
         delete_earlier_best(run, 0)
@@ -84,20 +81,26 @@ def delete_best(run: Path) -> str:
     """Delete ``best/``, but keep the user's edits in it. Return "best/", or "" if it did not exist."""
     if not (run / "best").is_dir():
         return ""
-    kept = next(path for number in count(1) if not (path := run / f"kept_from_best_{number}").exists())
-    keep_edits(run / "best", kept)
-    if kept.exists():
-        note(f"{run / 'best'} is deleted. What you may have edited or added there is kept in {kept}")
+    candidates = (run / f"kept_from_best_{number}" for number in count(1))
+    edits = next(path for path in candidates if not path.exists())
+    keep_edits(run / "best", edits)
+    if edits.exists():
+        note(f"{run / 'best'} is deleted. What you may have edited or added there is kept in {edits}")
     shutil.rmtree(run / "best.part", ignore_errors=True)
-    shutil.rmtree((run / "best").rename(run / "best.part"))
+    _delete_folder(run / "best")
     return "best/"
+
+
+def _delete_folder(path: Path) -> None:
+    """Rename a folder before deleting it, so that a half-deleted folder is never taken for a complete one."""
+    shutil.rmtree(path.rename(f"{path}.part"))
 
 
 def _delete_all_best(run: Path) -> str:
     """Delete ``best/`` and ``checkpoints/*.best``. Return "best/", or "" if there were none."""
     earlier = [*run.glob("checkpoints/*.best")]
     for path in earlier:
-        shutil.rmtree(path.rename(path.with_name(f"{path.name}.part")))
+        _delete_folder(path)
     return "best/" if delete_best(run) or earlier else ""
 
 
@@ -132,7 +135,7 @@ def _retry_after_deleting[T](
     run: Path, write: Callable[[], T], name: str, deletions: Sequence[_Deletion], *, can_help: Callable[[], bool]
 ) -> T:
     """Call ``write``. While the disk is full and ``can_help()`` is true, run the next deletion and try again."""
-    deleted = (from_rank_0(partial(delete, run)) for delete in deletions)
+    deleted = (from_rank_0(partial(delete, run)) for delete in deletions)  # each runs only when it is needed
     while True:
         try:
             return write()
@@ -162,7 +165,8 @@ def _best_bytes(run: Path) -> int:
     """Count the bytes that deleting the best models frees. Files that are hard-linked to ``final/`` free nothing."""
     files = [file.stat() for file in (*run.glob("best/**/*"), *run.glob("checkpoints/*.best/**/*")) if file.is_file()]
     num_links = Counter(file.st_ino for file in files)
-    return sum({file.st_ino: file.st_size for file in files if num_links[file.st_ino] == file.st_nlink}.values())
+    sizes_by_inode = {file.st_ino: file.st_size for file in files if num_links[file.st_ino] == file.st_nlink}
+    return sum(sizes_by_inode.values())
 
 
 def _earlier_best(run: Path, iteration: int) -> Path:
@@ -207,4 +211,4 @@ def delete_earlier_best(run: Path, exported: int) -> None:
     """Delete each ``checkpoints/*.best`` that no checkpoint needs. ``exported`` is the iteration in ``best/``."""
     expected = {_earlier_best(run, iteration) for iteration in _expected_bests(run) - {exported}}
     for path in set(run.glob("checkpoints/*.best")) - expected:
-        shutil.rmtree(path.rename(path.with_name(f"{path.name}.part")))  # a half-deleted one must not be restored
+        _delete_folder(path)

@@ -22,7 +22,9 @@ MANAGED_KEYS = {
     "bf16": "--dtype",
     "fp16": "--dtype",
 }
+# The value of --lr_scheduler_type for each of DeepSpeed's schedules.
 SCHEDULERS = {"WarmupLR": "constant_with_warmup", "WarmupDecayLR": "linear", "WarmupCosineLR": "cosine"}
+# Parameters of DeepSpeed's optimizer and schedule that a file may set, and that are ignored.
 IMPLEMENTATION_KEYS = {"torch_adam", "adam_w_mode", "last_batch_iteration", "warmup_type"}
 
 MAX_BF16_TERMS = 16
@@ -35,7 +37,7 @@ def sums_in_fp32(training: TrainingConfig, num_micro_batches: int | None = None)
     Args:
         num_micro_batches: see :func:`most_micro_batches`.
     """
-    config = _without_auto(_read(training.deepspeed)) if training.deepspeed else {}
+    config = _without_auto(_read(training.deepspeed))
     if chosen := config.get("data_types", {}).get("grad_accum_dtype"):
         return chosen in ("fp32", "float32", "float", "torch.float32")
     return most_micro_batches(training, num_micro_batches) > MAX_BF16_TERMS
@@ -62,7 +64,7 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
     Raises:
         UserError: if the file is missing, not a JSON object, or sets a key that a flag controls.
     """
-    file_config = _read(training.deepspeed) if training.deepspeed else {}
+    file_config = _read(training.deepspeed)
     config = _without_auto({key: value for key, value in file_config.items() if not _follows_flags(key, value)})
     if "scheduler" not in config and isinstance(scheduler := file_config.get("scheduler"), dict):
         equivalent = SCHEDULERS.get(str(scheduler.get("type")), training.lr_scheduler_type)
@@ -71,8 +73,9 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
                 f"--deepspeed {training.deepspeed}: the schedule is {training.lr_scheduler_type}, as the flags say; "
                 f"for its {scheduler['type']}, pass --lr_scheduler_type {equivalent}"
             )
-    for key in config:
-        if key in MANAGED_KEYS and not (isinstance(config[key], dict) and config[key].get("enabled") is False):
+    for key, value in config.items():
+        is_disabled = isinstance(value, dict) and value.get("enabled") is False
+        if key in MANAGED_KEYS and not is_disabled:
             raise UserError(
                 f'--deepspeed {training.deepspeed}: key "{key}" is set by {MANAGED_KEYS[key]}; remove it from the file.'
             )
@@ -90,7 +93,7 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
         "gradient_accumulation_steps": 1,
         "gradient_clipping": training.max_grad_norm,
         "zero_allow_untested_optimizer": True,
-        "steps_per_print": 10**9,
+        "steps_per_print": 10**9,  # never
         "bf16": {"enabled": bf16},
     }
 
@@ -107,7 +110,7 @@ def _follows_flags(key: str, section: Any) -> bool:
 
 
 def make_optimizer(parameters: Any, training: TrainingConfig) -> torch.optim.Optimizer:
-    """AdamW for parameters or parameter groups, which may have settings of their own."""
+    """Create AdamW for parameters or parameter groups, which may have settings of their own."""
     return torch.optim.AdamW(
         parameters,
         lr=training.learning_rate,
@@ -119,7 +122,7 @@ def make_optimizer(parameters: Any, training: TrainingConfig) -> torch.optim.Opt
 
 
 def make_scheduler(optimizer: torch.optim.Optimizer, training: TrainingConfig, total_steps: int) -> Any:
-    """The learning-rate schedule over all steps of a run; UserError if transformers rejects its settings."""
+    """Create the learning-rate schedule for all steps. Raise UserError if transformers rejects its settings."""
     from transformers import get_scheduler
 
     num_warmup = round(training.warmup_ratio * total_steps)
@@ -129,7 +132,10 @@ def make_scheduler(optimizer: torch.optim.Optimizer, training: TrainingConfig, t
         raise UserError(f"--lr_scheduler_type: {error}") from error
 
 
-def _read(path: str) -> dict[str, Any]:
+def _read(path: str | None) -> dict[str, Any]:
+    """Read and check the file of ``--deepspeed``; {} without that flag."""
+    if not path:
+        return {}
     if not Path(path).exists():
         raise UserError(f"--deepspeed: file not found: {path}.")
     config = text_files.read_json_object(Path(path), "--deepspeed")

@@ -1,4 +1,8 @@
-"""Define what the engine and a loss function exchange, and sum losses and metrics over micro-batches and ranks."""
+"""Define what the engine and a loss function exchange, and sum the terms of a loss over micro-batches and ranks.
+
+A loss function returns sums. The engine divides them by the step's *weight*: its number of target tokens, or pairs.
+Values stay on the device until the step ends, because reading one on the host (a *host sync*) waits for the GPU.
+"""
 
 import math
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +16,7 @@ from raft.core import distributed
 from raft.core.internals.of_transformers import load_balancing_loss
 from raft.core.terminal import warn_once
 
-Sums = dict[str, float]
+Sums = dict[str, float]  # metrics by name
 
 
 class WeightedBatch(Protocol):
@@ -81,43 +85,16 @@ class Totals:
 
 
 def total_weight(micro_batches: Sequence[WeightedBatch]) -> torch.Tensor:
-    """Weight (1,) of a step's micro-batches over all ranks."""
+    """Sum the weight (1,) of a step's micro-batches over all ranks."""
     weight = float(sum(batch.weight for batch in micro_batches))
     return distributed.reduce_sum(torch.tensor([weight], dtype=torch.float64, device=distributed.device()))
 
 
-class NonfiniteStep(FloatingPointError):
-    """The loss or gradient of a step is not finite. No rank took the step, and its gradient was discarded.
-
-    Attributes:
-        step: its number, from 1.
-        metrics: as returned by ``Engine.train_step``.
-        model: name of the engine at fault, if several step together.
-    """
-
-    def __init__(self, step: int, metrics: Sums, model: str = "") -> None:
-        prefix = f"{model}/" if f"{model}/loss" in metrics else ""
-        model_metrics = {key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)}
-        is_loss = not all(math.isfinite(value) for key, value in model_metrics.items() if "grad_norm" not in key)
-        whose, what = f"the {model}'s" if model else "the", "loss" if is_loss else "gradient"
-        super().__init__(f"step {step}: {whose} {what} is not finite (loss {model_metrics['loss']:g})")
-        self.step, self.metrics, self.model = step, metrics, model
-
-
-class BatchOutOfMemory(torch.OutOfMemoryError):
-    """An OOM in the forward or backward pass of a micro-batch. No weight has changed, so the step can be repeated.
-
-    Attributes:
-        batch: the micro-batch that did not fit.
-    """
-
-    def __init__(self, message: str, batch: Any) -> None:
-        super().__init__(message)
-        self.batch = batch
-
-
 def with_router_loss(loss_fn: LossFn, module: nn.Module) -> LossFn:
     """Wrap a loss so that its gradient includes ``router_aux_loss_coef`` times the model's load-balancing loss.
+
+    This applies only to a mixture of experts whose config.json sets ``output_router_logits``. The term makes the router
+    spread tokens evenly over the experts.
 
     The reported loss excludes this term, to stay comparable with the held-out loss. It is logged as ``router_loss``.
     """
@@ -150,7 +127,38 @@ def with_router_loss(loss_fn: LossFn, module: nn.Module) -> LossFn:
         if not terms:
             return result
         term = torch.stack(terms).float().mean() * batch.weight
-        loss = result.loss + config.router_aux_loss_coef * (term - term.detach())
+        loss = result.loss + config.router_aux_loss_coef * (term - term.detach())  # adds a gradient, but no value
         return replace(result, loss=loss, sums={**result.sums, "router_loss": term.detach()})
 
     return combined_loss
+
+
+class NonfiniteStep(FloatingPointError):
+    """The loss or gradient of a step is not finite. No rank took the step, and its gradient was discarded.
+
+    Attributes:
+        step: its number, from 1.
+        metrics: as returned by ``Engine.train_step``.
+        model: name of the engine at fault, if several step together.
+    """
+
+    def __init__(self, step: int, metrics: Sums, model: str = "") -> None:
+        prefix = f"{model}/" if f"{model}/loss" in metrics else ""  # the first engine's metrics have no prefix
+        model_metrics = {key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)}
+        is_loss = not all(math.isfinite(value) for key, value in model_metrics.items() if "grad_norm" not in key)
+        whose = f"the {model}'s" if model else "the"
+        what = "loss" if is_loss else "gradient"
+        super().__init__(f"step {step}: {whose} {what} is not finite (loss {model_metrics['loss']:g})")
+        self.step, self.metrics, self.model = step, metrics, model
+
+
+class BatchOutOfMemory(torch.OutOfMemoryError):
+    """An OOM in the forward or backward pass of a micro-batch. No weight has changed, so the step can be repeated.
+
+    Attributes:
+        batch: the micro-batch that did not fit.
+    """
+
+    def __init__(self, message: str, batch: Any) -> None:
+        super().__init__(message)
+        self.batch = batch

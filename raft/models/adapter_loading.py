@@ -1,8 +1,13 @@
-"""LoRA adapters with peft: attach, load and merge them, and verify their base model."""
+"""Load a saved LoRA adapter onto its base model, check that the two fit, and merge them.
+
+Adapters of other programs are accepted too. They may have a larger vocabulary than their base, or change only one of
+two tied embeddings. ``raft.models.adapter_settings`` lists the supported kinds.
+"""
 
 import re
 import warnings
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -13,7 +18,6 @@ from safetensors.torch import load_file
 from torch import nn
 from transformers import PreTrainedModel
 
-from raft.core import text_files
 from raft.core.errors import UserError, brief
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.internals.of_peft import (
@@ -48,7 +52,7 @@ from raft.models.loading import OTHER_TASK_HEADS, fingerprint, unquantised_finge
 from raft.models.lora import (
     has_fused_experts,
 )
-from raft.models.model_files import GENERATION, shapes
+from raft.models.model_files import GENERATION, read_optional_json, shapes
 from raft.models.on_disk import is_on_demand
 from raft.models.pretrained import MODEL_FLAG, load_config
 from raft.models.quantization import (
@@ -61,6 +65,11 @@ TOLERANCE = 1e-4  # maximum change of a logit by merging, relative to max(1, lar
 
 
 _SCORE_TOLERANCE = 3e-3  # a score is a small difference of large terms, so its own size understates its rounding
+
+
+_LAYER_NUMBER = re.compile(r"\.\d+\.")  # as in model.layers.7.mlp.up_proj.weight
+# peft saves wrapped embeddings under several names, and reports the extra names as unexpected.
+_DUPLICATE_SUFFIXES = (".modules_to_save.weight", ".modules_to_save.bias", ".token_adapter.trainable_tokens_delta")
 
 
 def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
@@ -82,23 +91,22 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     check_base_fingerprint(model, adapter)
     if positions := trained_positions(model.config, adapter):
         warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
-    shapes(Path(adapter) / ADAPTER_WEIGHTS)  # fails unless complete; peft would fall back to a pickled .bin file
+    _shapes(adapter)  # fails unless the file is complete; peft would fall back to a pickled .bin file
     _refuse_random_head(model, adapter)
     _drop_value_head_bias(model, adapter)
-    check_tying(dequantized(model), adapter)
-    fit_vocabulary(model, adapter)
+    _check_tying(dequantized(model), adapter)
+    _fit_vocabulary(model, adapter)
     try:
         config = peft.PeftConfig.from_pretrained(adapter)
     except (TypeError, ValueError) as error:
         raise UserError(f"{adapter}/adapter_config.json: {str(error).splitlines()[0]}") from error
     if is_moe := has_fused_experts(model):
-        config.lora_dropout = 0.0
+        config.lora_dropout = 0.0  # peft refuses dropout for fused experts, and inference needs none
     body_only = config.task_type in ("CAUSAL_LM", None) and not hasattr(model, "prepare_inputs_for_generation")
     if body_only:
         config.task_type = None  # a classifier on a fine-tuned language model: only the body has adapters
     try:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
+        with _without_peft_warnings():
             adapted = peft.PeftModel.from_pretrained(model, adapter, config=config)
             # Load again: only this function reports missing and unexpected keys.
             report = adapted.load_adapter(adapter, adapted.active_adapter, key_mapping=renamed_weights(model))
@@ -107,40 +115,39 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     except (RuntimeError, ValueError) as error:
         reason = " ".join(str(error).strip().splitlines()[:2])
         raise UserError(f"{adapter}: the adapter does not fit this base model: {reason}") from error
-    key_prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
-    # peft saves wrapped embeddings under several names.
-    duplicate_suffixes = (".modules_to_save.weight", ".modules_to_save.bias", ".token_adapter.trainable_tokens_delta")
-    missing = [key for key in report.missing_keys if key.startswith(key_prefix) and ".lora_" in key]
-    unexpected = [
-        key for key in report.unexpected_keys if key.startswith(key_prefix) and not key.endswith(duplicate_suffixes)
-    ]
-    outside_body = [key for key in report.unexpected_keys if not key.startswith(key_prefix)]
-    if unused := sorted(key for key in outside_body if not re.search(OTHER_TASK_HEADS, key)):
-        warn_once(f"{adapter}: {len(unused)} tensors in its file are not used: {', '.join(unused[:4])}")
-    if is_moe:
-        unexpected = add_dense_matrices(model, adapter, unexpected)
-    check_loaded_keys(adapter, missing, unexpected, name=adapted.active_adapter)
+    _check_report(model, adapted, adapter, report, body_only=body_only, is_moe=is_moe)
     _apply_saved_end_tokens(model, adapter)
     round_base(adapted, adapter)
     return adapted
 
 
+def _check_report(model: Any, adapted: Any, adapter: str, report: Any, *, body_only: bool, is_moe: bool) -> None:
+    """Raise UserError if peft reports missing or unexpected matrices. Warn of unused tensors outside the body."""
+    prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
+    outside_body = [key for key in report.unexpected_keys if not key.startswith(prefix)]
+    if unused := sorted(key for key in outside_body if not re.search(OTHER_TASK_HEADS, key)):
+        warn_once(f"{adapter}: {len(unused)} tensors in its file are not used: {', '.join(unused[:4])}")
+    missing = [key for key in report.missing_keys if key.startswith(prefix) and ".lora_" in key]
+    unexpected = [key for key in report.unexpected_keys if key.startswith(prefix)]
+    unexpected = [key for key in unexpected if not key.endswith(_DUPLICATE_SUFFIXES)]
+    if is_moe:
+        unexpected = _merge_dense_matrices(model, adapter, unexpected)
+    check_loaded_keys(adapter, missing, unexpected, name=adapted.active_adapter)
+
+
 def _apply_saved_end_tokens(model: Any, adapter: str) -> None:
     """Make a language model stop at the tokens that ended responses in its adapter's training."""
     file, settings = Path(adapter) / GENERATION, getattr(model, "generation_config", None)
-    if (
-        settings is not None
-        and file.is_file()
-        and (eos_ids := text_files.read_json_object(file).get("eos_token_id")) is not None
-    ):
-        if not all(type(token) is int for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])):
-            raise UserError(f"{file}: eos_token_id: found {brief(eos_ids)}, expected a token ID or a list of them.")
-        settings.eos_token_id = eos_ids
+    if settings is None or (eos_ids := read_optional_json(file).get("eos_token_id")) is None:
+        return
+    if not all(type(token) is int for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])):
+        raise UserError(f"{file}: eos_token_id: found {brief(eos_ids)}, expected a token ID or a list of them.")
+    settings.eos_token_id = eos_ids
 
 
 def _refuse_random_head(model: Any, adapter: str) -> None:
     """Raise UserError if neither a reward adapter nor its base has a weight of the classifier."""
-    saved = {name.removeprefix(PREFIX).replace(".base_layer", "") for name in shapes(Path(adapter) / ADAPTER_WEIGHTS)}
+    saved = {name.removeprefix(PREFIX).replace(".base_layer", "") for name in _shapes(adapter)}
     if adapter_task(adapter) == "SEQ_CLS" and (missing := set(getattr(model, "raft_missing", ())) - saved):
         raise UserError(
             f"{adapter}: neither the adapter nor its base model has {min(missing)}, so scores would be random. Save "
@@ -150,16 +157,47 @@ def _refuse_random_head(model: Any, adapter: str) -> None:
 
 def _drop_value_head_bias(model: Any, adapter: str) -> None:
     """Remove the bias of a base model's value head if the adapter replaces that head with a head without bias."""
-    saved = shapes(Path(adapter) / ADAPTER_WEIGHTS)
+    saved = _shapes(adapter)
     if hasattr(model, "raft_value_head") and f"{PREFIX}score.weight" in saved and f"{PREFIX}score.bias" not in saved:
         model.score.bias = None
         del model.raft_value_head
 
 
-def _ignore_peft_warnings() -> None:
-    """Ignore warnings on what this module checks itself: missing matrices, tied weights, biases."""
-    warnings.filterwarnings("ignore", category=UserWarning, module=r"peft\.")
-    warnings.filterwarnings("ignore", message="The following (rank|alpha)_pattern keys did not match")
+@contextmanager
+def _without_peft_warnings() -> Iterator[None]:
+    """Ignore peft's warnings on what this module checks itself: missing matrices, tied weights, biases."""
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", category=UserWarning, module=r"peft\.")
+        warnings.filterwarnings("ignore", message="The following (rank|alpha)_pattern keys did not match")
+        yield
+
+
+@torch.no_grad()
+def _merge_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -> list[str]:
+    """Merge the matrices of dense layers and shared experts, which peft drops when it converts an older adapter.
+
+    Args:
+        unexpected: keys that peft has not loaded.
+
+    Returns:
+        The keys that remain unused.
+    """
+    settings, layers = read_settings(adapter), dict(model.named_modules())
+    if not unexpected or non_plain_setting(settings) or settings.get("alpha_pattern"):
+        return [*unexpected]
+    tensors, remaining = load_file(Path(adapter) / ADAPTER_WEIGHTS), []
+    for key in unexpected:
+        stem = key.partition(".lora_")[0]
+        layer = layers.get(stem.removeprefix(PREFIX))
+        down, up = (tensors.get(f"{stem}.lora_{side}.weight") for side in "AB")
+        if not isinstance(layer, torch.nn.Linear) or down is None or up is None:
+            remaining.append(key)
+        elif ".lora_A." in key:
+            scale = settings["lora_alpha"] / len(down) ** (0.5 if settings.get("use_rslora") else 1)
+            with full_weights([layer.weight], changed=True):
+                merged = layer.weight.float().cpu() + scale * up.float() @ down.float()
+                layer.weight.copy_(narrow(merged, layer.weight.dtype))
+    return remaining
 
 
 def check_loaded_keys(adapter: str, missing: Sequence[str], unexpected: Sequence[str], *, name: str) -> None:
@@ -169,11 +207,11 @@ def check_loaded_keys(adapter: str, missing: Sequence[str], unexpected: Sequence
         missing, unexpected: keys reported by peft.
         name: the adapter's name in the model. peft's keys contain this name, but the keys in the file do not.
     """
-    problems = [
-        f"{len(keys)} {kind} ({min(key.replace(f'.{name}.', '.') for key in keys)}, ...)"
-        for kind, keys in (("missing", missing), ("unexpected", unexpected))
-        if keys
-    ]
+    problems = []
+    for kind, keys in (("missing", missing), ("unexpected", unexpected)):
+        if keys:
+            example = min(key.replace(f".{name}.", ".") for key in keys)
+            problems.append(f"{len(keys)} {kind} ({example}, ...)")
     if problems:
         raise UserError(f"{adapter}: {ADAPTER_WEIGHTS} does not fit this base model: {', '.join(problems)}.")
 
@@ -183,22 +221,117 @@ def check_base_fingerprint(model: nn.Module, adapter: str) -> None:
     expected = recorded_fingerprint(adapter)
     if expected is not None and expected != (actual := fingerprint(model)):
         if recorded_unquantised_fingerprint(adapter) == unquantised_fingerprint(model):
-            return
+            return  # this model is the original of the adapter's quantised base
         raise UserError(
             f"{adapter}: the adapter was trained on another base model: its base has fingerprint {expected}, this one "
             f"has {actual}."
         )
 
 
+def _fit_vocabulary(model: PreTrainedModel, adapter: str) -> None:
+    """Resize a base model's embeddings in place to the vocabulary that an adapter was trained with."""
+    size = _adapter_vocab_size(model, adapter)
+    if size != model.get_input_embeddings().num_embeddings:
+        model.resize_token_embeddings(size, mean_resizing=False)
+
+
+def _adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
+    """Find the vocabulary size that an adapter of ``model`` was trained with, from the shapes in its file.
+
+    Raises:
+        UserError: if the adapter has more tokens than its base model, but not their embeddings or its tokenizer.
+    """
+    embedding: Any = model.get_input_embeddings()
+    head: Any = model.get_output_embeddings()
+    names = {module: name for name, module in model.named_modules()}
+    layers = [layer for layer in (embedding, head) if layer is not None]
+    saved = {layer: _saved_tensors(adapter, names[layer]) for layer in layers}
+    base_size: int = embedding.num_embeddings
+    saved_sizes = [_num_rows(key, shape) for layer in layers for key, shape in saved[layer].items()]
+    size = max(saved_sizes, default=0) or base_size
+    if size > base_size:
+        problem = f"{adapter}: the adapter was trained with {size} tokens, its base model has {base_size}"
+        incomplete = [layer for layer in layers if not _is_complete(saved[layer], layer)]
+        is_tied = head is not None and head.weight is embedding.weight  # one saved copy then serves both layers
+        if incomplete and (not is_tied or incomplete == layers):
+            raise UserError(
+                f"{problem}, and {ADAPTER_WEIGHTS} lacks the weights of {names[incomplete[0]]}. Save the adapter with "
+                "peft's save_pretrained(..., save_embedding_layers=True)."
+            )
+        if not (Path(adapter) / "tokenizer_config.json").is_file():
+            raise UserError(f"{problem}, and its tokenizer is missing. Save the tokenizer in the same directory.")
+    indices = read_settings(adapter).get("trainable_token_indices") or []
+    token_lists = indices.values() if isinstance(indices, dict) else [indices]
+    highest = max((token for tokens in token_lists for token in tokens), default=-1)
+    if highest >= size:
+        raise UserError(
+            f"{adapter}: trainable_token_indices: got {highest}, expected token IDs below {size}, the base model's "
+            "vocabulary size. Save the adapter with peft's save_pretrained(..., save_embedding_layers=True)."
+        )
+    return size
+
+
+def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
+    """List the shapes of the tensors in an adapter's file that belong to a module, by their names within it."""
+    start = f"{PREFIX}{module}."
+    return {key.removeprefix(start): shape for key, shape in _shapes(adapter).items() if key.startswith(start)}
+
+
+def _num_rows(key: str, shape: list[int]) -> int:
+    """Read the vocabulary size from a tensor of an embedding or output layer; 0 if its shape does not show it."""
+    if len(shape) != 2 or "trainable_tokens" in key or "lora_A" in key or "lora_embedding_B" in key:
+        return 0
+    return shape[1] if "lora_embedding_A" in key else shape[0]
+
+
+def _is_complete(saved: dict[str, list[int]], layer: nn.Module) -> bool:
+    """Whether an adapter's file has all of a layer's own parameters, not only LoRA matrices for it."""
+    saved_names = {key.rpartition(".")[2] for key in saved if "lora_" not in key}
+    return saved_names >= {name for name, _ in layer.named_parameters(recurse=False)}
+
+
+def _check_tying(model: PreTrainedModel, adapter: str) -> None:
+    """Raise UserError if the base model ties its embeddings, but the adapter was trained on a model that does not."""
+    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
+    if head is None or head.weight is not embedding.weight:
+        return
+    first, second = (name for name, module in model.named_modules() if module in (embedding, head))
+    keys = {f"{PREFIX}{first}.weight", f"{PREFIX}{second}.weight"}
+    # peft trains a separate copy of each layer in modules_to_save, which may then differ from the other layer.
+    copied = {name.rpartition(".")[2] for name in read_settings(adapter).get("modules_to_save") or []}
+    is_copied = any(name.rpartition(".")[2] in copied for name in (first, second))
+    if is_copied or not keys <= set(_shapes(adapter)):
+        return
+    with safe_open(Path(adapter) / ADAPTER_WEIGHTS, framework="pt") as file:
+        equal = torch.equal(*(file.get_tensor(key) for key in sorted(keys)))
+    if not equal:
+        raise UserError(
+            f"{adapter}: {ADAPTER_WEIGHTS} has different weights for {first} and {second}, but the base model ties "
+            "them. Use the untied base model that the adapter was trained on."
+        )
+
+
+def _shapes(adapter: str) -> dict[str, list[int]]:
+    return shapes(Path(adapter) / ADAPTER_WEIGHTS)
+
+
+def outside_layers(adapter: str) -> str | None:
+    """Name a tensor in an adapter's file that is outside the numbered layers, such as an embedding; or None."""
+    return min((key for key in _shapes(adapter) if not _LAYER_NUMBER.search(key)), default=None)
+
+
 def load_merged_config(
     name: str, auto_class: Any, *, base: str | None = None, flag: str = MODEL_FLAG, trust_remote_code: bool = False
 ) -> Any:
-    """Load a model's transformers configuration. An adapter gets its base's, with the adapter's vocabulary size."""
+    """Load a model's transformers configuration. An adapter gets its base's, with its vocabulary size and RoPE."""
     if not is_adapter(name):
         return load_config(name, flag=flag, trust_remote_code=trust_remote_code)
-    options: dict[str, Any] = {"flag": flag, "trust_remote_code": trust_remote_code}
-    config = load_merged_config(adapter_base(name, base=base), auto_class, **options)
-    fit_config(config, name, auto_class, trust_remote_code=trust_remote_code)
+    base = adapter_base(name, base=base)
+    config = load_merged_config(base, auto_class, flag=flag, trust_remote_code=trust_remote_code)
+    if (Path(name) / ADAPTER_WEIGHTS).is_file() and outside_layers(name):  # it may have its own embeddings
+        with torch.device("meta"), without_downloaded_kernels():
+            model = model_class(auto_class, config).from_config(config, trust_remote_code=trust_remote_code)
+        config.get_text_config().vocab_size = _adapter_vocab_size(model, name)
     config.get_text_config().update(trained_positions(config, name))
     return config
 
@@ -218,10 +351,9 @@ def merge_and_compare(
     """Do what :func:`merge` does. Return the merged model, its ``outputs``, and their largest change."""
     expected = outputs(adapted.eval())
     tolerance = _SCORE_TOLERANCE if adapted.active_peft_config.task_type == "SEQ_CLS" else TOLERANCE
-    untie(adapted, adapter)
+    _untie(adapted, adapter)
     try:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
+        with _without_peft_warnings():
             if is_sharded(adapted):
                 _merge_by_layer(adapted)
             elif is_on_demand(adapted):
@@ -236,12 +368,30 @@ def merge_and_compare(
     return merged, actual, refuse_difference(expected, actual, problem, tolerance)
 
 
+def _untie(adapted: Any, adapter: str) -> None:
+    """Give the output layer its own weights if merging would otherwise change the tied embeddings too.
+
+    When peft merges them, it sets ``tie_word_embeddings`` to False, so both are saved and loaded.
+
+    Raises:
+        UserError: if peft cannot merge the layers' adapters.
+    """
+    if not splits_tied(adapted):
+        return
+    layer = innermost(adapted.get_base_model().get_output_embeddings())
+    if layer is None:
+        raise UserError(
+            f"{adapter}: LoRA matrices and trainable_token_indices apply to the same layer, because the base model "
+            "ties its embeddings; peft cannot merge both. Train only one of them."
+        )
+    layer.weight = nn.Parameter(layer.weight.detach().clone(), requires_grad=layer.weight.requires_grad)
+
+
 def _merge_on_demand(adapted: Any) -> None:
-    """Let each layer that peft merges repeat its merge whenever its weights are used, instead of keeping the sum."""
+    """For a model of ``raft.models.on_disk``, merge each layer whenever it is used, instead of keeping the sum."""
 
     def merge_again(layer: Any, **options: Any) -> None:
-        with warnings.catch_warnings():
-            _ignore_peft_warnings()
+        with _without_peft_warnings():
             layer.merged_adapters.clear()
             type(layer).merge(layer, **options)
 
@@ -262,7 +412,7 @@ def _merge_by_layer(adapted: Any) -> None:
 
 @torch.no_grad()
 def _logits(model: Any) -> torch.Tensor:
-    """Logits (or scores) in fp32 for a few tokens, spread over the vocabulary."""
+    """Compute logits (or scores) in fp32 for a few tokens, spread over the vocabulary."""
     embedding, length = model.get_input_embeddings().weight, min(8, max_context_length(model.config))
     vocab_size = full_shape(embedding)[0]
     ids = torch.tensor([[vocab_size * (2 * i + 1) // (2 * length) for i in range(length)]], device=embedding.device)
@@ -310,12 +460,13 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
         )
     base_model = model.get_base_model() if adapter else model
     layers = lora_layers(base_model) if adapter else {}
-    wrappers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
+    expert_layers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
     for name, weight in _base_weights(base_model):
         owner, _, leaf = name.rpartition(".")
         owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
-        is_matrix = leaf == "weight"  # by name, since a quantised layer yields a new tensor
-        layer = wrappers.get(weight) or (layers.get(owner) if is_matrix else None)
+        layer = expert_layers.get(weight)
+        if not layer and leaf == "weight":  # look it up by name, since a quantised layer yields a new tensor
+            layer = layers.get(owner)
         if layer is not None and adapter in layer.scaling and not base_only:
             with full_weights(layer.parameters()):
                 tensor = narrow(weight.float() + layer.get_delta_weight(adapter).float(), weight.dtype)
@@ -344,153 +495,3 @@ def _why_not_plain_lora(model: Any, adapter: str, *, merges_experts: bool) -> st
     if settings.get("modules_to_save"):
         return f"modules_to_save is {', '.join(settings['modules_to_save'])}"
     return non_plain_setting(settings) or ("it changes one of two tied embeddings" if splits_tied(model) else None)
-
-
-LAYER = re.compile(r"\.\d+\.")  # in the names of tensors that belong to a numbered layer
-
-
-def fit_vocabulary(model: PreTrainedModel, adapter: str) -> None:
-    """Resize a base model's embeddings in place to the vocabulary that an adapter was trained with."""
-    size = adapter_vocab_size(model, adapter)
-    if size != model.get_input_embeddings().num_embeddings:
-        model.resize_token_embeddings(size, mean_resizing=False)
-
-
-def fit_config(config: Any, adapter: str, auto_class: Any, *, trust_remote_code: bool = False) -> None:
-    """Change a base model's configuration in place as :func:`fit_vocabulary` changes the model."""
-    if (Path(adapter) / ADAPTER_WEIGHTS).is_file() and outside_layers(adapter):
-        with torch.device("meta"), without_downloaded_kernels():
-            model = model_class(auto_class, config).from_config(config, trust_remote_code=trust_remote_code)
-        config.get_text_config().vocab_size = adapter_vocab_size(model, adapter)
-
-
-def check_tying(model: PreTrainedModel, adapter: str) -> None:
-    """Raise UserError if the base model ties its embeddings, but the adapter was trained on a model that does not."""
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    if head is None or head.weight is not embedding.weight:
-        return
-    first, second = (name for name, module in model.named_modules() if module in (embedding, head))
-    keys = {f"{PREFIX}{first}.weight", f"{PREFIX}{second}.weight"}
-    copied = {name.rpartition(".")[2] for name in read_settings(adapter).get("modules_to_save") or []}
-    if {first.rpartition(".")[2], second.rpartition(".")[2]} & copied or not keys <= set(_shapes(adapter)):
-        return
-    with safe_open(Path(adapter) / ADAPTER_WEIGHTS, framework="pt") as file:
-        equal = torch.equal(*(file.get_tensor(key) for key in sorted(keys)))
-    if not equal:
-        raise UserError(
-            f"{adapter}: {ADAPTER_WEIGHTS} has different weights for {first} and {second}, but the base model ties "
-            "them. Use the untied base model that the adapter was trained on."
-        )
-
-
-def _shapes(adapter: str) -> dict[str, list[int]]:
-    return shapes(Path(adapter) / ADAPTER_WEIGHTS)
-
-
-def outside_layers(adapter: str) -> str | None:
-    """Name a tensor in an adapter's file that is outside the numbered layers, such as an embedding; or None."""
-    return min((key for key in _shapes(adapter) if not LAYER.search(key)), default=None)
-
-
-def adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
-    """Vocabulary size that an adapter of ``model`` was trained with, from the shapes in its file.
-
-    Raises:
-        UserError: if the adapter has more tokens than its base model, but not their embeddings or its tokenizer.
-    """
-    embedding: Any
-    head: Any
-    embedding, head = model.get_input_embeddings(), model.get_output_embeddings()
-    names = {module: name for name, module in model.named_modules()}
-    layers = [layer for layer in (embedding, head) if layer is not None]
-    saved = {layer: _saved_tensors(adapter, names[layer]) for layer in layers}
-    base_size: int = embedding.num_embeddings
-    size = max([_num_rows(key, shape) for layer in layers for key, shape in saved[layer].items()], default=0)
-    size = size or base_size
-    if size > base_size:
-        problem = f"{adapter}: the adapter was trained with {size} tokens, its base model has {base_size}"
-        tied = head is not None and head.weight is embedding.weight
-        groups = [[embedding, head]] if tied else [[layer] for layer in layers]
-        missing = [names[group[0]] for group in groups if not any(_is_complete(saved[layer], layer) for layer in group)]
-        if missing:
-            raise UserError(
-                f"{problem}, and {ADAPTER_WEIGHTS} lacks the weights of {missing[0]}. Save the adapter with peft's "
-                "save_pretrained(..., save_embedding_layers=True)."
-            )
-        if not (Path(adapter) / "tokenizer_config.json").is_file():
-            raise UserError(f"{problem}, and its tokenizer is missing. Save the tokenizer in the same directory.")
-    indices = read_settings(adapter).get("trainable_token_indices") or []
-    lists = indices.values() if isinstance(indices, dict) else [indices]
-    highest = max((token for tokens in lists for token in tokens), default=-1)
-    if highest >= size:
-        raise UserError(
-            f"{adapter}: trainable_token_indices: got {highest}, expected token IDs below {size}, the base model's "
-            "vocabulary size. Save the adapter with peft's save_pretrained(..., save_embedding_layers=True)."
-        )
-    return size
-
-
-def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
-    """Shapes of the tensors in an adapter's file that belong to a module, by their names within the module."""
-    start = f"{PREFIX}{module}."
-    return {key.removeprefix(start): shape for key, shape in _shapes(adapter).items() if key.startswith(start)}
-
-
-def _num_rows(key: str, shape: list[int]) -> int:
-    """Vocabulary size according to a tensor of an embedding or output layer; 0 if its shape does not show it."""
-    if len(shape) != 2 or "trainable_tokens" in key or "lora_A" in key or "lora_embedding_B" in key:
-        return 0
-    return shape[1] if "lora_embedding_A" in key else shape[0]
-
-
-def _is_complete(saved: dict[str, list[int]], layer: nn.Module) -> bool:
-    """Whether an adapter's file has all of a layer's own parameters, not only LoRA matrices for it."""
-    saved_names = {key.rpartition(".")[2] for key in saved if "lora_" not in key}
-    return saved_names >= {name for name, _ in layer.named_parameters(recurse=False)}
-
-
-def untie(adapted: Any, adapter: str) -> None:
-    """Give the output layer its own weights if merging would otherwise change the tied embeddings too.
-
-    When peft merges them, it sets ``tie_word_embeddings`` to False, so both are saved and loaded.
-
-    Raises:
-        UserError: if peft cannot merge the layers' adapters.
-    """
-    if not splits_tied(adapted):
-        return
-    layer = innermost(adapted.get_base_model().get_output_embeddings())
-    if layer is None:
-        raise UserError(
-            f"{adapter}: LoRA matrices and trainable_token_indices apply to the same layer, because the base model "
-            "ties its embeddings; peft cannot merge both. Train only one of them."
-        )
-    layer.weight = nn.Parameter(layer.weight.detach().clone(), requires_grad=layer.weight.requires_grad)
-
-
-@torch.no_grad()
-def add_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -> list[str]:
-    """Merge the matrices of dense layers and shared experts, which peft drops when it converts an older adapter.
-
-    Args:
-        unexpected: keys that peft has not loaded.
-
-    Returns:
-        The keys that remain unused.
-    """
-    settings, layers = read_settings(adapter), dict(model.named_modules())
-    if not unexpected or non_plain_setting(settings) or settings.get("alpha_pattern"):
-        return [*unexpected]
-    tensors, remaining = load_file(Path(adapter) / ADAPTER_WEIGHTS), []
-    for key in unexpected:
-        stem = key.partition(".lora_")[0]
-        layer = layers.get(stem.removeprefix(PREFIX))
-        down, up = (tensors.get(f"{stem}.lora_{side}.weight") for side in "AB")
-        if not isinstance(layer, torch.nn.Linear) or down is None or up is None:
-            remaining.append(key)
-        elif ".lora_A." in key:
-            scale = settings["lora_alpha"] / len(down) ** (0.5 if settings.get("use_rslora") else 1)
-            with full_weights([layer.weight], changed=True):
-                merged = layer.weight.float().cpu() + scale * up.float() @ down.float()
-                layer.weight.copy_(narrow(merged, layer.weight.dtype))
-    return remaining

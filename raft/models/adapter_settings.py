@@ -1,12 +1,14 @@
-"""Read a PEFT adapter's settings and the record of its base model, and reject unsupported kinds of adapter.
+"""Read and check the files of a saved PEFT adapter, and find its base model. Does not import torch.
 
-Every command merges adapters into their base model. A kind is supported if peft restores it exactly from its files and
-the merged model computes the same logits; all other kinds are rejected before anything is loaded. This file has the
-only allow list of settings, so a setting that a later peft adds is rejected until it has been tested.
-``docs/models.md`` has the table of kinds, and ``tests/models/test_adapter_kinds.py`` compares each kind with peft.
+Two files describe an adapter. Its *settings* are peft's ``adapter_config.json``. Its *record* is ``raft_adapter.json``,
+in which the toolkit stores facts about the base model of the training. Adapters of other programs have no record.
+
+Every command merges adapters into their base model. A kind of adapter is supported if peft restores it exactly from its
+files and the merged model computes the same logits. Only the settings that are listed here are accepted, so a setting
+that a later peft adds is rejected until it has been tested. ``docs/models.md`` has the table of kinds, and
+``tests/models/test_adapter_kinds.py`` compares each kind with peft.
 """
 
-import json
 import os
 import shlex
 from collections.abc import Mapping
@@ -18,65 +20,22 @@ from raft.core import hub, text_files
 from raft.core.config import LoraConfig
 from raft.core.errors import UserError
 from raft.core.model_identity import Reference, is_output, places_of, warn_of_change
-from raft.models.model_files import refuse_pickled, shapes
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Record and find the local base model of an adapter: see ``raft.core.model_identity``.
-
-RECORD_FILE = "raft_adapter.json"
-_BASE_KEY = "base_model"
-
-
-def record_base(adapter: Path, name: str) -> None:
-    """Store a ``Reference`` to the base model in the adapter's ``RECORD_FILE``, unless the base is on the hub."""
-    if base := Reference.to(name):
-        record = text_files.read_json_object(adapter / RECORD_FILE) | {_BASE_KEY: asdict(base)}
-        (adapter / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n", encoding="utf-8")
-
-
-def recorded_base(adapter: Path, name: str) -> Reference | None:
-    """Read the stored reference to the base. Return None if the adapter's settings now name another base."""
-    file = adapter / RECORD_FILE
-    base = Reference.read(text_files.read_json_object(file).get(_BASE_KEY), file) if file.is_file() else None
-    return base if base and base.path == name else None
-
-
-def local_base(adapter: Path, name: str) -> str | None:
-    """Find the directory of the base that an adapter's settings name, and merge a deleted copy again."""
-    base = recorded_base(adapter, name)
-    if base and (directory := base.find(adapter, restores=True)):
-        return directory
-    # Guessing a path is safe only if the adapter records a fingerprint, which loading then checks.
-    is_path = bool(base) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
-    directory = by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
-    if directory and base and not has_other_weights(adapter, name, directory):
-        warn_of_change(directory, adapter)
-    return directory
-
-
-def has_other_weights(adapter: Path, name: str, place: str) -> bool:
-    """Whether the model in ``place`` lacks the weights that an adapter has recorded for its base."""
-    recorded = recorded_base(adapter, name)
-    if not recorded or recorded.find(adapter, restores=True):
-        return False
-    current = Reference.to(place)
-    return current is not None and current.weights != recorded.weights
-
-
-def by_path(adapter: Path, name: str, *, shortened: bool = False) -> str | None:
-    """Return the first location from ``places_of`` that holds a full model, whatever its weights are."""
-    places = places_of(name, adapter, shortened=shortened)
-    return next((str(place) for place in places if os.path.isfile(place / "config.json")), None)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Read and validate adapter_config.json, and read the recorded fingerprint of the base model.
+from raft.models.model_files import read_optional_json, refuse_pickled, shapes
+from raft.runs.files import write_json
 
 ADAPTER_WEIGHTS = "adapter_model.safetensors"
-FINGERPRINT_KEY = "base_model_fingerprint"
-BITS_KEY = "base_model_bits"
-ORIGINAL_KEY = "unquantised_fingerprint"
-PREFIX = "base_model.model."  # of every tensor name in an adapter's file
+PREFIX = "base_model.model."  # starts the name of every tensor in an adapter's file
+
+RECORD_FILE = "raft_adapter.json"
+# The keys of the record. All describe the base model.
+_BASE_KEY = "base_model"  # its local path and a digest of its files: see raft.core.model_identity.Reference
+FINGERPRINT_KEY = "base_model_fingerprint"  # see raft.models.loading.fingerprint
+BITS_KEY = "base_model_bits"  # 4 or 8, if the run has quantised it
+ORIGINAL_KEY = "unquantised_fingerprint"  # identifies the original of a base that was published quantised
+DTYPE_KEY = "quantised_from"  # its dtype before quantisation: bf16 or fp32
+UPDATE_KEY = "base_model_has_update"  # whether it has a low-rank update: see raft.models.quantization
+POSITIONS_KEY = "positions"  # its context length and RoPE parameters, which the fingerprint does not cover
+
 
 # Settings that may vary within plain LoRA on linear layers: W + scale * B A.
 PLAIN_LORA_SETTINGS = {
@@ -98,18 +57,21 @@ SUB_OPTIONS = {
     "astra_config", "corda_config", "eva_config", "lora_ga_config", "loftq_config", "megatron_core",
     "qalora_group_size", "runtime_config",
 }  # fmt: skip
-
 # Values of init_lora_weights that leave the base model's weights unchanged.
-ADDED = {"true", "false", "gaussian", "orthogonal", "eva"}
-# Values that are also exact: peft subtracts the same part from the same base model whenever it loads the adapter
-# (pissa, olora), or has its own layer type that computes what LoRA computes (mica).
-REPEATED = {"pissa", "olora", "mica"}
-
+_PLAIN_INITS = {"true", "false", "gaussian", "orthogonal", "eva"}
+# Values that peft also restores exactly. For pissa and olora, it subtracts the same part from the base model whenever
+# it loads the adapter. For mica, it has a layer type that computes what LoRA computes.
+_REPEATABLE_INITS = {"pissa", "olora", "mica"}
 MERGE_WITH_PEFT = "merge it into its base model with peft (merge_and_unload) and pass the merged model"
-REASONS = {
+_WHY_NOT_MERGEABLE = {
     "alora_invocation_tokens": "it is active only at the end of a text, so no merged model computes the same",
     "layer_replication": "it repeats layers of the base model, which share weights and cannot be merged separately",
 }
+
+
+def is_adapter(name: str) -> bool:
+    """Whether ``name`` is a directory with a PEFT adapter instead of a full model."""
+    return (Path(name) / "adapter_config.json").is_file()
 
 
 def read_settings(adapter: str) -> dict[str, Any]:
@@ -124,69 +86,13 @@ def read_settings(adapter: str) -> dict[str, Any]:
         refuse_pickled(Path(adapter), flag="adapter")
     if reason := _why_unsupported(settings) or _why_tying_unsupported(settings, Path(adapter) / ADAPTER_WEIGHTS):
         raise UserError(f"{file}: {reason}.")
-    config, has_reward_settings = file.with_name("config.json"), file.with_name("reward_model.json").is_file()
-    if config.is_file() and not has_reward_settings and "value_head_prefix" in text_files.read_json_object(config):
+    config = file.with_name("config.json")
+    if not file.with_name("reward_model.json").is_file() and "value_head_prefix" in read_optional_json(config):
         raise UserError(
             f"{config}: found value_head_prefix next to an adapter, expected a full reward model of OpenRLHF. Merge "
             "the adapter in OpenRLHF's model class (merge_and_unload), and save it with its head and this config.json."
         )
     return settings
-
-
-def adapter_base(adapter: str, *, base: str | None = None) -> str:
-    """Name or path of an adapter's base model: ``base`` if given, else the one in its settings.
-
-    A local base is found by its weights if it has moved, and a deleted merged copy is made again. A base whose weights
-    have changed raises UserError, unless the caller passes it as ``base``.
-    """
-    name = base or read_settings(adapter).get("base_model_name_or_path")
-    if not name or not isinstance(name, str):
-        raise UserError(f"{adapter}/adapter_config.json: base_model_name_or_path is not set. {merge_remedy(adapter)}")
-    if local := (by_path if base else local_base)(Path(adapter), name):
-        if not base and has_other_weights(Path(adapter), name, local):
-            raise UserError(
-                f"{adapter}: its base model {local} has other weights than when the adapter was trained. "
-                f"{merge_remedy(adapter)}"
-            )
-        return local
-    if not base and (revision := read_settings(adapter).get("revision")) not in (None, "main"):  # peft.PeftConfig
-        return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))
-    return name
-
-
-def merge_remedy(adapter: str) -> str:
-    """Say how to use an adapter whose base model is not where its settings say."""
-    command = f"raft merge --adapter {shlex.quote(adapter)} --model_name_or_path BASE --output_dir MERGED"
-    return f"Run `{command}` with the path of its base model, and pass MERGED."
-
-
-def recorded_fingerprint(adapter: str) -> str | None:
-    """Fingerprint of the base model that an adapter was trained on, or None without a record."""
-    value = read_record(adapter).get(FINGERPRINT_KEY)
-    if not isinstance(value, str | None):
-        file = Path(adapter) / RECORD_FILE
-        raise UserError(f"{file}: {FINGERPRINT_KEY}: got {type(value).__name__}, expected a string.")
-    return value
-
-
-def recorded_bits(adapter: str) -> object:
-    """Bits per weight of the base model that an adapter was trained on; 0 if it was not quantised."""
-    return read_record(adapter).get(BITS_KEY, 0)
-
-
-def recorded_unquantised_fingerprint(adapter: str) -> object:
-    """Fingerprint of the weights that a published quantised base has in common with its original, or None."""
-    return read_record(adapter).get(ORIGINAL_KEY)
-
-
-def non_plain_setting(settings: Mapping[str, Any]) -> str | None:
-    """Name the first setting that goes beyond plain LoRA, such as ``use_dora is True``; or None."""
-    extra_keys = [
-        key for key, value in settings.items() if key not in PLAIN_LORA_SETTINGS | SUB_OPTIONS and _is_set(value)
-    ]
-    if not extra_keys and str(settings.get("init_lora_weights", True)).lower() not in ADDED:
-        extra_keys = ["init_lora_weights"]
-    return f"{extra_keys[0]} is {_shortened(settings[extra_keys[0]])}" if extra_keys else None
 
 
 def _why_unsupported(settings: Mapping[str, Any]) -> str | None:
@@ -197,7 +103,7 @@ def _why_unsupported(settings: Mapping[str, Any]) -> str | None:
     if not _are_token_ids(tokens := settings.get("trainable_token_indices")):
         return f"trainable_token_indices: got {_shortened(tokens)}, expected a list of token IDs, or one per module"
     init_method = settings.get("init_lora_weights", True)
-    if str(init_method).lower() not in ADDED | REPEATED:
+    if str(init_method).lower() not in _PLAIN_INITS | _REPEATABLE_INITS:
         return (
             f"init_lora_weights: got {_shortened(init_method)}, which changed the base model's weights in a way that "
             "cannot be repeated; save the adapter as plain LoRA with peft's save_pretrained(..., "
@@ -205,7 +111,7 @@ def _why_unsupported(settings: Mapping[str, Any]) -> str | None:
         )
     for key, value in settings.items():
         if key not in PLAIN_LORA_SETTINGS | MERGEABLE_SETTINGS | SUB_OPTIONS and _is_set(value):
-            reason = REASONS.get(key)
+            reason = _WHY_NOT_MERGEABLE.get(key)
             why = f"{reason}; use the adapter with peft itself" if reason else f"not supported; {MERGE_WITH_PEFT}"
             return f"{key}: got {_shortened(value)}: {why}"
     return None
@@ -227,6 +133,16 @@ def _are_token_ids(value: Any) -> bool:
     return all(isinstance(tokens, list) and all(type(token) is int for token in tokens) for tokens in lists)
 
 
+def non_plain_setting(settings: Mapping[str, Any]) -> str | None:
+    """Name the first setting that goes beyond plain LoRA, such as ``use_dora is True``; or None."""
+    extra_keys = [
+        key for key, value in settings.items() if key not in PLAIN_LORA_SETTINGS | SUB_OPTIONS and _is_set(value)
+    ]
+    if not extra_keys and str(settings.get("init_lora_weights", True)).lower() not in _PLAIN_INITS:
+        extra_keys = ["init_lora_weights"]
+    return f"{extra_keys[0]} is {_shortened(settings[extra_keys[0]])}" if extra_keys else None
+
+
 def _is_set(value: Any) -> bool:
     return value not in (None, False, "none", "", {}, [])
 
@@ -236,62 +152,17 @@ def _shortened(value: Any) -> str:
     return text if len(text) <= 60 else f"{text[:60]}..."
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Build a model so that it fits stored weights: an adapter's, or those of the checkpoint that a run resumes from.
-#
-# Another program, or another version of the toolkit, may have trained other layers than a new run would. The names of
-# the stored weights show which layers. Without stored weights, these functions change nothing.
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# An adapter's record of how its run has quantised the base.
-
-DTYPE_KEY, UPDATE_KEY = "quantised_from", "base_model_has_update"
-
-
-def record_quantisation(adapted: Any, directory: Path) -> None:
-    """Add the facts of ``quantisation_of`` to the record of a saved adapter."""
-    if facts := getattr(adapted, "raft_quantisation", None):
-        text = json.dumps(read_record(directory) | facts, indent=2)
-        (directory / RECORD_FILE).write_text(f"{text}\n", encoding="utf-8")
-
-
-def read_record(adapter: Path | str) -> dict[str, Any]:
-    """Read what an adapter has recorded about its base; {} if another program wrote the adapter."""
-    file = Path(adapter, RECORD_FILE)
-    return text_files.read_json_object(file) if file.is_file() else {}
-
-
-def needs_quantised_base(adapter: Path | str) -> bool:
-    """Whether an adapter was trained on a quantised base."""
-    return DTYPE_KEY in read_record(adapter) or bool(recorded_bits(str(adapter)))
-
-
-def bits_for_other_programs(adapter: Path) -> object:
-    """Return the bits to which transformers should quantise the base; 0 if its files already have those values."""
-    return (
-        0
-        if recorded_unquantised_fingerprint(str(adapter)) or read_record(adapter).get(UPDATE_KEY)
-        else recorded_bits(str(adapter))
-    )
-
-
-def has_rounded_base(adapter: Path) -> bool:
-    """Whether loading an adapter must round the base's weights to the quantised values of training."""
-    return os.path.isdir(adapter) and needs_quantised_base(adapter) and bool(bits_for_other_programs(adapter))
+def adapter_task(adapter: str) -> str | None:
+    """Return an adapter's task type in peft, such as ``"CAUSAL_LM"``. If it is not set, infer it from the weights."""
+    task = read_settings(adapter).get("task_type")
+    if task is not None and not isinstance(task, str):
+        raise UserError(f"{adapter}/adapter_config.json: task_type: got {type(task).__name__}, expected a string.")
+    return task or ("SEQ_CLS" if _has_score_head(adapter) else "CAUSAL_LM")
 
 
 def needs_merged_copy(name: str, lora: LoraConfig) -> bool:
     """Whether LoRA training starts from a language or reward model's adapter, which must be merged first."""
     return lora.use_lora and is_adapter(name) and adapter_task(name) in ("CAUSAL_LM", "SEQ_CLS")
-
-
-def adapter_task(adapter: str) -> str | None:
-    """An adapter's task type in peft, such as ``"CAUSAL_LM"``; inferred from its weights if not set."""
-    task = read_settings(adapter).get("task_type")
-    if task is not None and not isinstance(task, str):
-        raise UserError(f"{adapter}/adapter_config.json: task_type: got {type(task).__name__}, expected a string.")
-    return task or ("SEQ_CLS" if _has_score_head(adapter) else "CAUSAL_LM")
 
 
 def refuse_headless_adapter(adapter: str, *, flag: str) -> None:
@@ -309,7 +180,7 @@ def refuse_headless_adapter(adapter: str, *, flag: str) -> None:
 
 
 def num_labels(adapter: str) -> int:
-    """Number of outputs of a reward adapter's score head."""
+    """Count the outputs of a reward adapter's score head."""
     for key, shape in shapes(Path(adapter) / ADAPTER_WEIGHTS).items():
         if key.endswith((".score.weight", ".classifier.weight", ".classifier.out_proj.weight")) and shape:
             return shape[0]
@@ -321,13 +192,133 @@ def _has_score_head(adapter: str) -> bool:
     return weights.is_file() and any(".score." in key or ".classifier." in key for key in shapes(weights))
 
 
-def write_base_record(directory: Path, fingerprint: str, bits: int, original: str | None = None) -> None:
-    """Record the base model's fingerprint, and its bits if it was quantised, in an adapter's directory."""
-    record = {FINGERPRINT_KEY: fingerprint} | ({BITS_KEY: bits} if bits else {})
-    record |= {ORIGINAL_KEY: original} if original else {}
-    (directory / RECORD_FILE).write_text(json.dumps(record, indent=2) + "\n")
+def adapter_base(adapter: str, *, base: str | None = None) -> str:
+    """Return the name or path of an adapter's base model: ``base`` if given, else the base in its settings.
+
+    A local base is found by its weights if it has moved, and a deleted merged copy is made again. A base whose weights
+    have changed raises UserError, unless the caller passes it as ``base``.
+    """
+    name = base or read_settings(adapter).get("base_model_name_or_path")
+    if not name or not isinstance(name, str):
+        raise UserError(f"{adapter}/adapter_config.json: base_model_name_or_path is not set. {merge_remedy(adapter)}")
+    find = _find_by_path if base else local_base
+    if local := find(Path(adapter), name):
+        if not base and _has_other_weights(Path(adapter), name, local):
+            raise UserError(
+                f"{adapter}: its base model {local} has other weights than when the adapter was trained. "
+                f"{merge_remedy(adapter)}"
+            )
+        return local
+    if not base and (revision := read_settings(adapter).get("revision")) not in (None, "main"):
+        return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))
+    return name
 
 
-def is_adapter(name: str) -> bool:
-    """Whether ``name`` is a directory with a PEFT adapter instead of a full model."""
-    return (Path(name) / "adapter_config.json").is_file()
+def merge_remedy(adapter: str) -> str:
+    """Say how to use an adapter whose base model is not where its settings say."""
+    command = f"raft merge --adapter {shlex.quote(adapter)} --model_name_or_path BASE --output_dir MERGED"
+    return f"Run `{command}` with the path of its base model, and pass MERGED."
+
+
+def local_base(adapter: Path, name: str) -> str | None:
+    """Find the directory of the base model that an adapter's settings call ``name``; None if it is not local.
+
+    The adapter's record finds a base that has moved. If the base was a merged copy of another adapter and has been
+    deleted, this function merges the copy again.
+    """
+    base = recorded_base(adapter, name)
+    if base and (directory := base.find(adapter, restores=True)):
+        return directory
+    is_path = bool(base) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
+    # Trying parts of the path is safe only if the adapter records a fingerprint, which loading then checks.
+    directory = _find_by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
+    if directory and base and not _has_other_weights(adapter, name, directory):
+        warn_of_change(directory, adapter)
+    return directory
+
+
+def _has_other_weights(adapter: Path, name: str, place: str) -> bool:
+    """Whether the model in ``place`` lacks the weights that an adapter has recorded for its base."""
+    recorded = recorded_base(adapter, name)
+    if not recorded or recorded.find(adapter, restores=True):
+        return False
+    current = Reference.to(place)
+    return current is not None and current.weights != recorded.weights
+
+
+def _find_by_path(adapter: Path, name: str, *, shortened: bool = False) -> str | None:
+    """Return the first location from ``places_of`` that holds a full model, whatever its weights are."""
+    places = places_of(name, adapter, shortened=shortened)
+    return next((str(place) for place in places if os.path.isfile(place / "config.json")), None)
+
+
+def write_record(adapted: Any, directory: Path, base_name: str, positions: Mapping[str, Any]) -> None:
+    """Write the record of an adapter.
+
+    Args:
+        adapted: the PEFT model from ``raft.models.lora.attach``, which has stored the facts in its attributes.
+        positions: the result of ``raft.models.config_json.positions_of``.
+    """
+    record: dict[str, Any] = {FINGERPRINT_KEY: adapted.raft_base_fingerprint}
+    if adapted.raft_base_bits:
+        record[BITS_KEY] = adapted.raft_base_bits
+    if original := getattr(adapted, "raft_original_fingerprint", None):
+        record[ORIGINAL_KEY] = original
+    if base := Reference.to(base_name):  # None for a model on the hub
+        record[_BASE_KEY] = asdict(base)
+    record |= getattr(adapted, "raft_quantisation", {})
+    if positions:
+        record[POSITIONS_KEY] = positions
+    write_json(directory / RECORD_FILE, record)
+
+
+def read_record(adapter: Path | str) -> dict[str, Any]:
+    """Read an adapter's record of its base model; {} if another program wrote the adapter."""
+    return read_optional_json(Path(adapter, RECORD_FILE))
+
+
+def recorded_base(adapter: Path, name: str) -> Reference | None:
+    """Read the stored reference to the base. Return None if the adapter's settings now name another base."""
+    file = adapter / RECORD_FILE
+    base = Reference.read(text_files.read_json_object(file).get(_BASE_KEY), file) if file.is_file() else None
+    return base if base and base.path == name else None
+
+
+def recorded_fingerprint(adapter: str) -> str | None:
+    """Return the fingerprint of the base model that an adapter was trained on, or None without a record."""
+    value = read_record(adapter).get(FINGERPRINT_KEY)
+    if not isinstance(value, str | None):
+        file = Path(adapter) / RECORD_FILE
+        raise UserError(f"{file}: {FINGERPRINT_KEY}: got {type(value).__name__}, expected a string.")
+    return value
+
+
+def recorded_bits(adapter: str) -> object:
+    """Return the bits per weight of the base model that an adapter was trained on; 0 if it was not quantised."""
+    return read_record(adapter).get(BITS_KEY, 0)
+
+
+def recorded_unquantised_fingerprint(adapter: str) -> object:
+    """Return the fingerprint of the weights that a published quantised base shares with its original, or None."""
+    return read_record(adapter).get(ORIGINAL_KEY)
+
+
+def needs_quantised_base(adapter: Path | str) -> bool:
+    """Whether an adapter was trained on a quantised base."""
+    return DTYPE_KEY in read_record(adapter) or bool(recorded_bits(str(adapter)))
+
+
+def bits_for_other_programs(adapter: Path) -> object:
+    """Return the bits to which a user of transformers should quantise the adapter's base.
+
+    The result is 0 if the base's files already have the values of training: the base was published quantised, or the
+    toolkit has merged it on quantised weights.
+    """
+    if recorded_unquantised_fingerprint(str(adapter)) or read_record(adapter).get(UPDATE_KEY):
+        return 0
+    return recorded_bits(str(adapter))
+
+
+def has_rounded_base(adapter: Path) -> bool:
+    """Whether loading an adapter must round the base's weights to the quantised values of training."""
+    return os.path.isdir(adapter) and needs_quantised_base(adapter) and bool(bits_for_other_programs(adapter))

@@ -1,8 +1,9 @@
-"""Load a model from a path: a full model, or an adapter merged into its base."""
+"""Load a language model or a classifier from a path: a full model, or an adapter that is merged into its base."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -25,6 +26,8 @@ from raft.models.loading import DTYPES, cast, load_full_model, reward_model_erro
 from raft.models.on_disk import is_on_demand
 from raft.models.pretrained import MODEL_FLAG, check_model_path, is_encoder, load_config
 from raft.models.scoring import detect_custom_forward, output_layer, use_float32_head
+
+_AUTO_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
 
 
 def load_causal_lm(
@@ -91,7 +94,7 @@ def load_merged(
     adapter, stays_on_disk = config.model_name_or_path, options.get("on_disk", False)
     options["on_disk"] = stays_on_disk or dtype != torch.float32  # avoids holding the whole model in fp32
     options.setdefault("base_of", adapter)
-    base_config = ModelConfig(**{**vars(config), "model_name_or_path": adapter_base(adapter, base=base)})
+    base_config = replace(config, model_name_or_path=adapter_base(adapter, base=base))
     with as_base_of(adapter):
         if auto_class is AutoModelForSequenceClassification and adapter_task(adapter) == "SEQ_CLS":
             model = load_classifier(base_config, **options)  # the base may have another tool's layout
@@ -106,52 +109,12 @@ def load_merged(
     return freeze_other_modalities(merged.requires_grad_(True))  # peft froze the base
 
 
-def check_fits_context(
-    config: ModelConfig, rows: Sequence[Row], lengths: Callable[[Sequence[Row]], Iterable[int]], *, flags: str
-) -> None:
-    """Raise UserError if a sample of a large data set already exceeds the context, before all rows are tokenised.
-
-    Args:
-        lengths: tokenises rows, and returns the lengths of their sequences.
-    """
-    longest = 0
-    with suppress(UserError):  # the sample may be filtered to nothing; tokenising all rows reports real errors
-        longest = max(lengths(sample)) if (sample := longest_and_sampled_rows(rows)) else 0
-    if longest:
-        name, trust = config.model_name_or_path, config.trust_remote_code
-        check_context_length(
-            load_merged_config(name, AutoModelForCausalLM, trust_remote_code=trust), longest, flags=flags
-        )
-
-
-def warn_of_lost_head(classifier: Any, config: ModelConfig, flag: str) -> None:
-    """Warn if training starts a new head although the model has or declares a trained head.
-
-    Scoring rejects such models.
-    """
-    name = config.model_name_or_path
-    if hasattr(classifier, "raft_value_head"):
-        return
-    if not has_saved_score_head(config):
-        if head := scoring.any_head(name, flag):
-            warn_once(f"{flag}: {head} cannot be read as a reward model's head. Training starts a new head.")
-    elif not is_adapter(name) and (missing := classifier.raft_missing):  # load_adapter refuses such an adapter
-        warn_once(f"{flag}: {name} is a classifier, but lacks {missing[0]}. Training starts a new head.")
-
-
-def has_saved_score_head(config: ModelConfig) -> bool:
-    """Whether a model or adapter already is a reward model or classifier; otherwise its score head will be new."""
-    if is_adapter(config.model_name_or_path):
-        return adapter_task(config.model_name_or_path) == "SEQ_CLS"
-    return is_classifier(load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Complete a model whose adapter was trained through ``AutoModelForCausalLM``, which drops the vision part.
-
-
 def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelConfig], Any]) -> Any:
-    """Put a language model back into its vision-language base, if its adapter covers only the text part."""
+    """Put a merged language model back into its vision-language base, which ``load`` loads.
+
+    An adapter that was trained through ``AutoModelForCausalLM`` covers only the text part, and is merged into only that
+    part. Any other model is returned unchanged.
+    """
     if is_multimodal(merged.config):
         return merged
     trust = base.trust_remote_code
@@ -170,21 +133,56 @@ def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelC
     return full_model
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Load a saved model for a user's own program, in the dtype and on the devices that transformers' options name.
+def check_fits_context(
+    config: ModelConfig, rows: Sequence[Row], lengths: Callable[[Sequence[Row]], Iterable[int]], *, flags: str
+) -> None:
+    """Raise UserError if a sample of a large data set already exceeds the context, before all rows are tokenised.
 
-_AUTO_DEVICE_MAPS = ("auto", "balanced", "balanced_low_0", "sequential")
+    Args:
+        lengths: tokenises rows, and returns the lengths of their sequences.
+        flags: the flags that limit the length, for the error.
+    """
+    longest = 0
+    with suppress(UserError):  # the sample may be filtered to nothing; tokenising all rows reports real errors
+        if sample := longest_and_sampled_rows(rows):
+            longest = max(lengths(sample))
+    if longest:
+        name, trust = config.model_name_or_path, config.trust_remote_code
+        model_config = load_merged_config(name, AutoModelForCausalLM, trust_remote_code=trust)
+        check_context_length(model_config, longest, flags=flags)
+
+
+def warn_of_lost_head(classifier: Any, config: ModelConfig, flag: str) -> None:
+    """Warn if training starts a new score head, although the model has or declares a trained head."""
+    name = config.model_name_or_path
+    if hasattr(classifier, "raft_value_head"):
+        return
+    if not has_saved_score_head(config):
+        if head := scoring.any_head(name, flag):
+            warn_once(f"{flag}: {head} cannot be read as a reward model's head. Training starts a new head.")
+    elif not is_adapter(name) and (missing := classifier.raft_missing):  # load_adapter refuses such an adapter
+        warn_once(f"{flag}: {name} is a classifier, but lacks {missing[0]}. Training starts a new head.")
+
+
+def has_saved_score_head(config: ModelConfig) -> bool:
+    """Whether a model or adapter already is a reward model or classifier; otherwise its score head will be new."""
+    if is_adapter(config.model_name_or_path):
+        return adapter_task(config.model_name_or_path) == "SEQ_CLS"
+    return is_classifier(load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code))
 
 
 def load_in_dtype(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
-    """Load a model on the CPU, given a torch dtype or its name. The head of a reward model stays in fp32."""
-    torch_dtype: Any = (DTYPES | {"fp16": torch.float16}).get(dtype) or getattr(
-        torch, str(dtype).removeprefix("torch."), None
-    )
+    """Load a model on the CPU for ``Run.load``, given a torch dtype or its name. A reward model's head stays fp32."""
+    short_names = DTYPES | {"fp16": torch.float16}
+    torch_dtype: Any = short_names.get(dtype) or getattr(torch, str(dtype).removeprefix("torch."), None)
     if torch_dtype not in (torch.bfloat16, torch.float16, torch.float32):
         raise UserError(f"dtype: got {brief(dtype)}, expected auto, bfloat16, float16 or float32.")
     model: Any
-    if is_reward and torch_dtype.itemsize < 4:
+    if not is_reward:
+        model = load_causal_lm(config, dtype=torch_dtype)
+    elif torch_dtype == torch.float32:
+        model = load_classifier(config, num_labels=1)
+    else:
         model = load_classifier(config, num_labels=1, on_disk=True)
         name, head = output_layer(model)
         fp32_head = deepcopy(head)
@@ -192,12 +190,6 @@ def load_in_dtype(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
         if head is not None:
             model.set_submodule(name, fp32_head)
             use_float32_head(model)
-    else:
-        model = (
-            load_classifier(config, dtype=torch_dtype, num_labels=1)
-            if is_reward
-            else load_causal_lm(config, dtype=torch_dtype)
-        )
     model.config.dtype = torch_dtype
     return model
 
@@ -209,8 +201,9 @@ def move_to_devices(model: Any, device_map: Any, max_memory: Any, offload_folder
 
     if device_map in _AUTO_DEVICE_MAPS:
         if max_memory is None:  # count the host memory that the model already occupies as available
-            model_bytes = model.get_memory_footprint()
-            max_memory = {device: free + model_bytes * (device == "cpu") for device, free in get_max_memory().items()}
+            max_memory = get_max_memory()
+            if "cpu" in max_memory:
+                max_memory["cpu"] += model.get_memory_footprint()
         options = {"max_memory": max_memory, "no_split_module_classes": [*(model._no_split_modules or ())]}
         if device_map != "sequential":
             options["max_memory"] = get_balanced_memory(model, low_zero=device_map == "balanced_low_0", **options)

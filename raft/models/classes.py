@@ -1,4 +1,12 @@
-"""Choose the transformers class for a checkpoint, and find the parts of a vision-language model unused by text."""
+"""Choose the transformers class for a model's files, and the parts of the model that training changes.
+
+A vision-language model keeps its vision weights, but training freezes them. A language model for which transformers has
+no classifier gets a generated classifier class.
+
+A model must sometimes fit *stored weights*: those of a saved adapter, or of the checkpoint that a run resumes from.
+Another program or an earlier version of the toolkit may have trained other layers than a new run would. Inside
+:func:`matching_stored_weights`, the names of the stored weights therefore decide the class and the trained layers.
+"""
 
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -16,30 +24,72 @@ from raft.models.adapter_settings import (
 )
 from raft.models.model_files import shapes
 
-OTHER_HEADS = {
+_CLASSIFIERS_WITHOUT_SCORE = {
     "ctrl": "CTRLForSequenceClassification",
     "modernbert-decoder": "ModernBertDecoderForSequenceClassification",
 }
-"""Decoders whose own classifier has no ``score`` layer, which critics need."""
+"""Model types whose classifier in transformers has no ``score`` layer, which critics need."""
+
+
+_STORED_NAMES: ContextVar[frozenset[str]] = ContextVar("trained", default=frozenset())
+
+
+@contextmanager
+def matching_stored_weights(names: Iterable[str]) -> Iterator[None]:
+    """Fit the models that are loaded or adapted in this block to the trained weights with these names."""
+    token = _STORED_NAMES.set(frozenset(names))
+    try:
+        yield
+    finally:
+        _STORED_NAMES.reset(token)
+
+
+def as_base_of(adapter: str) -> AbstractContextManager[None]:
+    """In this block, load the base with the model class that the adapter was trained on, such as a text-only class."""
+    file = Path(adapter) / ADAPTER_WEIGHTS
+    return matching_stored_weights(shapes(file) if file.is_file() else ())
+
+
+def stored_weight_names() -> frozenset[str]:
+    """Return the names of the stored weights; none for a new run."""
+    return _STORED_NAMES.get()
+
+
+def is_stored_weight(name: str) -> bool:
+    """Whether a weight is stored. Reward models and critics store their weights under the prefix ``model.``."""
+    return not _STORED_NAMES.get().isdisjoint((name, f"model.{name}"))
+
+
+def stored_weights_lack(part: str) -> bool:
+    """Whether stored weights exist, and no name among them contains ``part``."""
+    names = _STORED_NAMES.get()
+    return bool(names) and not any(part in name for name in names)
+
+
+def has_lost_head() -> bool:
+    """Whether the stored weights of full fine-tuning lack ``lm_head``. ZeRO-3 drops a head that is declared tied."""
+    return stored_weights_lack("lm_head.") and stored_weights_lack(".lora_")
 
 
 def model_class(auto_class: Any, config: Any) -> Any:
-    """Return the class that loads a whole checkpoint for the task of ``auto_class``.
-
-    ``AutoModelForCausalLM`` refuses a vision-language model or drops its vision weights, and many language models have
-    no classifier in transformers. If stored weights were trained on the auto class's own model, that class is kept.
-    """
-    if auto_class is transformers.AutoModelForCausalLM and is_multimodal(config):
-        is_text_only = (
-            stored_weights_lack("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
-        )
-        return auto_class if is_text_only else transformers.AutoModelForImageTextToText
-    if auto_class is not transformers.AutoModelForSequenceClassification:
+    """Return the class that loads all weights of a model for the task of ``auto_class``."""
+    if auto_class is transformers.AutoModelForSequenceClassification:
+        return _classifier_class(config)
+    if auto_class is not transformers.AutoModelForCausalLM or not is_multimodal(config):
         return auto_class
-    other_head = OTHER_HEADS.get(config.model_type)
-    lacks_score_head = other_head is not None and config.architectures != [other_head]
-    has_trained_own_head = any("classifier." in name for name in stored_weight_names())
-    if has_classifier(config) and (has_trained_own_head or not lacks_score_head):
+    # AutoModelForCausalLM refuses a vision-language model or drops its vision weights. It is right only for stored
+    # weights that were trained on that class.
+    is_text_only = stored_weights_lack("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
+    return auto_class if is_text_only else transformers.AutoModelForImageTextToText
+
+
+def _classifier_class(config: Any) -> Any:
+    """Return the auto class if it has a suitable classifier. Otherwise, generate a class for a language model."""
+    auto_class = transformers.AutoModelForSequenceClassification
+    class_without_score = _CLASSIFIERS_WITHOUT_SCORE.get(config.model_type)
+    needs_score_layer = class_without_score is not None and config.architectures != [class_without_score]
+    has_stored_head = any("classifier." in name for name in stored_weight_names())
+    if has_classifier(config) and (has_stored_head or not needs_score_layer):
         return auto_class
     config_class = config.__class__
     is_language_model = config_class in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or is_multimodal(config)
@@ -85,12 +135,11 @@ def _make_classifier_class(config_class: Any) -> type:
         "base_model_prefix": body.base_model_prefix or "model",
         "from_config": classmethod(from_config),
     }
-    name = (
-        config_class.__name__.removesuffix("Config")
-        + "Score" * (config_class.model_type in OTHER_HEADS)
-        + "ForSequenceClassification"
-    )
-    share_weight_names(config_class.__name__.removesuffix("Config") + "ForConditionalGeneration", name)
+    family = config_class.__name__.removesuffix("Config")
+    name = f"{family}ForSequenceClassification"
+    if config_class.model_type in _CLASSIFIERS_WITHOUT_SCORE:  # transformers has a class of that name
+        name = f"{family}ScoreForSequenceClassification"
+    share_weight_names(f"{family}ForConditionalGeneration", name)
     return type(name, (GenericForSequenceClassification, pretrained_class), members)
 
 
@@ -104,18 +153,22 @@ def other_modalities(model: Any) -> list[str]:
     """Name the modules and parameters of a vision-language model that text never reaches."""
     if not is_multimodal(model.config):
         return []
-    text_modules = (model.get_decoder(), model.get_input_embeddings(), model.get_output_embeddings())
-    used = {p for part in (*text_modules, getattr(model, "score", None)) if part is not None for p in part.parameters()}
+    text_modules = [model.get_decoder(), model.get_input_embeddings(), model.get_output_embeddings()]
+    text_modules.append(getattr(model, "score", None))
+    text_weights = {weight for module in text_modules if module is not None for weight in module.parameters()}
 
-    def unused(module: Any, path: str) -> list[str]:
-        if used.isdisjoint(module.parameters()):
-            return [path.rstrip(".")] if [*module.parameters()] else []
-        direct = [path + name for name, parameter in module.named_parameters(recurse=False) if parameter not in used]
-        return direct + [
-            unused_name for name, child in module.named_children() for unused_name in unused(child, f"{path}{name}.")
-        ]
+    def unused_in(module: Any, prefix: str) -> Iterator[str]:
+        if text_weights.isdisjoint(module.parameters()):
+            if [*module.parameters()]:
+                yield prefix.rstrip(".")
+            return
+        for name, weight in module.named_parameters(recurse=False):
+            if weight not in text_weights:
+                yield prefix + name
+        for name, child in module.named_children():
+            yield from unused_in(child, f"{prefix}{name}.")
 
-    return unused(model, "")
+    return [*unused_in(model, "")]
 
 
 def freeze_other_modalities(model: Any) -> Any:
@@ -125,43 +178,3 @@ def freeze_other_modalities(model: Any) -> Any:
         if f"{name}.".startswith(unused_prefixes) and not is_stored_weight(name):
             parameter.requires_grad_(False)
     return model
-
-
-def as_base_of(adapter: str) -> AbstractContextManager[None]:
-    """In this block, load the base with the model class that the adapter was trained on, such as a text-only class."""
-    file = Path(adapter) / ADAPTER_WEIGHTS
-    return matching_stored_weights(shapes(file) if file.is_file() else ())
-
-
-_TRAINED_NAMES: ContextVar[frozenset[str]] = ContextVar("trained", default=frozenset())
-
-
-@contextmanager
-def matching_stored_weights(names: Iterable[str]) -> Iterator[None]:
-    """Fit the models that are loaded or adapted in this block to the trained weights with these names."""
-    token = _TRAINED_NAMES.set(frozenset(names))
-    try:
-        yield
-    finally:
-        _TRAINED_NAMES.reset(token)
-
-
-def stored_weight_names() -> frozenset[str]:
-    """Return the names of the stored weights; none for a new run."""
-    return _TRAINED_NAMES.get()
-
-
-def is_stored_weight(name: str) -> bool:
-    """Whether a weight is stored. Reward models and critics store their weights under the prefix ``model.``."""
-    return not _TRAINED_NAMES.get().isdisjoint((name, f"model.{name}"))
-
-
-def stored_weights_lack(part: str) -> bool:
-    """Whether stored weights exist, and no name among them contains ``part``."""
-    names = _TRAINED_NAMES.get()
-    return bool(names) and not any(part in name for name in names)
-
-
-def has_lost_head() -> bool:
-    """Whether the stored weights of full fine-tuning lack ``lm_head``. ZeRO-3 drops a head that is declared tied."""
-    return stored_weights_lack("lm_head.") and stored_weights_lack(".lora_")

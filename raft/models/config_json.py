@@ -1,28 +1,40 @@
-"""Read a model's RoPE settings and context length, and export settings that other programs read correctly."""
+"""Read a model's context length and RoPE settings, and export a config.json that transformers 4 reads correctly.
+
+*Settings* are the contents of config.json as a dict, and a *config* is the object that transformers makes of them.
+
+transformers 4 describes rotary position embeddings (RoPE) by ``rope_scaling`` and ``rope_theta``, and version 5 by
+``rope_parameters``. Version 4, which many servers use, silently takes its defaults if a file has only the newer keys.
+Model authors often describe a longer context by a scaling factor alone, and leave the declared length as it was.
+"""
 
 import json
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from raft.core import hub, text_files
+from raft.core import hub
 from raft.core.errors import UserError
 from raft.core.internals.of_transformers import (
     is_stateful,
 )
 from raft.core.terminal import warn_once
-from raft.models.adapter_settings import RECORD_FILE
-from raft.runs.files import write_json
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Read a model's position encoding and context length from its config.json.
-#
-# transformers 4 has ``rope_scaling`` and ``rope_theta``, and version 5 has ``rope_parameters``. Model authors describe
-# a longer context by a factor alone, and often leave ``max_position_embeddings`` at the original length.
+from raft.models.adapter_settings import POSITIONS_KEY, read_record
+from raft.models.model_files import write_sorted_json
 
 Settings = Mapping[str, Any]
 LENGTH, ORIGINAL, ROPE = "max_position_embeddings", "original_max_position_embeddings", "rope_parameters"
-_POSITIONS_KEY = "positions"  # key in an adapter's BASE_FILE
+_UNLIMITED = 10**9  # stands for a limit that a config does not have
+# Keys that an export does not copy from its original's config.json, because they may be wrong after training.
+NOT_INHERITED = {"_name_or_path", "quantization_config", "id2label", "label2id", "num_labels", "value_head_prefix"}
+_ALWAYS_INHERITED = {"layer_types", "layers_block_type"}  # version 5 renames their values
+_GRANITE_LAYERS_IN_V4 = {"linear_attention": "mamba", "full_attention": "attention"}
+
+
+# Settings of transformers configurations that limit how far back a layer attends.
+WINDOW_SETTINGS = (
+    "sliding_window", "attention_window", "attention_window_size", "window_size", "keep_window_size",
+    "local_attention", "attention_chunk_size", "index_topk",
+)  # fmt: skip
 
 
 def text_part(settings: Settings) -> Any:
@@ -34,7 +46,7 @@ def scaling_of(settings: Settings) -> dict[str, Any]:
     """Return the ``rope_type`` and the parameters of a scaling, without the base frequency; {} if there is none."""
     text = text_part(settings)
     rope = text.get("rope_scaling") or text.get(ROPE) or {}
-    rope = rope.get("full_attention") or rope
+    rope = rope.get("full_attention") or rope  # some models have other parameters for sliding-window layers
     kind = rope.get("rope_type") or rope.get("type")
     if kind in (None, "default", "mrope"):
         return {}
@@ -55,12 +67,69 @@ def context_in(settings: Settings) -> int | None:
     return max(length, int(factor * (scaling.get(ORIGINAL) or length)))
 
 
+def max_context_length(config: Any) -> int:
+    """Return the maximum number of tokens that a model supports."""
+    text = config.get_text_config()
+    names = ("model_type", "max_position_embeddings", "rope_parameters")
+    return context_in({name: getattr(text, name, None) for name in names}) or _UNLIMITED
+
+
+def check_context_length(config: Any, longest: int, *, flags: str) -> None:
+    """Raise UserError if the ``longest`` sequence, in tokens, exceeds the model's context.
+
+    Args:
+        flags: the flags that limit the length, for the error; "" if the user has set none.
+    """
+    if longest > (context := max_context_length(config)):
+        problem = f"sequences can reach {longest} tokens, but the model's context is {context}"
+        if flags:
+            alternative = ", or drop long prompts with --prompt_max_length" if flags == "--output_max_length" else ""
+            raise UserError(f"{flags}: {problem}. Set a lower limit{alternative}.")
+        raise UserError(f"{problem}. Drop long prompts with --prompt_max_length, or use a model with a longer context.")
+
+
+def num_token_ids(config: Any) -> int:
+    """Count the token IDs that have an embedding."""
+    return getattr(config.get_text_config(), "vocab_size", None) or _UNLIMITED
+
+
+def has_full_attention(config: Any, length: int | None = None) -> bool:
+    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows.
+
+    Args:
+        length: the most tokens that a text can have. A sliding window that covers them is full attention.
+    """
+    if is_stateful(config):
+        return False
+    text = config.get_text_config()
+    layer_types = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
+    window = getattr(text, "sliding_window", None)
+    if length and isinstance(window, int) and length <= window:
+        has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
+        return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
+    if layer_types:  # some models apply sliding_window to every layer, whatever the types of the layers are
+        return set(layer_types) <= {"full_attention", "global"} and not window
+    return not any(getattr(text, key, None) for key in WINDOW_SETTINGS)
+
+
+def rope_switch(config: Any) -> int | None:
+    """Return the length beyond which LongRoPE rotates all positions by other factors; None for other models."""
+    settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
+    by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
+    ropes = [rope for rope in (settings, *by_layer_type) if rope.get("rope_type") == "longrope"]
+    return min(filter(None, (rope.get("original_max_position_embeddings") for rope in ropes)), default=None)
+
+
+def crosses_rope_switch(config: Any, length: int) -> bool:
+    """Whether sequences of up to ``length`` tokens can outgrow :func:`rope_switch`, which invalidates a KV cache."""
+    return length > (rope_switch(config) or length)
+
+
 def warn_of_ignored_scaling(settings: Settings, name: str) -> None:
     """Warn if config.json has RoPE scaling settings that have no effect."""
     text = text_part(settings)
-    v4_rope, v5_rope = (
-        text[key] if isinstance(text.get(key), dict) else dict[str, Any]() for key in ("rope_scaling", ROPE)
-    )
+    v4_rope = text["rope_scaling"] if isinstance(text.get("rope_scaling"), dict) else {}
+    v5_rope = text[ROPE] if isinstance(text.get(ROPE), dict) else {}
     used, v5_scaling = scaling_of({ROPE: v4_rope or v5_rope}), scaling_of({ROPE: v5_rope})
     if v4_rope and v5_scaling.get("factor") not in (None, used.get("factor")):
         warn_once(f"{name}: config.json has different factors in rope_scaling and {ROPE}. Only rope_scaling counts.")
@@ -76,22 +145,10 @@ def positions_of(config: Any) -> dict[str, Any]:
     return {name: text.get(name) for name in (LENGTH, ROPE)} if text.get(ROPE) else {}
 
 
-def record_positions(adapter: Path, config: Any) -> None:
-    """Store the base's context length and RoPE parameters with an adapter. The fingerprint covers only weights."""
-    if positions := positions_of(config):
-        write_json(
-            adapter / RECORD_FILE, text_files.read_json_object(adapter / RECORD_FILE) | {_POSITIONS_KEY: positions}
-        )
-
-
 def recorded_positions(adapter: Path) -> dict[str, Any]:
-    """Read what :func:`record_positions` wrote; {} if it wrote nothing."""
-    trained = (
-        text_files.read_json_object(adapter / RECORD_FILE).get(_POSITIONS_KEY)
-        if (adapter / RECORD_FILE).is_file()
-        else None
-    )
-    return trained if isinstance(trained, dict) else {}
+    """Read the :func:`positions_of` the base model from an adapter's record; {} if it has none."""
+    positions = read_record(adapter).get(POSITIONS_KEY)
+    return positions if isinstance(positions, dict) else {}
 
 
 def trained_positions(config: Any, adapter: str) -> dict[str, Any]:
@@ -118,51 +175,45 @@ def describe_positions(settings: Settings) -> str:
     return f"{kind}{theta} and {LENGTH} {settings.get(LENGTH)}"
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Make a saved config.json readable by transformers 4 too, which silently takes defaults for the keys of version 5.
-
-NOT_INHERITED = {"_name_or_path", "quantization_config", "id2label", "label2id", "num_labels", "value_head_prefix"}
-GRANITE_LAYERS = {"linear_attention": "mamba", "full_attention": "attention"}
-COPIED_FROM_ORIGINAL = {"layer_types", "layers_block_type"}  # version 5 renames their values
-
-
 def complete_config(model: Any, directory: Path) -> None:
     """Add the keys of transformers 4 to a saved config.json. Copy them from the original file, or derive them."""
-    file, source = directory / "config.json", hub.folder_of(model.name_or_path or str(directory)) / "config.json"
-    saved: Any
-    original: Any
-    saved, original = (
-        json.loads(path.read_bytes(), object_hook=_decode_float) if path.is_file() else {} for path in (file, source)
-    )
+    saved = _read_config_json(directory)
+    original = _read_config_json(hub.folder_of(model.name_or_path or str(directory)))
     if getattr(model, "raft_has_trained_positions", False):  # the trained RoPE settings replace the original's
         text_part(original).update({"rope_scaling": None} | _rope_as_v4(text_part(saved)))
-    _complete(saved, original if original.get("model_type") == saved.get("model_type") else {}, model.config)
+    _add_v4_keys(saved, original if original.get("model_type") == saved.get("model_type") else {}, model.config)
     if getattr(model, "raft_has_router_loss", False):
         saved.get("text_config", saved)["output_router_logits"] = True
-    file.write_text(json.dumps(saved, indent=2, sort_keys=True) + "\n")
+    write_sorted_json(directory / "config.json", saved)
 
 
-def _decode_float(value: dict[str, Any]) -> Any:
-    """Read an infinite number, which version 5 writes as an object."""
-    return float(value["__float__"]) if "__float__" in value else value
+def _read_config_json(folder: Path) -> dict[str, Any]:
+    """Read a folder's config.json, or return {}. Version 5 writes an infinite number as ``{"__float__": ...}``."""
+
+    def decode_float(value: dict[str, Any]) -> Any:
+        return float(value["__float__"]) if "__float__" in value else value
+
+    file = folder / "config.json"
+    return json.loads(file.read_bytes(), object_hook=decode_float) if file.is_file() else {}
 
 
-def _complete(saved: dict[str, Any], original: dict[str, Any], config: Any) -> None:
+def _add_v4_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -> None:
     """Add the keys of transformers 4 to ``saved`` in place, also in nested configurations."""
     for name in config.sub_configs:
         if isinstance(saved.get(name), dict):
-            _complete(saved[name], original.get(name) or {}, getattr(config, name))
+            _add_v4_keys(saved[name], original.get(name) or {}, getattr(config, name))
+    # Version 5 has renamed the number of experts in some models.
     aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
     if scaling_of(saved) and (saved.get("text_config") or not original.get("rope_scaling")):
         # Version 5 fails on a scaling beside text_config, and version 4 would read a null as no scaling.
         original = {key: value for key, value in original.items() if key != "rope_scaling"}
-    for key, value in (aliases | _rope_as_v4(saved) | original).items():
-        if key in COPIED_FROM_ORIGINAL or (key not in saved and key not in NOT_INHERITED):
+    for key, value in (aliases | _rope_as_v4(saved) | original).items():  # the original's values win
+        if key in _ALWAYS_INHERITED or (key not in saved and key not in NOT_INHERITED):
             saved[key] = value
     if "tie_word_embeddings" in saved and saved.get("text_config"):
         saved["text_config"]["tie_word_embeddings"] = saved["tie_word_embeddings"]
     if saved.get("model_type") == "granitemoehybrid" and saved.get("layer_types"):
-        saved["layer_types"] = [GRANITE_LAYERS.get(name, name) for name in saved["layer_types"]]
+        saved["layer_types"] = [_GRANITE_LAYERS_IN_V4.get(name, name) for name in saved["layer_types"]]
     is_yarn = scaling_of(saved).get("rope_type") == "yarn" and ORIGINAL in (saved.get(ROPE) or ())
     if is_yarn and context_in(saved) != saved.get(LENGTH):
         _declare_extended_context(saved)
@@ -195,68 +246,3 @@ def _rope_as_v4(saved: dict[str, Any]) -> dict[str, Any]:
     if saved.get("model_type", "").startswith("gpt_neox"):
         v4_keys |= {"rotary_emb_base": v4_keys["rope_theta"], "rotary_pct": v4_keys.get("partial_rotary_factor", 1.0)}
     return v4_keys
-
-
-# Settings of transformers configurations that limit how far back a layer attends.
-WINDOW_SETTINGS = (
-    "sliding_window", "attention_window", "attention_window_size", "window_size", "keep_window_size",
-    "local_attention", "attention_chunk_size", "index_topk",
-)  # fmt: skip
-
-
-def max_context_length(config: Any) -> int:
-    """Maximum number of tokens that a model supports, from its transformers configuration."""
-    text = config.get_text_config()
-    names = ("model_type", "max_position_embeddings", "rope_parameters")
-    return context_in({name: getattr(text, name, None) for name in names}) or 10**9
-
-
-def num_token_ids(config: Any) -> int:
-    """Number of token IDs that have an embedding, from a transformers configuration."""
-    return getattr(config.get_text_config(), "vocab_size", None) or 10**9
-
-
-def has_full_attention(config: Any, length: int | None = None) -> bool:
-    """Whether every layer attends to all previous tokens, as far as the transformers configuration shows.
-
-    Args:
-        length: the most tokens that a text can have. A sliding window that covers them is full attention.
-    """
-    if is_stateful(config):
-        return False
-    text = config.get_text_config()
-    layer_types = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
-    window = getattr(text, "sliding_window", None)
-    if length and isinstance(window, int) and length <= window:
-        has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
-        return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
-    if layer_types:  # other window settings may belong to other layers, but sliding_window has applied to all of them
-        return set(layer_types) <= {"full_attention", "global"} and not getattr(text, "sliding_window", None)
-    return not any(getattr(text, window, None) for window in WINDOW_SETTINGS)
-
-
-def check_context_length(config: Any, longest: int, *, flags: str) -> None:
-    """Raise UserError if the ``longest`` sequence, in tokens, exceeds the model's context.
-
-    Args:
-        flags: the flags that limit the length, for the error; "" if the user has set none.
-    """
-    if longest > (context := max_context_length(config)):
-        problem = f"sequences can reach {longest} tokens, but the model's context is {context}"
-        if flags:
-            alternative = ", or drop long prompts with --prompt_max_length" if flags == "--output_max_length" else ""
-            raise UserError(f"{flags}: {problem}. Set a lower limit{alternative}.")
-        raise UserError(f"{problem}. Drop long prompts with --prompt_max_length, or use a model with a longer context.")
-
-
-def rope_switch(config: Any) -> int | None:
-    """Return the length beyond which LongRoPE rotates all positions by other factors; None for other models."""
-    settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
-    by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
-    ropes = [rope for rope in (settings, *by_layer_type) if rope.get("rope_type") == "longrope"]
-    return min(filter(None, (rope.get("original_max_position_embeddings") for rope in ropes)), default=None)
-
-
-def crosses_rope_switch(config: Any, length: int) -> bool:
-    """Whether sequences of up to ``length`` tokens can outgrow :func:`rope_switch`, which invalidates a KV cache."""
-    return length > (rope_switch(config) or length)

@@ -37,7 +37,7 @@ EVERY_POSITION = slice(None)
 
 
 class Critic(nn.Module):
-    """Estimates the return from the state before each token.
+    """A model that estimates the return from the state before each token.
 
     It is called like a language model with a vocabulary of one: the "logit" of a position is the value of the state in
     which the next token is sampled. So the critic reuses the policy's code for batches, packed rows and resumable
@@ -138,23 +138,25 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     model: Any = load_classifier(source, dtype=dtype, flag=FLAG, base=base, num_labels=1, base_of=adapter)
     if not adapter:
         warn_of_lost_head(model, source, FLAG)
-    is_reward_model |= hasattr(model, "raft_value_head")
-    if not lora.use_lora and not adapter:
-        dequantized(model)
+        if not lora.use_lora:
+            dequantized(model)
+    is_reward_model |= hasattr(model, "raft_value_head")  # a reward model in another tool's layout
     if not has_score_head(model):
         raise UserError(f"{FLAG}: got {path}, expected a decoder: {type(model).__name__} pools over the text.")
     use_float32_head(model)
     cast(model.score, torch.float32)
     if not is_reward_model:
         initialize_value_head(model.score)
-    if not adapter:
-        model = attach(model, lora, task="SEQ_CLS", modules_to_save=["score"]) if lora.use_lora else model
-        return Critic(model, is_reward_model)
-    adapted = load_adapter(model, adapter)
-    if not lora.use_lora:
-        return Critic(freeze_other_modalities(merge(adapted, adapter).requires_grad_(True)), is_reward_model)
-    adapted.requires_grad_(False).set_adapter(adapted.active_adapter)
-    return Critic(adapted, is_reward_model)
+
+    if adapter and lora.use_lora:
+        model = load_adapter(model, adapter)
+        model.requires_grad_(False).set_adapter(model.active_adapter)  # only the adapter is trainable
+    elif adapter:
+        merged = merge(load_adapter(model, adapter), adapter)
+        model = freeze_other_modalities(merged.requires_grad_(True))
+    elif lora.use_lora:
+        model = attach(model, lora, task="SEQ_CLS", modules_to_save=["score"])
+    return Critic(model, is_reward_model)
 
 
 def critic_on_shared_base(shared: SharedBase, adapter: str | None, lora: LoraConfig) -> Critic:
@@ -172,6 +174,7 @@ def critic_on_shared_base(shared: SharedBase, adapter: str | None, lora: LoraCon
 
 
 def _new_classifier(shared: SharedBase, lora: LoraConfig) -> SharedBaseClassifier:
+    """Add a new adapter on the same layers as the policy's, and a head of zeros."""
     policy, name = shared.policy, "critic"
     settings = copy.deepcopy(policy.active_peft_config)
     settings.r, settings.lora_alpha = lora.lora_r, lora.lora_alpha

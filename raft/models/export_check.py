@@ -1,14 +1,16 @@
-"""Check that other programs will read a saved model correctly, and add the tensors that loading skipped.
+"""Compare a saved model with its base model's files: copy the tensors that loading skipped, and report other faults.
 
-The check compares the saved files with the base model's files. It never loads the saved model, because the toolkit's
-loader would tolerate the toolkit's own mistakes. From the weight files, it reads only the headers.
+transformers skips some tensors when it loads, such as the *draft layers* of multi-token prediction. A server builds
+every layer that config.json declares, and fails if the files lack one, so an export copies these tensors from the base.
+
+The check for faults never loads the saved model, because the toolkit's loader would tolerate the toolkit's own
+mistakes. From the weight files, it reads only the headers.
 """
 
-import json
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +24,16 @@ from raft.core.optional_work import extra
 from raft.core.terminal import warn_once
 from raft.models.config_json import NOT_INHERITED, context_in, scaling_of, text_part
 from raft.models.loading import CONSTANT_BUFFERS
-from raft.models.model_files import INDEX, read_header, shapes, weight_files, write_header
+from raft.models.model_files import (
+    INDEX,
+    StoredTensor,
+    read_optional_json,
+    tensors_in,
+    tensors_of_model,
+    weight_files,
+    write_header,
+    write_sorted_json,
+)
 from raft.models.on_disk import layer_of
 from raft.models.scoring import ScoringModel
 from raft.models.tokenizer import tokenizer_faults
@@ -31,7 +42,12 @@ from raft.runs.files import write_json
 FAULTS_FILE = "raft_faults.json"
 """This file exists only in a saved model that has failed the check."""
 Shapes = Mapping[str, list[int]]
+# The names of output layers and score heads, which training may add or resize.
 _HEADS = re.compile(r"(^|\.)(lm_head|embed_out|score|classifier|pooler|v_head|value_head)\.")
+# Unused heads in the base's files. They are not copied, because they do not fit the trained body.
+_STALE_HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."
+_DRAFT_LAYER_KEYS = ("mtp_num_hidden_layers", "num_nextn_predict_layers", "num_mtp_layers")  # in config.json
+_PIECE_BYTES = 64 * 2**20  # copied at a time
 
 
 def check_export(model: Any, tokenizer: Any, directory: Path) -> list[str]:
@@ -48,20 +64,18 @@ def check_export(model: Any, tokenizer: Any, directory: Path) -> list[str]:
 
 
 def recorded_faults(directory: Path) -> list[str]:
-    """Return what the check found in a saved model."""
-    file = directory / FAULTS_FILE
-    return [*map(str, text_files.read_json_object(file).get("faults", ()))] if file.is_file() else []
+    """Return the faults that :func:`check_export` has found in a saved model."""
+    return [*map(str, read_optional_json(directory / FAULTS_FILE).get("faults", ()))]
 
 
 def checked_names(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
     """Yield the weights unchanged, and warn of the first name that the base model's files do not have."""
     base = _shapes_of(str(model.name_or_path), model) if _has_layout_of_base(model) else {}
-    unknown = []
+    has_warned = False
     for name, weight in weights:
-        if base and _without_prefix(name, model) not in base and not _is_new(name, model):
-            unknown.append(name)
-        if unknown == [name]:
+        if base and not has_warned and _without_prefix(name, model) not in base and not _is_new(name, model):
             warn_once(f"the weight {name} has another name in the files of {model.name_or_path}")
+            has_warned = True
         yield name, weight
 
 
@@ -79,9 +93,9 @@ def _model_faults(model: Any, directory: Path) -> Iterator[str]:
         yield f"config.json lacks {', '.join(missing)}"
     is_dequantised = original.get("quantization_config") and not saved.get("quantization_config")
     if _has_layout_of_base(model) and not is_dequantised:
-        before, after = (text_part(config).get("vocab_size") for config in (original, saved))
-        tensors = _shapes_of(source, model), _shapes_of(str(directory), model)
-        yield from _tensor_faults(model, *tensors, None if before == after else after)
+        old_size, new_size = (text_part(config).get("vocab_size") for config in (original, saved))
+        base_shapes, saved_shapes = _shapes_of(source, model), _shapes_of(str(directory), model)
+        yield from _tensor_faults(model, base_shapes, saved_shapes, None if old_size == new_size else new_size)
 
 
 def _position_faults(trained: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
@@ -119,7 +133,7 @@ def _missing_tensors(model: Any, base: Shapes, saved: Shapes) -> list[str]:
     """List the missing tensors, except tied tensors and those that loading skipped, which get their own warning."""
     tied = {_without_prefix(name, model) for name in getattr(model, "all_tied_weights_keys", ())}
     has_tied_head = model.get_output_embeddings().weight is model.get_input_embeddings().weight
-    is_skipped, prefix = skipped_by(model, saved), f"{model.base_model_prefix}."
+    is_skipped, prefix = _skip_test(model, saved), f"{model.base_model_prefix}."
 
     def is_needed(name: str) -> bool:
         if _HEADS.search(name):
@@ -141,17 +155,18 @@ def _is_new(name: str, model: Any) -> bool:
 
 
 def _has_layout_of_base(model: Any) -> bool:
+    """Whether saving gives the tensors the names that they have in the base's files."""
     return bool(model.name_or_path) and keeps_layout(model)
 
 
 def _config_of(source: str) -> dict[str, Any]:
-    file = hub.folder_of(source) / "config.json"
-    return text_files.read_json_object(file) if source and file.is_file() else {}
+    """Read the config.json of the model that was loaded from ``source``; {} for a model that was built in memory."""
+    return read_optional_json(hub.folder_of(source) / "config.json") if source else {}
 
 
 def _shapes_of(source: str, model: Any) -> dict[str, list[int]]:
-    files = weight_files(source) if _config_of(source) else []
-    return {_without_prefix(name, model): shape for file in files for name, shape in shapes(file).items()}
+    tensors = tensors_of_model(source) if _config_of(source) else {}
+    return {_without_prefix(name, model): tensor.shape for name, tensor in tensors.items()}
 
 
 def _without_prefix(name: str, model: Any) -> str:
@@ -159,40 +174,19 @@ def _without_prefix(name: str, model: Any) -> str:
     return name.removeprefix(f"{model.base_model_prefix}.")
 
 
-_STALE_HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."  # stale once the body has changed
-_DRAFT_LAYER_KEYS = ("mtp_num_hidden_layers", "num_nextn_predict_layers", "num_mtp_layers")
-_PIECE_BYTES = 1 << 26
-
-
-@dataclass(frozen=True)
-class _StoredTensor:
-    """A tensor in a safetensors file."""
-
-    file: Path
-    start: int
-    num_bytes: int
-    dtype: str
-    shape: list[int]
-
-    @property
-    def alignment(self) -> int:
-        """The largest power of two, up to 8, that divides its size. Its item size cannot be larger."""
-        return min(8, self.num_bytes & -self.num_bytes or 8)
-
-
 def copy_unloaded_tensors(model: Any, directory: Path) -> None:
     """Copy the skipped tensors into a saved language model. On failure, warn and declare no draft layers."""
     source = str(model.name_or_path)
-    base_config = hub.folder_of(source) / "config.json"
-    if not (source and model.can_generate() and base_config.is_file()):
+    if not (model.can_generate() and (original := _config_of(source))):
         return
-    original, saved = text_files.read_json_object(base_config), text_files.read_json_object(directory / "config.json")
+    saved = text_files.read_json_object(directory / "config.json")
     if original.get("model_type") != saved.get("model_type"):
         return
     try:
-        skipped = _skipped_tensors(model, _tensors_of(source), _tensors_of(str(directory)))
+        base_tensors, saved_tensors = tensors_of_model(source), tensors_of_model(str(directory))
+        skipped = _skipped_tensors(model, base_tensors, saved_tensors)
         if _declares_draft_layers(saved):
-            skipped = _skipped_tensors(model, _unindexed_tensors(source), _tensors_of(str(directory))) | skipped
+            skipped = _skipped_tensors(model, _unindexed_tensors(source), saved_tensors) | skipped
     except (OSError, UserError) as error:
         warn_once(f"{source} cannot be read again, so the saved model has only the loaded tensors: {reason_of(error)}")
         return
@@ -207,18 +201,14 @@ def copy_unloaded_tensors(model: Any, directory: Path) -> None:
         )
 
 
-def _tensors_of(model: str) -> dict[str, _StoredTensor]:
-    return {name: tensor for file in weight_files(model) for name, tensor in _tensors_in(file).items()}
-
-
-def _unindexed_tensors(model: str) -> dict[str, _StoredTensor]:
+def _unindexed_tensors(model: str) -> dict[str, StoredTensor]:
     """List the tensors in the other files of a model's folder. Servers read those too, but transformers does not."""
     listed = {file.name for file in weight_files(model)}
     files = (file for file in sorted(hub.folder_of(model).glob("*.safetensors")) if file.name not in listed)
-    tensors: dict[str, _StoredTensor] = {}
+    tensors: dict[str, StoredTensor] = {}
     for file in files:
         try:
-            tensors |= _tensors_in(file)
+            tensors |= tensors_in(file)
         except UserError as error:  # such as a file that Git LFS has not fetched
             warn_once(f"the saved model has no tensor of this file: {error}")
     return tensors
@@ -228,52 +218,44 @@ def _declares_draft_layers(config: Mapping[str, Any]) -> bool:
     return any(part.get(name) for part in (config, config.get("text_config") or {}) for name in _DRAFT_LAYER_KEYS)
 
 
-def _tensors_in(file: Path) -> dict[str, _StoredTensor]:
-    header, num_bytes = read_header(file, str(file))
-    header.pop("__metadata__", None)
-    data_start, tensors = file.stat().st_size - num_bytes, {}
-    for name, entry in header.items():
-        start, end = entry["data_offsets"]
-        tensors[name] = _StoredTensor(file, data_start + start, end - start, entry["dtype"], entry["shape"])
-    return tensors
-
-
 def _skipped_tensors(
-    model: Any, base: Mapping[str, _StoredTensor], saved: Mapping[str, _StoredTensor]
-) -> dict[str, _StoredTensor]:
+    model: Any, base: Mapping[str, StoredTensor], saved: Mapping[str, StoredTensor]
+) -> dict[str, StoredTensor]:
     """Find the tensors that loading skipped. A missing name is not enough: saving can rename and join tensors."""
     candidates = (name for name in base if not name.endswith(CONSTANT_BUFFERS) and not re.search(_STALE_HEADS, name))
-    return {name: base[name] for name in filter(skipped_by(model, saved), candidates)}
+    return {name: base[name] for name in filter(_skip_test(model, saved), candidates)}
 
 
-def skipped_by(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
+def _skip_test(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
     """Return a test of whether loading has skipped a tensor of the base. ``saved`` names the exported tensors."""
 
-    def bare(name: str) -> str:  # GPT-2's files lack the prefix
-        return name.removeprefix(f"{model.base_model_prefix}.")
+    short_name = partial(_without_prefix, model=model)
 
     loaded = dict(model.named_parameters(remove_duplicate=False))  # state_dict() would use the GPU in this thread
-    present = {*map(bare, saved), *map(bare, loaded)}
-    unused = {*map(bare, getattr(model, "raft_unused", ()))}  # under the names that loading gave them
+    present = {*map(short_name, saved), *map(short_name, loaded)}
+    unused = {*map(short_name, getattr(model, "raft_unused", ()))}  # under the names that loading gave them
     unused_layers = {*map(layer_of, unused)} - {*map(layer_of, present)}
 
     def was_skipped(name: str) -> bool:
-        if bare(name) in present:  # a copy would take the place of the trained tensor
+        if short_name(name) in present:  # a copy would take the place of the trained tensor
             return False
         if _is_after_the_last_layer(name, model):
             return True
-        return bare(name) in unused or layer_of(bare(name)) in unused_layers or ignored_in_files(model, name)
+        return (
+            short_name(name) in unused or layer_of(short_name(name)) in unused_layers or ignored_in_files(model, name)
+        )
 
     return was_skipped
 
 
 def _is_after_the_last_layer(name: str, model: Any) -> bool:
+    """Whether a tensor has a higher layer number than the model has layers, as DeepSeek's draft layers do."""
     match = re.match(r"model\.(?:language_model\.)?layers\.(\d+)\.", name)
     return bool(match and int(match[1]) >= getattr(model.config.get_text_config(), "num_hidden_layers", math.inf))
 
 
 def _reason_not_to_copy(
-    tensors: Mapping[str, _StoredTensor], original: dict[str, Any], saved: dict[str, Any]
+    tensors: Mapping[str, StoredTensor], original: dict[str, Any], saved: dict[str, Any]
 ) -> str | None:
     if original.get("quantization_config") and not saved.get("quantization_config"):
         return "they are quantised, and the saved model is not"
@@ -283,12 +265,12 @@ def _reason_not_to_copy(
     return None
 
 
-def _append(tensors: Mapping[str, _StoredTensor], directory: Path) -> str | None:
+def _append(tensors: Mapping[str, StoredTensor], directory: Path) -> str | None:
     """Add tensors to a model's last file, since some programs ignore extra files. Return the error text, or None."""
     file = weight_files(str(directory))[-1]
     temp_file = file.with_suffix(".part")
     try:
-        _write(_tensors_in(file) | dict(tensors), temp_file)
+        _write(tensors_in(file) | dict(tensors), temp_file)
     except OSError as error:
         temp_file.unlink(missing_ok=True)
         return f"copying them failed: {error.strerror}"
@@ -297,13 +279,15 @@ def _append(tensors: Mapping[str, _StoredTensor], directory: Path) -> str | None
         index = text_files.read_json_object(directory / INDEX)
         index["weight_map"] |= dict.fromkeys(tensors, file.name)
         index["metadata"]["total_size"] += sum(tensor.num_bytes for tensor in tensors.values())
-        (directory / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+        write_sorted_json(directory / INDEX, index)
     return None
 
 
-def _write(tensors: Mapping[str, _StoredTensor], path: Path) -> None:
+def _write(tensors: Mapping[str, StoredTensor], path: Path) -> None:
     """Write a safetensors file by copying bytes from other files, with only one piece in memory."""
-    ordered = sorted(tensors.items(), key=lambda item: (-item[1].alignment, item[0]))
+    # A tensor must start at a multiple of its item size. The tensors whose sizes are multiples of 8 bytes come first,
+    # then the multiples of 4, and of 2.
+    ordered = sorted(tensors.items(), key=lambda item: (-math.gcd(item[1].num_bytes, 8), item[0]))
     with path.open("wb") as target:
         write_header(target, {name: (tensor.dtype, tensor.shape, tensor.num_bytes) for name, tensor in ordered})
         for _, tensor in ordered:
@@ -316,12 +300,12 @@ def _write(tensors: Mapping[str, _StoredTensor], path: Path) -> None:
 def _declare_no_draft_layers(config: dict[str, Any], directory: Path) -> None:
     for part in (config, config.get("text_config") or {}):
         part |= {name: 0 for name in _DRAFT_LAYER_KEYS if part.get(name)}
-    (directory / "config.json").write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+    write_sorted_json(directory / "config.json", config)
 
 
 @torch.no_grad()
 def outputs_on_rows(model: Any, rows: Sequence[Sequence[int]], label: int | None) -> torch.Tensor:
-    """Run a model on rows of token IDs, in one batch.
+    """Run a model on rows of token IDs in one batch, to compare it with a merged or a repaired copy.
 
     Args:
         label: output of a reward model that is its score; None for a language model.

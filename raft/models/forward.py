@@ -1,4 +1,11 @@
-"""Run the forward pass over a batch. A *reader* turns the head's outputs into log-probabilities, values or scores."""
+"""Run a model over token rows, and read its outputs: logits, log-probabilities, scores, entropy and KL.
+
+A *target* is a token that the loss counts, usually a response token. The head runs only at the batch's *columns*: the
+positions from which any row predicts a target. A *reader* is a function that turns the head's outputs and the batch
+into the result that the caller wants, such as log-probabilities.
+
+Shapes: B rows in a batch, K columns, V vocabulary size, H hidden size.
+"""
 
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -22,12 +29,14 @@ from raft.models.packed_attention import attention_along, ordinary_tokens
 from raft.models.sharding import moved_to, streamed_to
 from raft.runs.journal import flatten_units, map_units
 
+RESPONSE_POSITION = "response_position"  # the name of a per-token value: a token's index within its response
+TARGETS_AT_ONCE = 64  # positions per slice, because a whole batch of distributions in fp32 would be large
+_NUM_RECORDED = 8  # the likeliest tokens that Predictions keeps for each position
+_MAX_LOG_PERPLEXITY = 50.0  # avoids an overflow
+
 
 def read_outputs[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], T]) -> T:
-    """Run the model, and pass the head's outputs (B, K, V) at the batch's K columns to ``reader``.
-
-    B is the batch size, and V the vocabulary size. V is 1 for values and scores.
-    """
+    """Run the model, and pass the head's outputs (B, K, V) to ``reader``. V is 1 for critics and reward models."""
     with attention_along(model, batch.tree):
         if is_recurrent(model) or not accepted_arguments(model, logits_to_keep=1):
             return reader(_without_left_padding(model, batch), batch)
@@ -58,12 +67,13 @@ def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
     ids, mask, positions = batch.input_ids, batch.attention_mask, batch.position_ids
     columns = batch.columns.expand(len(ids), -1)
     if mask is not None and mask.dim() == 2:
-        shift = mask.argmax(1, keepdim=True)
+        shift = mask.argmax(1, keepdim=True)  # the length of each row's left padding
         rolled = (torch.arange(ids.shape[1], device=ids.device) + shift) % ids.shape[1]
         ids, mask, positions = (tensor.gather(1, rolled) for tensor in (ids, mask, positions))
         columns = (columns - shift).clamp(min=0)
     rows = torch.arange(len(ids), device=ids.device)[:, None]
     head = unwrapped(model).get_output_embeddings()
+    # The hook does the job of logits_to_keep, which cannot name other columns for each row.
     with head.register_forward_pre_hook(lambda _, inputs: (inputs[0][rows, columns],), prepend=True):
         options = accepted_arguments(model, position_ids=positions)
         logits: torch.Tensor = model(input_ids=ids, attention_mask=mask, use_cache=False, **options).logits
@@ -82,14 +92,11 @@ def head_inputs(model: Any, batch: Batch) -> torch.Tensor | None:
 
     def record_input(_: Any, arguments: tuple[torch.Tensor]) -> tuple[torch.Tensor]:
         inputs.append(arguments[0])
-        return (arguments[0][:, :1],)
+        return (arguments[0][:, :1],)  # the head computes only the first column
 
-    hook = head.register_forward_pre_hook(record_input)
-    try:
+    with head.register_forward_pre_hook(record_input):
         first_logits, _ = target_logits(model, batch)
-    finally:
-        hook.remove()
-    if not hasattr(head, "raft_gives_logits"):
+    if not hasattr(head, "raft_gives_logits"):  # do the test of probe_head on that column
         with torch.no_grad():
             head.raft_gives_logits = first_logits.is_meta or torch.equal(head(inputs[0][:, :1]), first_logits)
     return inputs[0] if head.raft_gives_logits else None
@@ -119,7 +126,8 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
     device = model.get_input_embeddings().weight.device
     documents = [[[4, 5, 6, 7, 8], [9, 10, 11, 12]], [[13, 14, 15, 16], [17, 18, 19]]][:num_rows]
     documents = [ordinary_tokens(model, row) for row in documents]
-    batch = collate([packed for row in documents for packed in pack(row, 9)], pad_token_id=0).to(device)
+    row_length = sum(map(len, documents[0]))
+    batch = collate([packed for row in documents for packed in pack(row, row_length)], pad_token_id=0).to(device)
     batch = replace(batch, columns=torch.arange(batch.input_ids.shape[1] - 1, device=device))
     uses_flash = "flash" in attention_name(model.config)  # FlashAttention does not support fp32
     first_errors, later_errors = [0.0], [0.0]  # for the first document of each row, and for the others
@@ -134,26 +142,22 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
             start = 0
             for ids in row:
                 separate = model(input_ids=torch.tensor([ids], device=device), use_cache=False).logits[0, :-1]
-                (later_errors if start else first_errors).append(
-                    _relative_error(logits[i, start : start + len(ids) - 1], separate)
-                )
+                errors = later_errors if start else first_errors
+                errors.append(_relative_error(logits[i, start : start + len(ids) - 1], separate))
                 start += len(ids)
-    tolerance = (1e-4 if logits.dtype == torch.float32 else 1e-2) + 4 * max(first_errors)
-    return all(difference <= min(tolerance, 0.2) for difference in first_errors + later_errors)
+    rounding = 1e-4 if logits.dtype == torch.float32 else 1e-2
+    tolerance = min(rounding + 4 * max(first_errors), 0.2)  # an error above 20% is never rounding
+    return all(error <= tolerance for error in first_errors + later_errors)
 
 
 def _relative_error(logits: torch.Tensor, expected: torch.Tensor) -> float:
-    """Relative error of centred logits: an offset that all tokens share changes no probability."""
+    """Compute the relative error of centred logits: an offset that all tokens share changes no probability."""
     logits, expected = (x.float() - x.float().mean(-1, keepdim=True) for x in (logits, expected))
     return float((logits - expected).norm() / expected.norm())
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Batching for LongRoPE, where the longest row of a batch decides the RoPE factors of all rows.
-
-
 def split_at_rope_switch(batching: Batching, model: Any) -> Batching:
-    """Keep token rows beyond a model's original context out of the batches of shorter rows."""
+    """Keep long and short rows in separate batches for LongRoPE, where the longest row decides how all are rotated."""
     switch = rope_switch(model.config)
     if switch is None:
         return batching
@@ -162,10 +166,6 @@ def split_at_rope_switch(batching: Batching, model: Any) -> Batching:
         return len(row.tokens) > switch and (row.positions is None or max(row.positions) >= switch)
 
     return replace(batching, is_long=is_long)
-
-
-RESPONSE_POSITION = "response_position"
-TARGETS_AT_ONCE = 64  # positions per slice, as a whole batch of distributions in fp32 would be large
 
 
 @dataclass(frozen=True)
@@ -183,7 +183,7 @@ class SampledFrom:
     min_tokens: int = 0
 
     def logprobs(self, logits: torch.Tensor, batch: Batch) -> torch.Tensor:
-        """Log-probability (B, K) of each target; 0 at columns without a target.
+        """Compute the log-probability (B, K) of each target; 0 at columns without a target.
 
         Args:
             logits: (B, K, V) at the batch's columns.
@@ -206,16 +206,16 @@ PLAIN_SAMPLING = SampledFrom(temperature=1.0)
 def logprobs_per_token(
     model: Any, rows: Sequence[TokenRow], source: SampledFrom, *, batching: Batching, batch_size: int, name: str
 ) -> list[list[float]]:
-    """Log-probability of every token of each row in nats, 0 for tokens that are not targets; on all ranks together.
+    """Compute the log-probability of every token of each row in nats, or 0 for a token that is not a target.
 
-    Arguments as for :func:`response_logprobs`.
+    All ranks call this together. Arguments as for :func:`response_logprobs`.
     """
     target_logprobs = _values_at_targets(source.logprobs, model, rows, batching, batch_size, name)
     return [_align_to_tokens(values, row) for values, row in zip(target_logprobs, rows, strict=True)]
 
 
 def _align_to_tokens(values: Iterable[float], row: TokenRow) -> list[float]:
-    """Put the values of a row's targets at their tokens, and 0 at the others."""
+    """Put the values of a row's targets at their tokens, and 0 at the others. Nothing predicts the first token."""
     remaining = iter(values)
     return [next(remaining) if i and is_target else 0.0 for i, is_target in enumerate(row.loss_mask)]
 
@@ -224,7 +224,7 @@ def _align_to_tokens(values: Iterable[float], row: TokenRow) -> list[float]:
 def response_logprobs(
     model: Any, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int, name: str
 ) -> list[float]:
-    """Summed log-probability of each row's targets in nats, on all ranks together.
+    """Sum the log-probabilities of each row's targets in nats, on all ranks together.
 
     Args:
         model: a causal language model in eval mode with full weights.
@@ -281,12 +281,12 @@ def _values_at_targets(
 
 
 def perplexity(model: Any, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int, name: str) -> float:
-    """exp of the mean negative log-probability per target, on all ranks together.
+    """Compute exp of the mean negative log-probability per target, on all ranks together.
 
     Arguments as for :func:`response_logprobs`; at least one target.
     """
     logprobs = response_logprobs(model, rows, batching=batching, batch_size=batch_size, name=name)
-    return math.exp(min(-sum(logprobs) / sum(row.num_targets for row in rows), 50.0))
+    return math.exp(min(-sum(logprobs) / sum(row.num_targets for row in rows), _MAX_LOG_PERPLEXITY))
 
 
 @contextmanager
@@ -309,7 +309,7 @@ def reference_policy(policy: Any, copy: Any | None) -> Iterator[Any]:
 def policy_statistics(
     policy: Any, reference: Any | None, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int
 ) -> dict[str, float]:
-    """Entropy of the policy and its KL to the reference policy at the rows' targets, on this rank only.
+    """Compute the policy's entropy and its KL to the reference policy at the rows' targets, on this rank only.
 
     Both use the full distributions at temperature 1, whatever the sampling parameters were. They are exact at every
     position, unlike the k1 and k3 estimators, which are biased for tokens sampled at another temperature.
@@ -330,10 +330,8 @@ def policy_statistics(
         logits, labels = target_logits(policy, batch)
         with reference_policy(policy, None) if reference is None else streamed_to(reference, device) as reference_model:
             reference_logits, _ = target_logits(reference_model, batch)
-        targets = (labels >= 0).flatten().nonzero()[:, 0]
         sums = []
-        for positions in targets.split(TARGETS_AT_ONCE):
-            p, q = (x.flatten(0, 1)[positions] for x in (logits, reference_logits))
+        for p, q in zip(_target_slices(logits, labels), _target_slices(reference_logits, labels), strict=True):
             entropies = entropy(p)
             per_target = torch.stack([entropies, kl_divergence(p, q), torch.ones_like(entropies)])
             sums.append(per_target.double().sum(1).cpu())
@@ -352,19 +350,13 @@ def policy_statistics(
     }
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Measure how far a model has moved since an earlier moment, without keeping its earlier weights.
-#
-# A *record* has the most likely next tokens at each response token of a few rows, with their log-probabilities.
-
-_NUM_RECORDED = 8  # tokens per position
-
-
 class Predictions(TypedDict):
-    """The predictions of a model on some rows, as JSON values.
+    """A model's likeliest next tokens on a few rows, as JSON values.
+
+    They show how far training has moved the model since then, without a copy of its earlier weights.
 
     Attributes:
-        tokens, logprobs: one list for each response token.
+        tokens, logprobs: for each response token, the likeliest candidates and their log-probabilities.
     """
 
     tokens: list[list[int]]
@@ -413,7 +405,11 @@ def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -
     device = next(model.parameters()).device
     for group in measuring_groups(rows, batching, len(rows)):
         batch = batching.collate([rows[i] for i in group]).to(device)
-        logits, labels = target_logits(model, batch)
-        targets = (labels >= 0).flatten().nonzero()[:, 0]
-        for positions in targets.split(TARGETS_AT_ONCE):
-            yield logits.flatten(0, 1)[positions]
+        yield from _target_slices(*target_logits(model, batch))
+
+
+def _target_slices(logits: torch.Tensor, labels: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the rows of ``logits`` (B, K, V) that predict a target, in slices of up to ``TARGETS_AT_ONCE`` rows."""
+    target_positions = (labels >= 0).flatten().nonzero()[:, 0]
+    for positions in target_positions.split(TARGETS_AT_ONCE):
+        yield logits.flatten(0, 1)[positions]

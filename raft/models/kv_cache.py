@@ -17,7 +17,8 @@ from raft.core.internals.of_transformers import (
 )
 from raft.core.memory import is_out_of_memory
 
-KV_LAYERS = kv_layer_types()
+KV_LAYERS = kv_layer_types()  # the classes of cache layers that hold only keys and values
+_HAS_KV_CACHE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # by model
 
 
 class PreallocatedLayer(DynamicLayer):
@@ -47,7 +48,7 @@ class PreallocatedLayer(DynamicLayer):
         return self._expose()
 
     def get_seq_length(self) -> int:
-        """Number of positions written so far."""
+        """Count the positions written so far."""
         return self.length
 
     def batch_select_indices(self, indices: torch.Tensor) -> None:
@@ -113,12 +114,6 @@ def is_plain_kv(cache: Cache) -> bool:
     return all(type(layer) is DynamicLayer for layer in cache.layers)
 
 
-def rows_are_independent(cache: Any) -> bool:
-    """Whether the cache of a forward pass is a KV cache in every layer, so that rows can be repeated and removed."""
-    layers = getattr(cache, "layers", None) if isinstance(cache, Cache) else None
-    return bool(layers) and all(type(layer) in KV_LAYERS for layer in layers or ())
-
-
 def is_recurrent(model: Any) -> bool:
     """Whether a model declares state beyond a KV cache, which padding before a text would change."""
     config = getattr(unwrapped(model), "config", None)
@@ -126,18 +121,26 @@ def is_recurrent(model: Any) -> bool:
 
 
 def has_kv_cache(model: Any) -> bool:
-    """Whether a language model in eval mode has a KV cache and no other state. Tested once per model."""
+    """Whether a language model in eval mode has a KV cache and no other state. Each model is tested once.
+
+    Only such a cache allows rows to be repeated and removed.
+    """
     if model not in _HAS_KV_CACHE:
-        has_current_api = accepted_arguments(
-            model, logits_to_keep=1
-        )  # remote code without it predates the current cache API
-        _HAS_KV_CACHE[model] = (
-            bool(has_current_api) and not is_recurrent(model) and rows_are_independent(_probe_cache(model, 2))
-        )
+        _HAS_KV_CACHE[model] = _test_kv_cache(model)
     return _HAS_KV_CACHE[model]
 
 
-_HAS_KV_CACHE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()
+def _test_kv_cache(model: Any) -> bool:
+    has_current_api = accepted_arguments(
+        model, logits_to_keep=1
+    )  # remote code without it predates the current cache API
+    if not has_current_api or is_recurrent(model):
+        return False
+    cache = _probe_cache(model, 2)
+    layers = getattr(cache, "layers", None) if isinstance(cache, Cache) else None
+    if not layers:
+        return False
+    return all(type(layer) in KV_LAYERS for layer in layers)
 
 
 @torch.no_grad()
@@ -153,18 +156,25 @@ def _probe_cache(model: Any, length: int) -> Any:
 
 
 def measured_cache_bytes(model: Any, width: int) -> int:
-    """Estimate the cache bytes for a row of ``width`` tokens from two short rows, ignoring sliding windows."""
+    """Extrapolate the cache bytes for a row of ``width`` tokens from two short rows, ignoring sliding windows.
+
+    For a model without a cache, return the bytes of the row's fp32 logits, which then limit the batch.
+    """
     bytes_at_2, bytes_at_3 = (_bytes_in(_probe_cache(model, length)) for length in (2, 3))
-    logit_bytes = 4 * width * model.config.get_text_config().vocab_size  # without a cache, these may limit the batch
-    return bytes_at_2 + (bytes_at_3 - bytes_at_2) * (width - 2) or logit_bytes
+    cache_size = bytes_at_2 + (bytes_at_3 - bytes_at_2) * (width - 2)
+    return cache_size or 4 * width * model.config.get_text_config().vocab_size
 
 
 def _bytes_in(value: Any) -> int:
+    """Count the bytes of all tensors in nested objects, dicts and lists, except scalars."""
     if torch.is_tensor(value):
         return value.nbytes if value.dim() else 0
-    value = getattr(value, "__dict__", value) if not callable(value) else ()
-    parts = value.values() if isinstance(value, dict) else value if isinstance(value, list | tuple) else ()
-    return sum(map(_bytes_in, parts))
+    if callable(value):  # a cache may refer to a module, whose weights do not count
+        return 0
+    contents = getattr(value, "__dict__", value)
+    if isinstance(contents, dict):
+        contents = [*contents.values()]
+    return sum(map(_bytes_in, contents)) if isinstance(contents, list | tuple) else 0
 
 
 def expand_with_capacity(cache: Cache, rows: torch.Tensor, capacity: int) -> Cache:

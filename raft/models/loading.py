@@ -1,8 +1,16 @@
-"""Load and cast full models, and inspect their context length, attention and fingerprint."""
+"""Load a full model and check it against its files; cast it, fingerprint it, and disable its dropout.
+
+Loading leaves these facts in attributes of the model, for adapters, training and exports:
+
+* ``raft_missing``: the weights that the files lack, such as a new score head. They are random.
+* ``raft_unused``: the tensors in the files that the model does not have.
+* ``raft_has_trained_positions``: whether an adapter's RoPE settings have replaced those of config.json.
+* ``raft_has_router_loss``: whether config.json asks for the load-balancing loss of a mixture of experts.
+"""
 
 import hashlib
 import re
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import nullcontext
 from functools import cache
 from pathlib import Path
@@ -38,7 +46,7 @@ from raft.models.config_json import (
     describe_positions,
     trained_positions,
 )
-from raft.models.model_files import check_weights, main_dtype, shapes, weight_files
+from raft.models.model_files import check_weights, main_dtype, tensors_of_model
 from raft.models.on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
 from raft.models.quantization import keep_4bit_layout
@@ -46,75 +54,88 @@ from raft.models.sharding import full_weights
 
 DTYPES = {"bf16": torch.bfloat16, "fp32": torch.float32}
 type Tokenizer = PreTrainedTokenizerBase
-CONSTANT_BUFFERS = ("inv_freq", "position_ids", "masked_bias", ".attn.bias", ".attention.bias")  # buffers in old files
+# Buffers that old files store, and that the model computes itself.
+CONSTANT_BUFFERS = ("inv_freq", "position_ids", "masked_bias", ".attn.bias", ".attention.bias")
+_HEAD = re.compile(r"(^|\.)lm_head\.weight$")
+_EMBEDDING = re.compile(r"(^|\.)(embed_tokens|wte)\.weight$")
+_ROWS_PER_READ = 4096  # limits the memory for comparing two matrices
 # The heads of language models, which a classifier on the same body does not use.
 OTHER_TASK_HEADS = r"(lm|v|value)_head\.|embed_out\.|^(cls|decoder|vocab_\w+|\w+_predictions)\.|\.pooler\."
 
 
 def reward_model_error(flag: str, path: str) -> UserError:
-    """The error for a reward model in place of a language model."""
+    """Make the error for a reward model in place of a language model."""
     return UserError(f"{flag}: got the reward model {path}, expected a language model. Use it with raft score.")
 
 
 def load_full_model(
-    auto_class: Any, config: ModelConfig, dtype: torch.dtype, *, flag: str = MODEL_FLAG, **options: Any
+    auto_class: Any,
+    config: ModelConfig,
+    dtype: torch.dtype,
+    *,
+    flag: str = MODEL_FLAG,
+    on_disk: bool = False,
+    base_of: str | None = None,
+    output_loading_info: bool = False,
+    **options: Any,
 ) -> Any:
-    """Load a model that is not an adapter on the CPU; see ``raft.models.auto``.
+    """Load a model that is not an adapter on the CPU. Most callers use ``raft.models.auto``, which takes adapters too.
 
     Args:
-        options: passed to ``from_pretrained``, except for ``on_disk``: leave the weights of an fp32 model in its files,
-            as ``raft.models.on_disk`` does. ``on_disk`` is for inference, and has no effect on sharded or quantised
-            models. ``base_of`` names an adapter: the model gets the RoPE scaling that the adapter was trained with.
+        on_disk: leave the weights of an fp32 model in its files, as ``raft.models.on_disk`` does. This is for
+            inference, and has no effect on sharded or quantised models.
+        base_of: an adapter of this model. The model gets the RoPE settings that the adapter was trained with.
+        output_loading_info: also return transformers' report, and let the caller check for missing weights.
+        options: passed to ``from_pretrained``.
     """
-    if Path(config.model_name_or_path).is_dir():
-        check_weights(Path(config.model_name_or_path), flag=flag)
-    returns_report, options["ignore_mismatched_sizes"] = options.pop("output_loading_info", False), True
-    name, stays_on_disk = config.model_name_or_path, options.pop("on_disk", False) and not loads_sharded()
+    name = config.model_name_or_path
+    if Path(name).is_dir():
+        check_weights(Path(name), flag=flag)
     if not (hub.folder_of(name) / "config.json").is_file() and hub.file_in(name, "adapter_config.json"):
         raise _hub_adapter_error(flag, name)
-    needs_downcast = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)  # transformers rounds to nearest
-    settings = load_config(config.model_name_or_path, trust_remote_code=config.trust_remote_code, flag=flag)
-    adapter = options.pop("base_of", None)
-    if positions := trained_positions(settings, adapter) if adapter else {}:
-        warn_once(f"{name} gets the settings with which {adapter} was trained: {describe_positions(positions)}")
+    # transformers would round fp32 to the nearest 16-bit value, which erases small updates of an earlier training.
+    needs_downcast = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)
+    settings = load_config(name, trust_remote_code=config.trust_remote_code, flag=flag)
+
+    positions = trained_positions(settings, base_of) if base_of else {}
+    if positions:
+        warn_once(f"{name} gets the settings with which {base_of} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
     has_separate_head = is_tied and has_separate_lm_head(name)
     if has_separate_head and not has_lost_head():
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
-    stays_on_disk = stays_on_disk and not getattr(settings, "quantization_config", None)
+
+    stays_on_disk = on_disk and not loads_sharded() and not getattr(settings, "quantization_config", None)
     with as_stored(name) if stays_on_disk else nullcontext():
         model, report = load_pretrained(
             model_class(auto_class, settings),
-            config.model_name_or_path,
+            name,
             flag,
             dtype=torch.float32 if needs_downcast else dtype,
             attn_implementation=attention_of(config, settings),
             trust_remote_code=config.trust_remote_code,
             use_safetensors=True,
             output_loading_info=True,
-            **options,
+            **options | {"ignore_mismatched_sizes": True},  # _check_shapes gives a clearer error
         )
-    if has_separate_head and has_lost_head():  # outside of ZeRO-3, transformers would keep both
+    if has_separate_head and has_lost_head():  # the resumed run has trained tied weights, so tie them again
         model.get_output_embeddings().weight = model.get_input_embeddings().weight
     if stays_on_disk:
         widen_on_demand(model)
     if has_attached_adapter(model):
         raise _hub_adapter_error(flag, name)
-    architectures = getattr(model.config, "architectures", None) or []
-    if auto_class is AutoModelForCausalLM and any(
-        "SequenceClassification" in architecture for architecture in architectures
-    ):
-        raise reward_model_error(flag, config.model_name_or_path)  # with tied embeddings, no weight would be missing
-    _prepare(model, report, config.model_name_or_path)
+    if auto_class is AutoModelForCausalLM and "SequenceClassification" in str(model.config.architectures):
+        raise reward_model_error(flag, name)  # with tied embeddings, no weight would be missing
+    _prepare(model, report, name)
     model.raft_has_trained_positions = bool(positions)
     if needs_downcast:
         cast(model, dtype)
-    if returns_report:
+    if output_loading_info:
         return model, report
-    _check_shapes(model, report["mismatched_keys"], f"{flag}: {config.model_name_or_path}")
-    _check_all_loaded(model, report["missing_keys"], f"{flag}: {config.model_name_or_path}")
+    _check_shapes(model, report["mismatched_keys"], f"{flag}: {name}")
+    _check_all_loaded(model, report["missing_keys"], f"{flag}: {name}")
     return model
 
 
@@ -125,8 +146,32 @@ def _hub_adapter_error(flag: str, name: str) -> UserError:
     )
 
 
+def has_separate_lm_head(name: str) -> bool:
+    """Whether a model's files have both ``lm_head`` and the embeddings, with different values."""
+    tensors = tensors_of_model(name)
+    head_keys, embedding_keys = [*filter(_HEAD.search, tensors)], [*filter(_EMBEDDING.search, tensors)]
+    if len(head_keys) != 1 or len(embedding_keys) != 1:
+        return False
+    head, embedding = tensors[head_keys[0]], tensors[embedding_keys[0]]
+    if head.shape != embedding.shape:
+        return False
+    num_rows = head.shape[0]
+    with safe_open(head.file, "pt") as head_file, safe_open(embedding.file, "pt") as embedding_file:
+        head_rows, embedding_rows = head_file.get_slice(head_keys[0]), embedding_file.get_slice(embedding_keys[0])
+        parts = (slice(start, min(start + _ROWS_PER_READ, num_rows)) for start in range(0, num_rows, _ROWS_PER_READ))
+        return any(_differ(head_rows[part], embedding_rows[part]) for part in parts)
+
+
+def _differ(first: torch.Tensor, second: torch.Tensor) -> bool:
+    """Whether two tensors differ by more than rounding. False for quantised tensors, which cannot be compared."""
+    if not all(tensor.is_floating_point() and tensor.itemsize > 1 for tensor in (first, second)):
+        return False
+    narrower = min(first.dtype, second.dtype, key=lambda dtype: dtype.itemsize)
+    return not torch.equal(first.to(narrower), second.to(narrower))
+
+
 def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
-    """Set up a loaded model, and name the tensors in its files that it does not use."""
+    """Set up a loaded model, and warn of tensors in its files that it does not use."""
     freeze_other_modalities(model)
     drop_unused_conversions(model)
     avoid_quadratic_attention()
@@ -134,12 +179,12 @@ def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     keep_4bit_layout(model)
     if (attention := attention_name(model.config)).startswith("flash_attention"):
         wrap_flash_attention(attention)
-    model.raft_missing = sorted(report["missing_keys"])  # an adapter must supply them
+    model.raft_missing = sorted(report["missing_keys"])
     if getattr(text := model.config.get_text_config(), "output_router_logits", False):
         text.output_router_logits = False  # only training needs router logits: see raft.engine.sums
         model.raft_has_router_loss = True
     unused = {key for key in report["unexpected_keys"] if not key.endswith(CONSTANT_BUFFERS)}
-    model.raft_unused = sorted(unused)  # an export copies them
+    model.raft_unused = sorted(unused)
     if not isinstance(model, GenerationMixin):
         unused = {key for key in unused if not re.search(OTHER_TASK_HEADS, key)}
     if unused:
@@ -155,10 +200,10 @@ def is_stored_in_fp32(config: ModelConfig, *, flag: str = MODEL_FLAG) -> bool:
 
 
 def attention_of(config: ModelConfig, settings: Any = None) -> str | None:
-    """The attention implementation to request; None: transformers chooses sdpa if the model has it, else eager.
+    """Choose the attention implementation. For None, transformers takes sdpa if the model has it, and else eager.
 
     Args:
-        settings: the model's configuration. Older versions of transformers choose sdpa, which ignores soft-capping.
+        settings: the model's configuration. If it caps attention logits, as Gemma 2 does, sdpa would ignore the cap.
     """
     if config.attn_implementation != "auto":
         return config.attn_implementation
@@ -166,25 +211,47 @@ def attention_of(config: ModelConfig, settings: Any = None) -> str | None:
     return "eager" if is_capped else None
 
 
+@cache
+def wrap_flash_attention(name: str) -> None:
+    """Let the FlashAttention kernel ``name``, which needs 16 bits on a GPU, also run in fp32 and on the CPU.
+
+    fp32 inputs are computed in bf16, and the CPU uses sdpa.
+    """
+    kernel, sdpa = AttentionInterface()[name], AttentionInterface()["sdpa"]
+
+    def attend(module: Any, query: Any, key: Any, value: Any, *others: Any, **options: Any) -> Any:
+        if query.device.type == "cpu":
+            return sdpa(module, query, key, value, *others, **options)
+        dtype = torch.bfloat16 if query.dtype == torch.float32 else query.dtype
+        output, weights = kernel(module, query.to(dtype), key.to(dtype), value.to(dtype), *others, **options)
+        return output.to(query.dtype), weights
+
+    AttentionInterface.register(name, attend)
+
+
+def _is_classifier_head(model: PreTrainedModel, key: str) -> bool:
+    return not (isinstance(model, GenerationMixin) or key.startswith(model.base_model_prefix))
+
+
 def _check_shapes(model: PreTrainedModel, mismatched: Collection[tuple[str, Any, Any]], where: str) -> None:
     """Raise UserError if loaded weights do not fit the configuration or the requested number of labels."""
     for key, in_file, in_model in sorted(mismatched):
-        if key.startswith(model.base_model_prefix) or isinstance(model, GenerationMixin):
+        if not _is_classifier_head(model, key):
             raise UserError(
                 f"{where} does not match its config.json: {key} has shape {tuple(in_file)}, expected {tuple(in_model)}."
             )
     if mismatched:
         num_labels = model.config.num_labels
-        expected = "reward model with one output" if num_labels == 1 else f"classifier with {num_labels} outputs"
-        raise UserError(
-            f"{where} is a classifier with {min(mismatched)[1][0]} outputs, expected a language model or a {expected}."
-        )
+        kind = "reward model with one output" if num_labels == 1 else f"classifier with {num_labels} outputs"
+        expected = f"a language model or a {kind}"
+        _, in_file, _ = min(mismatched)
+        raise UserError(f"{where} is a classifier with {in_file[0]} outputs, expected {expected}.")
 
 
 def _check_all_loaded(model: PreTrainedModel, missing: Collection[str], where: str) -> None:
     """Raise UserError if files lack weights, which would be random; only a classifier's head may be new."""
-    body = [key for key in missing if key.startswith(model.base_model_prefix) or isinstance(model, GenerationMixin)]
-    if body := [key for key in body if ".pooler." not in key]:  # BERT keeps a part of its head there
+    # BERT's pooler belongs to the head, although it is stored in the body.
+    if body := [key for key in missing if not _is_classifier_head(model, key) and ".pooler." not in key]:
         raise UserError(
             f"{where} lacks {len(body)} of the model's weights ({min(body)}, ...), which would be random. Check that "
             "the weights and config.json belong together."
@@ -237,71 +304,15 @@ def unquantised_fingerprint(model: Any) -> str:
     return digest.hexdigest()[:16]
 
 
-def _base_parameters(model: nn.Module) -> list[tuple[str, nn.Parameter]]:
-    """Parameters of the transformer body, by their names without PEFT wrappers."""
-    parameters, newly_initialised = [], getattr(model, "raft_missing", ())  # such as an encoder's pooler
+def _base_parameters(model: nn.Module) -> Iterator[tuple[str, nn.Parameter]]:
+    """Yield the pretrained parameters of the transformer body, by their names without PEFT wrappers."""
+    newly_initialised = getattr(model, "raft_missing", ())  # such as an encoder's pooler
     for name, parameter in model.named_parameters():
         plain_name = name.replace("base_model.model.", "").replace(".base_layer", "")
-        is_head = plain_name.split(".")[0] in {"score", "classifier", "lm_head"} or "modules_to_save" in plain_name
-        if (
-            not is_head
-            and plain_name not in newly_initialised
-            and "lora_" not in plain_name
-            and "original_module" not in plain_name
-        ):
-            parameters.append((plain_name, parameter))
-    return parameters
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Let a FlashAttention model run in fp32, and on the CPU for checks. The kernels take only fp16 and bf16 on a GPU.
-
-
-@cache
-def wrap_flash_attention(name: str) -> None:
-    """Wrap the attention implementation ``name``: compute fp32 inputs in bf16, and use sdpa on the CPU."""
-    kernel, sdpa = AttentionInterface()[name], AttentionInterface()["sdpa"]
-
-    def attend(module: Any, query: Any, key: Any, value: Any, *others: Any, **options: Any) -> Any:
-        if query.device.type == "cpu":
-            return sdpa(module, query, key, value, *others, **options)
-        dtype = torch.bfloat16 if query.dtype == torch.float32 else query.dtype
-        output, weights = kernel(module, query.to(dtype), key.to(dtype), value.to(dtype), *others, **options)
-        return output.to(query.dtype), weights
-
-    AttentionInterface.register(name, attend)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Detect a separate output layer in a model's files, although config.json declares it tied to the embeddings.
-
-_HEAD, _EMBEDDING = re.compile(r"(^|\.)lm_head\.weight$"), re.compile(r"(^|\.)(embed_tokens|wte)\.weight$")
-_ROWS_PER_READ = 4096  # rows read at a time
-
-
-def has_separate_lm_head(name: str) -> bool:
-    """Whether a model's files have both ``lm_head`` and the embeddings, with different values."""
-    tensors = [(tensor, file, shape) for file in weight_files(name) for tensor, shape in shapes(file).items()]
-    heads, embeddings = ([entry for entry in tensors if pattern.search(entry[0])] for pattern in (_HEAD, _EMBEDDING))
-    if (len(heads), len(embeddings)) != (1, 1) or heads[0][2] != embeddings[0][2]:
-        return False
-    (head, head_file, (num_rows, *_)), (embedding, embedding_file, _) = heads[0], embeddings[0]
-    with safe_open(head_file, "pt") as head_reader, safe_open(embedding_file, "pt") as embedding_reader:
-        head_rows, embedding_rows = head_reader.get_slice(head), embedding_reader.get_slice(embedding)
-        parts = (slice(start, min(start + _ROWS_PER_READ, num_rows)) for start in range(0, num_rows, _ROWS_PER_READ))
-        return any(_differ(head_rows[part], embedding_rows[part]) for part in parts)
-
-
-def _differ(first: torch.Tensor, second: torch.Tensor) -> bool:
-    """Whether two tensors differ by more than rounding. False for quantised tensors, which cannot be compared."""
-    if not all(tensor.is_floating_point() and tensor.itemsize > 1 for tensor in (first, second)):
-        return False
-    narrower = min(first.dtype, second.dtype, key=lambda dtype: dtype.itemsize)
-    return not torch.equal(first.to(narrower), second.to(narrower))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Disable dropout for training methods that compare probabilities of the same tokens before and after a step.
+        is_head = plain_name.split(".")[0] in {"score", "classifier", "lm_head"}
+        is_from_peft = any(part in plain_name for part in ("lora_", "modules_to_save", "original_module"))
+        if not (is_head or is_from_peft or plain_name in newly_initialised):
+            yield plain_name, parameter
 
 
 def disable_dropout(model: nn.Module, *, keep_lora: bool = False) -> None:

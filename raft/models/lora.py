@@ -1,4 +1,14 @@
-"""LoRA adapters with peft: attach, load and merge them, and verify their base model."""
+"""Attach a new LoRA adapter with peft, and choose what it trains: linear layers, experts, and embeddings of tokens.
+
+``--lora_target_modules`` names modules, but the experts of a mixture are not modules in transformers 5. All experts of
+a layer are *fused* into one 3D parameter, which peft adapts through its setting ``target_parameters``.
+
+LoRA leaves the embeddings and the output layer frozen, so it cannot teach a token that the base model has never
+learned, such as ``<|im_end|>`` in many base models. That token's row in the output layer equals the rows of other
+unused tokens, and no change in the layers below can make it likelier than they are. The adapter trains such rows too.
+
+``raft.models.adapter_loading`` loads saved adapters.
+"""
 
 import re
 import shlex
@@ -6,7 +16,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -36,9 +46,43 @@ from raft.models.quantization import (
     is_published_quantised,
     quantisation_of,
     quantize,
-    shown_in_fp32,
+    with_fp32_placeholders,
 )
 from raft.models.sharding import full_weights
+
+ALL_LINEAR, EXPERTS = "all-linear", "experts"  # special values of --lora_target_modules
+# The parameter in transformers 5 for each module name of a mixture in transformers 4.
+FUSED = {
+    **dict.fromkeys(("gate_proj", "up_proj", "w1", "w3"), "experts.gate_up_proj"),
+    **dict.fromkeys(("down_proj", "w2"), "experts.down_proj"),
+    "gate": "gate.weight",  # the router
+}
+# Names that meant experts in some families. Other families have linear layers of these names.
+_OLD_EXPERT_NAMES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}
+_LINEAR_ONLY_INITS = ("pissa", "olora", "orthogonal")  # initialisations that peft has only for linear layers
+_LARGE_FRACTION = 0.1  # report an unadapted part if it has at least this fraction of the weights
+
+MIN_DISTANCE = 0.1
+"""Minimum distance from a trained token's row to any other, relative to the median distance from the mean row.
+
+<|im_end|> has 0.02 in SmolLM2-135M and 0.2 in its instruction-tuned version; ordinary tokens have about 0.5 or more.
+"""
+MIN_RELATIVE_COSINE, MAX_COSINE = 0.4, 0.8
+"""Limits for a learned row's highest cosine with another: relative to that of the median token, and absolute.
+
+In SmolLM2, Granite 4.0 and DistilGPT2, random rows reach 0.35 of the median, and noisy copies a cosine of 0.9 or more.
+"""
+NUM_ORDINARY = 32  # evenly spaced tokens that serve as the baseline
+_ROWS_AT_ONCE = 4096  # limits the memory for fp32 copies of embeddings
+UNTRAINED_END_TOKEN = "the base model never learned the end token {}, and LoRA cannot teach it"
+VLLM_ADVICE = "For vLLM, merge the adapter with raft merge, or keep it plain with --skip embeddings."
+
+
+class Targets(NamedTuple):
+    """The values for peft's ``target_modules`` and ``target_parameters``."""
+
+    modules: list[str]
+    parameters: list[str]
 
 
 def attach(
@@ -62,9 +106,9 @@ def attach(
     base_fingerprint = fingerprint(model)
     original_fingerprint = unquantised_fingerprint(model) if is_published_quantised(model) else None
     quantisation = quantisation_of(model, config.bits)
-    with shown_in_fp32(model):
+    with with_fp32_placeholders(model):
         adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
-    note(describe(adapted, config.lora_target_modules))
+    note(_describe_coverage(adapted, config.lora_target_modules))
     adapted.raft_original_fingerprint, adapted.raft_quantisation = original_fingerprint, quantisation
     if config.bits and not original_fingerprint:
         quantize(adapted, config.bits)
@@ -86,16 +130,15 @@ def adapt(
     prepare_peft()
     check_rank(config, "--lora_r")
     names = config.lora_target_modules
-    check_named_layers(model, names)
-    targets = {name: targets_of(model, name) for name in names if name != ALL_LINEAR}
-    if missing := [name for name, matches in targets.items() if not any(matches)]:
-        raise UserError(f"--lora_target_modules: got {missing[0]}, but the model has no module of that name.")
-    aliases = {name: [*modules, *weights, FUSED.get(name, name)] for name, (modules, weights) in targets.items()}
+    _check_bypassed_layers(model, names)
+    targets = {name: _targets_of(model, name) for name in names if name != ALL_LINEAR}
+    for name, target in targets.items():
+        if not (target.modules or target.parameters):
+            raise _unknown_module_error(name)
     settings = _peft_settings(model, config, task, modules_to_save, tokens)
     _set_targets(settings, model, config, [*targets.values()])
-    fit_adapter(settings, fused_targets(model, names) or ())
-    embedding = model.get_input_embeddings().weight
-    tied = [name for name, module in model.named_modules() if getattr(module, "weight", None) is embedding]
+    _match_stored_adapter(settings, _fused_targets(model, names))
+    tied_layers = _layers_sharing(model, model.get_input_embeddings().weight)
     try:
         with ignore_corrected_settings(), _gathered_token_rows(model, settings):
             warnings.filterwarnings("ignore", message="Model has `tie_word_embeddings=True`")  # checked below
@@ -104,22 +147,48 @@ def adapt(
         raise UserError(f"--lora_target_modules: {names}: {error}") from error
     if config.lora_dropout and not set_dropout(adapted, config.lora_dropout):
         warn_once("--lora_dropout applies to linear layers; peft has no dropout for the fused weights of experts")
-    targeted = [*adapted.base_model.targeted_module_names, *adapted.base_model.targeted_parameter_names]
-    for name, spellings in aliases.items():
-        if not any(is_named(target, alias) for target in targeted for alias in spellings):
-            raise UserError(f"--lora_target_modules: got {name}, but the model has no module of that name.")
-    skipped = [name for name, layer in model.named_modules() if type(layer) is nn.Linear and ".layers." in name]
-    if settings.target_parameters and (skipped := [name for name in skipped if name.rpartition(".")[2] in names]):
+    _check_all_targeted(adapted, targets)
+    if settings.target_parameters:
+        _warn_of_skipped_layers(model, names)
+    _refuse_tied_target(adapted, tied_layers)
+    patch_trainable_tokens(adapted)
+    return adapted
+
+
+def _unknown_module_error(name: str) -> UserError:
+    return UserError(f"--lora_target_modules: got {name}, but the model has no module of that name.")
+
+
+def _check_all_targeted(adapted: Any, targets: dict[str, Targets]) -> None:
+    """Raise UserError if peft has adapted nothing for one of the user's names."""
+    adapted_paths = [*adapted.base_model.targeted_module_names, *adapted.base_model.targeted_parameter_names]
+    for name, target in targets.items():
+        spellings = [*target.modules, *target.parameters, FUSED.get(name, name)]
+        if not any(_ends_with(path, spelling) for path in adapted_paths for spelling in spellings):
+            raise _unknown_module_error(name)
+
+
+def _warn_of_skipped_layers(model: Any, names: Sequence[str]) -> None:
+    """Warn if peft has taken a name such as ``up_proj`` for the experts only, and skipped the dense layers."""
+    plain = [path for path, layer in model.named_modules() if type(layer) is nn.Linear and ".layers." in path]
+    if skipped := [path for path in plain if path.rpartition(".")[2] in names]:
         warn_once(f"--lora_target_modules: peft adapts the experts, but not {len(skipped)} layers such as {skipped[0]}")
-    if len(tied) > 1 and (tied_targets := set(tied) & set(adapted.base_model.targeted_module_names)):
+
+
+def _refuse_tied_target(adapted: Any, tied_layers: Sequence[str]) -> None:
+    tied_targets = set(tied_layers) & set(adapted.base_model.targeted_module_names)
+    if len(tied_layers) > 1 and tied_targets:
         target = min(tied_targets)
-        other = next(name for name in tied if name != target)
+        other = next(path for path in tied_layers if path != target)
         raise UserError(
             f"--lora_target_modules: got {target}, which shares its weights with {other} (tied embeddings), so merging "
             "would change both. Remove it from the list."
         )
-    patch_trainable_tokens(adapted)
-    return adapted
+
+
+def _layers_sharing(model: Any, weight: object) -> list[str]:
+    """List the paths of the layers that have this weight. With tied embeddings, there are two."""
+    return [path for path, module in model.named_modules() if getattr(module, "weight", None) is weight]
 
 
 @contextmanager
@@ -131,6 +200,12 @@ def _gathered_token_rows(model: Any, settings: Any) -> Iterator[None]:
     layers = filter(None, (model.get_input_embeddings(), model.get_output_embeddings()))
     with full_weights(dict.fromkeys(layer.weight for layer in layers)), without_gathering():
         yield
+
+
+def check_rank(lora: LoraConfig, flag: str) -> None:
+    """Raise UserError if a new adapter cannot be initialised at this rank. peft's own error names no flag."""
+    if lora.use_lora and lora.init_lora_weights == "orthogonal" and lora.lora_r % 2:
+        raise UserError(f"{flag}: got {lora.lora_r}, expected an even number with --init_lora_weights orthogonal.")
 
 
 def _peft_settings(
@@ -160,10 +235,10 @@ def _set_targets(settings: Any, model: Any, config: LoraConfig, named: Sequence[
         spell_out_all_linear(settings, model)
     else:
         settings.target_modules = set()
-    settings.target_modules = {*settings.target_modules, *(name for modules, _ in named for name in modules)}
-    weights = {*(settings.target_parameters or ()), *(name for _, weights in named for name in weights)}
+    settings.target_modules = {*settings.target_modules, *(name for target in named for name in target.modules)}
+    weights = {*(settings.target_parameters or ()), *(name for target in named for name in target.parameters)}
     settings.target_parameters = sorted(weights) or None
-    refuse_variants_on_experts(model, config, weights)
+    _refuse_variants_on_experts(model, config, weights)
 
 
 def _trained_rows(model: Any, config: LoraConfig, tokens: Sequence[int]) -> list[int] | dict[str, list[int]] | None:
@@ -179,10 +254,12 @@ def _trained_rows(model: Any, config: LoraConfig, tokens: Sequence[int]) -> list
 
 def _excluded_modules(model: Any, *, all_linear: bool) -> str | None:
     """Return a regex of the modules that get no adapter, such as a vision tower, which text never reaches."""
-    names = other_modalities(model)
+    paths = other_modalities(model)
     if all_linear:
-        names += [*bypassed_layers(model), *linear_in_name_only(model)]
-    patterns = sorted({re.sub(r"(?<=\.)\d+", r"\\d+", re.escape(name)) for name in names})
+        paths += _bypassed_layers(model)
+        paths += [path for path, module in model.named_modules() if _only_inherits_linear(module)]
+    # One pattern serves all layers: "layers.7.gate" becomes "layers\.\d+\.gate".
+    patterns = sorted({re.sub(r"(?<=\.)\d+", r"\\d+", re.escape(path)) for path in paths})
     return rf"({'|'.join(patterns)})(\..*)?" if patterns else None
 
 
@@ -196,114 +273,105 @@ def ignore_corrected_settings() -> Iterator[None]:
         yield
 
 
-def fit_adapter(settings: Any, fused: Collection[str]) -> None:
-    """Change peft's settings for a new adapter, so that it targets the same layers as the stored adapter.
+def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
+    """On resume, change peft's settings so that the new adapter targets the same layers as the checkpoint's adapter.
 
     Args:
-        fused: the weights of experts that peft itself finds for the names in ``--lora_target_modules``.
+        fused: the result of :func:`_fused_targets`.
     """
     paths = [name.partition(".lora_A.")[0] for name in stored_weight_names() if ".lora_A." in name]
     if not paths:
         return
-    modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
-    targets = settings.target_parameters or ()
-    layers = [module for module in modules if not any(_owns(module, weight) for weight in targets)]
-    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in layers):
+    stored_modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
+    parameters = settings.target_parameters or ()
+    owners = [_parent(parameter) for parameter in parameters]  # such as "experts" for "experts.down_proj"
+
+    stored_layers = [module for module in stored_modules if not any(_ends_with(module, owner) for owner in owners)]
+    if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in stored_layers):
         settings.exclude_modules = None
     if isinstance(indices := settings.trainable_token_indices, dict):
-        trained_rows = {
-            layer: tokens for layer, tokens in indices.items() if not stored_weights_lack(f"{layer}.token_adapter.")
-        }
-        settings.trainable_token_indices = trained_rows or None
-    settings.target_parameters = [weight for weight in targets if _is_adapted(weight, targets, modules, fused)] or None
+        layers = [layer for layer in indices if not stored_weights_lack(f"{layer}.token_adapter.")]
+        settings.trainable_token_indices = {layer: indices[layer] for layer in layers} or None
+
+    def is_stored(parameter: str) -> bool:
+        # peft's names show only the module that owns an adapted parameter, so count the adapters of that module.
+        owner = _parent(parameter)
+        num_stored = max((stored_modules.count(path) for path in stored_modules if _ends_with(path, owner)), default=0)
+        return num_stored >= owners.count(owner) or (num_stored > 0 and parameter in fused)
+
+    settings.target_parameters = [*filter(is_stored, parameters)] or None
 
 
-def _owns(module: str, weight: str) -> bool:
-    return f".{module}".endswith(f".{weight.rpartition('.')[0]}")
+def _parent(path: str) -> str:
+    return path.rpartition(".")[0]
 
 
-def _is_adapted(weight: str, targets: Collection[str], modules: list[str], fused: Collection[str]) -> bool:
-    """Whether the stored adapter covers a bare weight. peft's names show only the module, so count its adapters."""
-    owner = weight.rpartition(".")[0]
-    num_stored = max((modules.count(path) for path in modules if _owns(path, weight)), default=0)
-    num_wanted = sum(other.rpartition(".")[0] == owner for other in targets)
-    return num_stored >= num_wanted or (num_stored > 0 and weight in fused)
-
-
-def check_rank(lora: LoraConfig, flag: str) -> None:
-    """Raise UserError if a new adapter cannot be initialised at this rank. peft's own error names no flag."""
-    if lora.use_lora and lora.init_lora_weights == "orthogonal" and lora.lora_r % 2:
-        raise UserError(f"{flag}: got {lora.lora_r}, expected an even number with --init_lora_weights orthogonal.")
-
-
-ALL_LINEAR, EXPERTS = "all-linear", "experts"
-_OLD_EXPERT_NAMES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}
-_LINEAR_ONLY_INITS = ("pissa", "olora", "orthogonal")  # initialisations that peft has only for linear layers
-_LARGE_FRACTION = 0.1  # report an unadapted part if it has at least this fraction of the weights
-Targets = tuple[list[str], list[str]]
-"""peft's ``target_modules`` and ``target_parameters``."""
-
-
-def is_named(path: str, name: str) -> bool:
-    """Whether a path of modules ends with a name."""
+def _ends_with(path: str, name: str) -> bool:
+    """Whether a dotted path ends with a name: "mlp.up_proj" ends with "up_proj", but not with "proj"."""
     return f".{path}".endswith(f".{name}")
 
 
-def bypassed_layers(model: Any) -> list[str]:
+def _bypassed_layers(model: Any) -> list[str]:
     """List the layers whose weights Mamba's kernels read without calling them, and so without their adapters."""
     kinds = {path: type(module).__name__ for path, module in model.named_modules()}
     mixers = [path for path, kind in kinds.items() if "Mamba" in kind or "Mixer" in kind]
     return [f"{path}.{name}" for path in mixers for name in ("out_proj", "dt_proj") if f"{path}.{name}" in kinds]
 
 
-def linear_in_name_only(model: Any) -> list[str]:
-    """List the routers and grouped projections that inherit from a linear layer, but compute something else."""
-    return [path for path, module in model.named_modules() if _is_linear_in_name_only(module)]
-
-
-def check_named_layers(model: Any, names: Sequence[str]) -> None:
+def _check_bypassed_layers(model: Any, names: Sequence[str]) -> None:
     """Warn of a named layer whose adapter may never train. With ``all-linear``, raise UserError."""
-    bypassed = bypassed_layers(model)
-    for name in (name for name in names if any(is_named(path, name) for path in bypassed)):
+    bypassed = _bypassed_layers(model)
+    for name in (name for name in names if any(_ends_with(path, name) for path in bypassed)):
         problem = f"--lora_target_modules: got {name}, whose adapter the kernels of Mamba layers ignore"
         if ALL_LINEAR in names:
             raise UserError(f"{problem}. Remove it from the list.")
         warn_once(f"{problem}, so it may never train")
 
 
-def _is_linear_in_name_only(module: nn.Module) -> bool:
+def _only_inherits_linear(module: nn.Module) -> bool:
+    """Whether a module is a router or a grouped projection. These inherit from Linear, but compute something else."""
     return isinstance(module, nn.Linear) and type(module).__name__.endswith(("Router", "GroupedLinear"))
 
 
 def _is_linear(module: nn.Module) -> bool:
-    if _is_linear_in_name_only(module):
+    if _only_inherits_linear(module):
         return False
     return isinstance(module, nn.Linear | Conv1D) or type(module).__name__ in QUANTIZED_LAYERS
 
 
-def targets_of(model: Any, name: str) -> Targets:
-    """Find the modules and the bare parameters that one name in ``--lora_target_modules`` refers to."""
-    modules = {path: module for path, module in model.named_modules() if is_named(path, name)}
+def _targets_of(model: Any, name: str) -> Targets:
+    """Find the modules and the parameters that one name in ``--lora_target_modules`` refers to."""
+    if _ends_with(name, EXPERTS):
+        return _all_experts(model, name)
+    modules = {path: module for path, module in model.named_modules() if _ends_with(path, name)}
     has_layers = any(_is_linear(module) or isinstance(module, nn.Embedding) for module in modules.values())
-    if is_named(name, EXPERTS):  # remote code may have a module for each expert
-        layers = [path for path, module in model.named_modules() if _is_linear(module) and f".{name}." in f".{path}"]
-        if name == EXPERTS:
-            return layers, _path_suffixes(routed_experts(model))
-        fused = (path.rpartition(".") for path in routed_experts(model))
-        return layers, sorted({f"{name}.{weight}" for parent, _, weight in fused if is_named(parent, name)})
+    expert_paths = [*routed_experts(model)]
+
     parent, _, last = name.rpartition(".")
-    if is_named(parent, EXPERTS) and last in FUSED and not any(is_named(path, name) for path in routed_experts(model)):
-        name = parent.removesuffix(EXPERTS) + FUSED[last]
+    if _ends_with(parent, EXPERTS) and last in FUSED and not any(_ends_with(path, name) for path in expert_paths):
+        name = parent.removesuffix(EXPERTS) + FUSED[last]  # "mlp.experts.w2" becomes "mlp.experts.down_proj"
     spellings = [name, f"{name}.weight", FUSED.get(name, name)]
     if name in _OLD_EXPERT_NAMES and not has_layers:
         spellings.append(_OLD_EXPERT_NAMES[name])
+    experts = [path for path in expert_paths if any(_ends_with(path, spelling) for spelling in spellings)]
     routers = [f"{path}.weight" for path, module in modules.items() if not has_layers and _has_matrix(module)]
-    experts = [path for path in routed_experts(model) if any(is_named(path, spelling) for spelling in spellings)]
-    weights = _path_suffixes([*experts, *routers], at_least=name)
-    is_only_weights = bool(weights) and not has_layers
-    # peft doubles the rank of a fused weight if it sees the names of both parts.
-    is_fused_half = FUSED.get(name) == FUSED["up_proj"] and any(is_named(path, FUSED[name]) for path in experts)
-    return [] if is_only_weights and not is_fused_half else [name], weights
+    parameters = _path_suffixes([*experts, *routers], at_least=name)
+
+    # gate_proj and up_proj are the halves of one fused parameter. peft doubles its rank if both are among the modules.
+    is_fused_half = FUSED.get(name) == FUSED["up_proj"] and any(_ends_with(path, FUSED[name]) for path in experts)
+    if parameters and not has_layers and not is_fused_half:
+        return Targets([], parameters)
+    return Targets([name], parameters)
+
+
+def _all_experts(model: Any, name: str) -> Targets:
+    """Find all weights below a name such as ``experts`` or ``layers.0.mlp.experts``."""
+    # Remote code may have a module for each expert.
+    layers = [path for path, module in model.named_modules() if _is_linear(module) and f".{name}." in f".{path}"]
+    if name == EXPERTS:
+        return Targets(layers, _path_suffixes(routed_experts(model)))
+    fused = (path.rpartition(".") for path in routed_experts(model))
+    return Targets(layers, sorted({f"{name}.{weight}" for parent, _, weight in fused if _ends_with(parent, name)}))
 
 
 def _has_matrix(module: Any) -> bool:
@@ -315,50 +383,54 @@ def _path_suffixes(paths: Iterable[str], at_least: str = "") -> list[str]:
     """Shorten the paths of weights to their last two parts, or to more if the user's name has more."""
     endings = set[str]()
     for path in paths:
-        name = at_least if is_named(path, at_least) else f"{at_least}.weight"
+        name = at_least if _ends_with(path, at_least) else f"{at_least}.weight"
         endings.add(".".join(path.split(".")[-max(2, len(name.split("."))) :]))
     return sorted(endings)
 
 
-def refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Collection[str]) -> None:
+def _refuse_variants_on_experts(model: Any, config: LoraConfig, weights: Collection[str]) -> None:
     """Raise UserError if peft lacks the requested kind of LoRA for these ``target_parameters``."""
-    has_experts = any(is_named(path, name) for path in routed_experts(model) for name in weights)
+    has_experts = any(_ends_with(path, name) for path in routed_experts(model) for name in weights)
     if config.use_dora and weights:  # peft has no DoRA for routers either
         flag = "--use_dora"
     elif config.init_lora_weights in _LINEAR_ONLY_INITS and has_experts:
         flag = f"--init_lora_weights {config.init_lora_weights}"
     else:
         return
-    in_attention = (path for path, module in model.get_decoder().named_modules() if _is_linear(module))
-    names = _last_parts(path for path in in_attention if "attn." in path or "attention." in path) or ["q_proj"]
+    linear_paths = (path for path, module in model.get_decoder().named_modules() if _is_linear(module))
+    names = _last_parts(path for path in linear_paths if "attn." in path or "attention." in path) or ["q_proj"]
     raise UserError(f"{flag}: peft has none for experts. Set --lora_target_modules {','.join(names)}.")
 
 
 def _last_parts(paths: Iterable[str]) -> list[str]:
+    """List the distinct module names at the ends of paths, such as "q_proj" for "layers.0.attn.q_proj.weight"."""
     return [*dict.fromkeys(path.removesuffix(".weight").rpartition(".")[2] for path in paths)]
 
 
-def describe(adapted: Any, names: Sequence[str]) -> str:
+def _describe_coverage(adapted: Any, names: Sequence[str]) -> str:
     """Say which layers a new adapter covers, and which large parts of the model it does not."""
     model, covered = adapted.get_base_model(), adapted_weights(adapted)
-    experts, by_part = {*routed_experts(model).values()}, {True: Counter[str](), False: Counter[str]()}
+    experts = {*routed_experts(model).values()}
+    adapted_sizes, frozen_sizes = Counter[str](), Counter[str]()  # numbers of weights, by part, such as q_proj
     for path, weight in _matrices(model).items():
         part = "the experts" if weight in experts or f".{EXPERTS}." in path else _last_parts([path])[0]
-        by_part[weight in covered][part] += full_shape(weight).numel()
-    total, frozen = by_part[True].total() + by_part[False].total(), by_part[False]
-    embeddings = [name for name in _last_parts(adapted.base_model.targeted_module_names) if name in names]  # embeddings
-    line = f"LoRA adapts {', '.join(dict.fromkeys([*by_part[True], *embeddings]) or names)}"
-    large = [part for part, size in frozen.items() if size >= _LARGE_FRACTION * total]
-    if not large and frozen.total() >= _LARGE_FRACTION * total:
-        large = [*frozen]
-    if large:
-        labels = ["a part of " * (part in by_part[True]) + part for part in large]
-        line += (
-            f", but not {', '.join(labels)} ({sum(frozen[part] for part in large) / total:.0%} of the layers' weights)"
-        )
-    if "the experts" in large and ALL_LINEAR in names:
-        line += ". In our test, adapting the experts doubled the time for no clear gain"
-    if "the experts" in large:
+        sizes = adapted_sizes if weight in covered else frozen_sizes
+        sizes[part] += full_shape(weight).numel()
+    total = adapted_sizes.total() + frozen_sizes.total()
+    # The sizes omit embeddings, which the user may have named too.
+    named_parts = [name for name in _last_parts(adapted.base_model.targeted_module_names) if name in names]
+    line = f"LoRA adapts {', '.join(dict.fromkeys([*adapted_sizes, *named_parts]) or names)}"
+
+    large_parts = [part for part, size in frozen_sizes.items() if size >= _LARGE_FRACTION * total]
+    if not large_parts and frozen_sizes.total() >= _LARGE_FRACTION * total:
+        large_parts = [*frozen_sizes]
+    if large_parts:
+        labels = [f"a part of {part}" if part in adapted_sizes else part for part in large_parts]
+        fraction = sum(frozen_sizes[part] for part in large_parts) / total
+        line += f", but not {', '.join(labels)} ({fraction:.0%} of the layers' weights)"
+    if "the experts" in large_parts:
+        if ALL_LINEAR in names:
+            line += ". In our test, adapting the experts doubled the time for no clear gain"
         line += f". To adapt the experts too, set --lora_target_modules {','.join([*names, EXPERTS])}"
     return line
 
@@ -377,41 +449,20 @@ def _matrices(model: Any) -> dict[str, Any]:
     }
 
 
-FUSED = dict.fromkeys(("gate_proj", "up_proj", "w1", "w3"), "experts.gate_up_proj")
-FUSED |= dict.fromkeys(("down_proj", "w2"), "experts.down_proj") | {"gate": "gate.weight"}
-"""The parameter in transformers 5 for each module name of transformers 4."""
-
-
 def has_fused_experts(model: Any) -> bool:
     """Whether the experts of a layer are one parameter."""
     return any(name.endswith(".experts.down_proj") for name, _ in model.named_parameters())
 
 
-def fused_targets(model: Any, names: Sequence[str]) -> list[str] | None:
-    """Return peft's ``target_parameters`` for a list of modules; peft itself translates only a family's own names."""
-    parameters = {FUSED[name] for name in names if name in FUSED and name != "gate"}
-    return sorted(parameters) if parameters and has_fused_experts(model) else None
-
-
-MIN_DISTANCE = 0.1
-"""Minimum distance from a trained token's row to any other, relative to the median distance from the mean row.
-
-<|im_end|> has 0.02 in SmolLM2-135M and 0.2 in its instruction-tuned version; ordinary tokens have about 0.5 or more.
-"""
-MIN_RELATIVE_COSINE, MAX_COSINE = 0.4, 0.8
-"""Limits for a learned row's highest cosine with another: relative to that of the median token, and absolute.
-
-In SmolLM2, Granite 4.0 and DistilGPT2, random rows reach 0.35 of the median, and noisy copies a cosine of 0.9 or more.
-"""
-NUM_ORDINARY = 32  # evenly spaced tokens that serve as the baseline
-# Advice for serving an adapter that has trained embeddings.
-VLLM_ADVICE = "For vLLM, merge the adapter with raft merge, or keep it plain with --skip embeddings."
+def _fused_targets(model: Any, names: Sequence[str]) -> set[str]:
+    """Name the fused parameters of experts that module names such as ``up_proj`` stand for."""
+    return {FUSED[name] for name in names if name in FUSED and name != "gate"} if has_fused_experts(model) else set()
 
 
 def is_frozen(model: Any, layer: Any, lora: LoraConfig) -> bool:
     """Whether a LoRA run adapts neither this layer nor any layer that is tied to it."""
-    names = [name for name, module in model.named_modules() if getattr(module, "weight", None) is layer.weight]
-    is_target = any(f".{name}".endswith(f".{target}") for name in names for target in lora.lora_target_modules)
+    paths = _layers_sharing(model, layer.weight)
+    is_target = any(_ends_with(path, name) for path in paths for name in lora.lora_target_modules)
     return lora.use_lora and not is_target
 
 
@@ -422,11 +473,13 @@ def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
         valid = [token for token in tokens if token is not None and token < len(weight)]
         if not (valid and weight.is_floating_point()):
             return []
-        parts, ids = weight.split(4096), torch.tensor(valid, device=weight.device)  # parts save fp32 memory
+        parts, ids = weight.split(_ROWS_AT_ONCE), torch.tensor(valid, device=weight.device)
         mean = _mean_row(weight)
         from_mean = torch.cat([(part - mean).norm(dim=1) for part in parts])
         rows, nearest = weight[ids] - mean, from_mean[ids]
-        for part, part_ids in zip(parts, torch.arange(len(weight), device=ids.device).split(4096), strict=True):
+        for part, part_ids in zip(
+            parts, torch.arange(len(weight), device=ids.device).split(_ROWS_AT_ONCE), strict=True
+        ):
             distances = torch.cdist(rows, part - mean).masked_fill(ids[:, None] == part_ids, torch.inf)
             nearest = nearest.minimum(distances.amin(1))
     return ids[nearest < MIN_DISTANCE * from_mean.median()].tolist()
@@ -436,7 +489,8 @@ def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
 def look_learned(head: Any, tokens: Collection[int]) -> bool:
     """Whether all these rows of an output layer look like those of ordinary tokens, and not newly initialised.
 
-    A mean of other rows never has the highest logit, a copy resembles one row closely, and noise resembles none.
+    New rows are initialised in three ways, and each has a test. A mean of other rows never has the highest logit, a
+    copy resembles one row closely, and random noise resembles no row.
     """
     with full_weights([weight := head.weight]):
         if not (tokens and weight.is_floating_point()):
@@ -444,20 +498,21 @@ def look_learned(head: Any, tokens: Collection[int]) -> bool:
         ids = torch.cat([torch.tensor([*tokens], device=weight.device), evenly_spaced(weight[:, 0], NUM_ORDINARY)])
         mean = _mean_row(weight)
         lengths = (weight[ids] - mean).norm(dim=1)
+        # A positive margin means that some hidden state gives the token the highest logit.
         margin = lengths - _highest_projection(weight, ids, lambda rows: rows - mean)
         cosine = _highest_projection(weight, ids, normalize)
-        centred = _highest_projection(weight, ids, lambda rows: normalize(rows - mean))
+        centred_cosine = _highest_projection(weight, ids, lambda rows: normalize(rows - mean))
     tested, ordinary = slice(len(tokens)), slice(len(tokens), None)
     can_be_top = margin[tested].min() > MIN_DISTANCE * lengths[ordinary].median()
-    has_copy = centred[tested].max() > MAX_COSINE
+    has_copy = centred_cosine[tested].max() > MAX_COSINE
     has_noise = any(
-        values[tested].min() < MIN_RELATIVE_COSINE * values[ordinary].median() for values in (cosine, centred)
+        values[tested].min() < MIN_RELATIVE_COSINE * values[ordinary].median() for values in (cosine, centred_cosine)
     )
     return bool(can_be_top and not has_copy and not has_noise)
 
 
 def _mean_row(weight: torch.Tensor) -> torch.Tensor:
-    return torch.stack([part.float().sum(0) for part in weight.split(4096)]).sum(0) / len(weight)
+    return torch.stack([part.float().sum(0) for part in weight.split(_ROWS_AT_ONCE)]).sum(0) / len(weight)
 
 
 def _highest_projection(
@@ -465,13 +520,10 @@ def _highest_projection(
 ) -> torch.Tensor:
     """For each row in ``ids``, find the largest projection of another row onto it. ``prepare`` transforms all rows."""
     directions, highest = normalize(prepare(weight[ids].float())), []
-    for part_ids in torch.arange(len(weight), device=ids.device).split(4096):
+    for part_ids in torch.arange(len(weight), device=ids.device).split(_ROWS_AT_ONCE):
         projections = directions @ prepare(weight[part_ids].float()).T
         highest.append(projections.masked_fill(ids[:, None] == part_ids, -torch.inf).amax(1))
     return torch.stack(highest).amax(0)
-
-
-UNTRAINED_END_TOKEN = "the base model never learned the end token {}, and LoRA cannot teach it"
 
 
 def end_to_train(model: Any, lora: LoraConfig, template: ConversationTemplate, *, has_turns: bool) -> list[int]:

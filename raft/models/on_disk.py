@@ -1,8 +1,8 @@
 """Use a model in fp32 while its weights stay in their files, and save it one layer at a time.
 
 transformers maps the files into memory, and copies a weight only to change its dtype or layout. So the model is loaded
-in the dtype of its files, and each weight is cast to fp32 only while it is used. Only MoE experts stay in memory
-all the time, if transformers fuses them.
+in the dtype of its files, and each weight becomes an *on-demand weight*: it has a *source*, a function that computes
+its fp32 values whenever they are used. Only fused experts stay in memory, because transformers has to copy them.
 """
 
 import ctypes
@@ -26,10 +26,16 @@ from raft.core import memory
 from raft.core.internals.of_torch import OnDemand, Source, set_source, set_values, source_of
 from raft.core.internals.of_transformers import layer_in_files, saved_weights
 from raft.functional.rounding import narrow
-from raft.models.model_files import INDEX, SINGLE_FILE, read_header, weight_files, write_header
+from raft.models.model_files import (
+    INDEX,
+    SINGLE_FILE,
+    tensors_of_model,
+    write_header,
+    write_sorted_json,
+)
 
-SHARD_BYTES = 2 * 10**9
-_SINGLE_BYTES = 50 * 10**9  # the limit of save_pretrained
+SHARD_BYTES = 2 * 10**9  # the size of each file, if a model needs several
+_SINGLE_BYTES = 50 * 10**9  # the largest single file, as in save_pretrained
 HALF_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16}
 
 
@@ -37,13 +43,13 @@ HALF_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16}
 def as_stored(name: str) -> Iterator[None]:
     """Load each matrix of an fp32 model in the 16-bit dtype of its file, if its shape shows which dtype that is.
 
-    transformers loads a weight in the dtype of its placeholder on the meta device.
+    transformers loads a weight in the dtype of its placeholder on the meta device. A placeholder does not know its name
+    in the files, so it is matched by its shape.
     """
     dtypes_by_shape: dict[tuple[int, ...], set[str]] = {}
-    for file in weight_files(name):
-        for entry in read_header(file, str(file))[0].values():
-            if len(entry.get("shape", ())) > 1:
-                dtypes_by_shape.setdefault(tuple(entry["shape"]), set()).add(entry["dtype"])
+    for tensor in tensors_of_model(name).values():
+        if len(tensor.shape) > 1:
+            dtypes_by_shape.setdefault(tuple(tensor.shape), set()).add(tensor.dtype)
     all_dtypes = set().union(*dtypes_by_shape.values())
 
     def placeholder(owner: nn.Module, key: str, weight: Any) -> Any:
@@ -65,7 +71,7 @@ class _LoadedWeight:
     is_mapped: bool
 
     def __call__(self) -> torch.Tensor:
-        return _read(self.values) if self.is_mapped else self.values.float()
+        return _read_and_release(self.values) if self.is_mapped else self.values.float()
 
 
 def widen_on_demand(model: nn.Module) -> None:
@@ -83,19 +89,26 @@ def is_on_demand(model: nn.Module) -> bool:
 
 
 def _unchanged_mappings() -> list[range]:
-    """List the addresses at which Linux has mapped files that this process has not written to."""
+    """List the addresses at which Linux has mapped files that this process has not written to.
+
+    In /proc/self/smaps, each mapping starts with a line such as ``7f00-7f10 r--p 00000000 08:01 123 /path``. Lines
+    with sizes follow. Pages that the process has written to count as ``Anonymous`` or as ``Swap``.
+    """
     try:
         mappings = re.split(rb"(?m)^(?=\w+-\w+ )", Path("/proc/self/smaps").read_bytes())[1:]
     except OSError:
         return []
-    clean = (mapping for mapping in mappings if len(re.findall(rb"(?m)^(?:Anonymous|Swap): +0 kB", mapping)) == 2)
-    # A mapping's first line has its addresses, four other fields, and a path.
-    lines = (mapping.partition(b"\n")[0].split(maxsplit=5) for mapping in clean)
-    file_ranges = [fields[0] for fields in lines if len(fields) == 6 and os.path.isfile(fields[5])]
-    return [range(*(int(end, 16) for end in addresses.split(b"-"))) for addresses in file_ranges]
+    ranges = []
+    for mapping in mappings:
+        is_unchanged = len(re.findall(rb"(?m)^(?:Anonymous|Swap): +0 kB", mapping)) == 2
+        fields = mapping.partition(b"\n")[0].split(maxsplit=5)
+        if is_unchanged and len(fields) == 6 and os.path.isfile(fields[5]):
+            start, end = fields[0].split(b"-")
+            ranges.append(range(int(start, 16), int(end, 16)))
+    return ranges
 
 
-def _read(stored: torch.Tensor) -> torch.Tensor:
+def _read_and_release(stored: torch.Tensor) -> torch.Tensor:
     """Copy a mapped tensor to fp32, and release its pages, which would count as the process's memory."""
     values, start = stored.to(torch.float32, copy=True), stored.data_ptr()
     size = ctypes.c_size_t(stored.nbytes + start % mmap.PAGESIZE)
@@ -129,16 +142,16 @@ def into_memory(model: nn.Module, dtype: torch.dtype) -> None:
 
 def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
     """Write the files of ``save_pretrained``, casting the weights to ``dtype`` with unbiased rounding."""
-    model.save_pretrained(directory, state_dict={})
+    model.save_pretrained(directory, state_dict={})  # all files but the weights
     (directory / SINGLE_FILE).unlink(missing_ok=True)
     model.config.dtype = dtype
     model.config.save_pretrained(directory)
 
     weights, files, num_bytes = saved_weights(model), dict[str, str](), 0
     shards = list(_shards(weights, dtype))
-    has_index = len(shards) > 1  # also next to a single file, for programs that list the weights by it
-    # Linux refuses to map a file that is larger than the memory.
-    if sum(map(torch.numel, weights.values())) * dtype.itemsize <= min(_SINGLE_BYTES, 0.9 * memory.host_memory()):
+    has_index = len(shards) > 1  # a large model has an index even if it fits one file, since some programs expect it
+    max_file_bytes = min(_SINGLE_BYTES, 0.9 * memory.host_memory())  # Linux maps no file larger than the memory
+    if sum(map(torch.numel, weights.values())) * dtype.itemsize <= max_file_bytes:
         shards = [list(weights)]
     for number, names in enumerate(shards, 1):
         file = SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
@@ -148,7 +161,7 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
         num_bytes += sum(sizes.values())
     if has_index:
         index = {"metadata": {"total_parameters": model.num_parameters(), "total_size": num_bytes}, "weight_map": files}
-        (directory / INDEX).write_text(json.dumps(index, indent=2, sort_keys=True) + "\n")
+        write_sorted_json(directory / INDEX, index)
 
 
 def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.dtype, path: Path) -> dict[str, int]:
@@ -166,7 +179,7 @@ def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.d
     ordered = sorted(meta_tensors.items(), key=lambda item: (-item[1].itemsize, item[0]))
     with path.open("wb") as file:
         starts = write_header(
-            file, {name: (_name_of(tensor.dtype), tensor.shape, tensor.nbytes) for name, tensor in ordered}
+            file, {name: (_dtype_name(tensor.dtype), tensor.shape, tensor.nbytes) for name, tensor in ordered}
         )
         for name, tensor in tensors(_values_to_save):
             file.seek(starts[name])
@@ -174,9 +187,10 @@ def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.d
     return {name: tensor.nbytes for name, tensor in meta_tensors.items()}
 
 
-def _name_of(dtype: torch.dtype) -> str:
+def _dtype_name(dtype: torch.dtype) -> str:
     """Ask safetensors for its name of a dtype."""
-    return str(json.loads(safetensors.torch.save({"empty": torch.empty(0, dtype=dtype)})[8:])["empty"]["dtype"])
+    file = safetensors.torch.save({"empty": torch.empty(0, dtype=dtype)})
+    return str(json.loads(file[8:])["empty"]["dtype"])  # the header follows its 8-byte length
 
 
 def _is_rounded(weight: torch.Tensor) -> bool:
@@ -192,13 +206,13 @@ def _values_to_save(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 def layer_of(name: str) -> str:
-    """Name the numbered layer of a weight, or else its module. Saving may join the weights within a layer."""
+    """Name the numbered layer of a weight, such as ``model.layers.7.``, or else its module."""
     layer = re.match(r".*?\.\d+\.", name)
     return layer[0] if layer else name.rpartition(".")[0]
 
 
 def _shards(weights: dict[str, torch.Tensor], dtype: torch.dtype) -> Iterator[Sequence[str]]:
-    """Divide the names of weights among files, without dividing a layer."""
+    """Divide the names of weights among files. A layer stays in one file, because saving may join its weights."""
     shard: list[str] = []
     for _, group in groupby(weights, layer_of):
         names = list(group)

@@ -1,7 +1,13 @@
 """Packed attention: several documents in one row, without padding, and with shared prefixes encoded once.
 
-Padding costs as much as text, and so does a prompt that is repeated for each of its responses. The row is a
-tree (``raft.data.tokens.prefix_tree``): each segment attends to itself and to the segments that it continues.
+The row is a tree of *segments* (``raft.data.tokens.prefix_tree``). For example, a prompt is one segment, and each of
+its responses is a child segment. A segment attends to its *path*: itself and its ancestors.
+
+A CPU attends segment by segment. A GPU calls torch's variable-length FlashAttention (*varlen*) once, with each segment
+as the queries of a sequence and its path as the keys. The kernel aligns its causal mask with the end of the keys, so a
+segment sees all its ancestors. Unlike a block mask, this needs no compilation.
+
+Not every model and kernel supports this, so a *self-test* first compares the fast path with a plain forward pass.
 
 Shapes: T tokens per row, H heads.
 """
@@ -26,9 +32,12 @@ from raft.data.tokens.prefix_tree import Segment, paths_of
 from raft.models.config_json import has_full_attention
 
 TREE_ATTENTION = "raft_tree"
+_VARLEN_TOLERANCE = 0.02  # relative; bf16 rounds by 0.004, and a wrong mask is off by about 1
+# Restores the current tree when gradient checkpointing repeats a forward pass during the backward pass.
 _RECOMPUTE_CONTEXT: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
     "attention", default=nullcontext
 )
+_CAN_PACK: WeakKeyDictionary[Any, dict[torch.device, bool]] = WeakKeyDictionary()  # by model and device
 
 
 def tree_attention(
@@ -45,7 +54,7 @@ def tree_attention(
     dropout: float = 0.0,
     **options: Any,
 ) -> tuple[torch.Tensor, None]:
-    """Causal scaled dot-product attention along each path of a tree.
+    """Compute causal scaled dot-product attention along each path of a tree.
 
     Args:
         query: (1, H, T, size).
@@ -65,17 +74,18 @@ def tree_attention(
     if query.is_cuda:  # CUDA's memory-efficient kernel does not support grouped keys
         key, value = (tensor.repeat_interleave(query.shape[1] // key.shape[1], 1) for tensor in (key, value))
     lengths, parts = [segment.length for segment in tree], []
+    queries, keys, values = (tensor.split(lengths, dim=2) for tensor in (query, key, value))
     path_kv = list[tuple[torch.Tensor, torch.Tensor]]()  # KV cache up to the end of each segment
-    for i, (length, q, k, v) in enumerate(
-        zip(lengths, *(tensor.split(lengths, dim=2) for tensor in (query, key, value)), strict=True)
-    ):
+    for i, (length, q, k, v) in enumerate(zip(lengths, queries, keys, values, strict=True)):
         mask, num_before, parent = None, 0, tree[i].parent
         if parent is not None:
             num_before = path_kv[parent][0].shape[2]
             k, v = torch.cat([path_kv[parent][0], k], dim=2), torch.cat([path_kv[parent][1], v], dim=2)
         if num_before >= length:
-            mask = masks[i] = masks[i] if i in masks else _causal_mask(length, num_before, q)
-        elif num_before:  # zeros in place of earlier queries: cheaper than a mask
+            if i not in masks:
+                masks[i] = _causal_mask(length, num_before, q)
+            mask = masks[i]
+        elif num_before:  # after a short prefix, padding the queries for is_causal is cheaper than a mask
             q = functional.pad(q, (0, 0, num_before, 0))
         path_kv.append((k, v))
         output = functional.scaled_dot_product_attention(
@@ -93,7 +103,7 @@ def tree_attention(
 
 
 def _causal_mask(length: int, num_before: int, query: torch.Tensor) -> torch.Tensor:
-    """Additive mask (length, num_before + length) for queries at the end of a sequence."""
+    """Build the additive mask (length, num_before + length) for queries at the end of a sequence."""
     is_future = query.new_ones(length, num_before + length, dtype=torch.bool).triu(num_before + 1)
     return torch.zeros_like(is_future, dtype=query.dtype).masked_fill_(is_future, -torch.inf)
 
@@ -105,10 +115,11 @@ def attention_along(model: Any, tree: Sequence[Segment] | None) -> Iterator[None
         yield
         return
     module = getattr(model, "module", model)  # DeepSpeed's engine has another config
-    module = getattr(module, "classifier", module)
+    module = getattr(module, "classifier", module)  # the model inside a critic or a ScoringModel
     masks: dict[int, torch.Tensor] = {}
     attention = partial(tree_attention, tree=tree, masks=masks, paths=cache(partial(Paths.of, tree)))
-    replaced = partial(attention_replaced, getattr(module, "body_config", module.config), TREE_ATTENTION, attention)
+    config = getattr(module, "body_config", module.config)  # a SharedBaseClassifier runs another model's body
+    replaced = partial(attention_replaced, config, TREE_ATTENTION, attention)
     token = _RECOMPUTE_CONTEXT.set(replaced)
     try:
         with replaced():
@@ -128,13 +139,10 @@ def can_pack(model: Any, length: int | None = None) -> bool:
     """Return :func:`supports_packed_attention`, tested once per model and device."""
     if not may_pack(model.config, length):
         return False
-    by_device, device = _PACKS.setdefault(model, {}), model.get_input_embeddings().weight.device
+    by_device, device = _CAN_PACK.setdefault(model, {}), model.get_input_embeddings().weight.device
     if device not in by_device:
         by_device[device] = supports_packed_attention(model, length)
     return by_device[device]
-
-
-_PACKS: WeakKeyDictionary[Any, dict[torch.device, bool]] = WeakKeyDictionary()
 
 
 def may_pack(config: Any, length: int | None = None) -> bool:
@@ -156,6 +164,7 @@ def supports_packed_attention(model: Any, length: int | None = None) -> bool:
 
 
 def _tree_difference(model: Any) -> str:
+    """Compare a small tree with its three texts as separate rows. Describe the difference, if there is one."""
     device = model.get_input_embeddings().weight.device
     # Two sequences that start with the first segment, and one that does not.
     tree = [Segment(2), Segment(1, parent=0), Segment(2, parent=0), Segment(2)]
@@ -173,17 +182,6 @@ def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
     if hasattr(model, "score"):
         return getattr(model, model.base_model_prefix)(**inputs, use_cache=False).last_hidden_state
     return model(**inputs, use_cache=False).logits
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Attention along a tree in one call of torch's variable-length FlashAttention, for GPUs.
-#
-# Each segment is a sequence of queries whose keys are those of its whole path. The kernel aligns its causal mask with
-# the end of the keys, so a segment sees all its ancestors. Unlike a block mask, this needs no compilation.
-#
-# Shapes: T tokens in the row, H heads, S segments.
-
-TOLERANCE = 0.02  # relative; bf16 rounds by 0.004, and a wrong mask is off by about 1
 
 
 @dataclass(frozen=True)
@@ -241,7 +239,7 @@ def is_varlen_proven(heads: tuple[tuple[int, int], ...], dtype: torch.dtype, dev
     try:
         with torch.inference_mode(False), torch.enable_grad():
             error = _varlen_error(heads, dtype, device)
-        fault = "" if error <= TOLERANCE else f"it differs from separate rows by {error:.0%}"
+        fault = "" if error <= _VARLEN_TOLERANCE else f"it differs from separate rows by {error:.0%}"
     except (ImportError, RuntimeError, TypeError, ValueError) as raised:
         if is_out_of_memory(raised):
             raise
@@ -252,6 +250,7 @@ def is_varlen_proven(heads: tuple[tuple[int, int], ...], dtype: torch.dtype, dev
 
 
 def _varlen_error(heads: Sequence[tuple[int, int]], dtype: torch.dtype, device: torch.device) -> float:
+    """Return the largest relative error of the kernel's output and gradients, on a random tree with three levels."""
     tree = [Segment(70), Segment(1, 0), Segment(130, 0), Segment(9, 2), Segment(64, 2), Segment(30)]
     length, generator = sum(segment.length for segment in tree), torch.Generator().manual_seed(0)
     inputs = [torch.randn(1, num, length, size, generator=generator).to(device, dtype) for num, size in heads]
@@ -263,15 +262,8 @@ def _varlen_error(heads: Sequence[tuple[int, int]], dtype: torch.dtype, device: 
         separate.append(row[:, :, -segment.length :].transpose(1, 2))
     outputs = varlen_attend(query, key, value, Paths.of(tree, device), 0.1).float(), torch.cat(separate, 1)
     actual, expected = ([output, *torch.autograd.grad(output.square().sum(), inputs)] for output in outputs)
-    return (
-        torch.stack([(a - b).float().norm() / b.float().norm() for a, b in zip(actual, expected, strict=True)])
-        .max()
-        .item()
-    )
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Test a fast path on the model of a run, against a plain forward pass.
+    errors = [(a - b).float().norm() / b.float().norm() for a, b in zip(actual, expected, strict=True)]
+    return torch.stack(errors).max().item()
 
 
 class NoKernel(RuntimeError):
@@ -298,7 +290,12 @@ def describe_difference(actual: torch.Tensor, expected: torch.Tensor) -> str:
 
 
 def passes_self_test(model: Any, path: str, test: Callable[[], str]) -> bool:
-    """Return whether a fast path passes ``test``, which returns a fault or "". Warn if there is a fault."""
+    """Return whether a fast path works for a model, and warn if it does not.
+
+    Args:
+        path: the name of the fast path in the warning, such as "packed rows".
+        test: returns the description of a fault, or "" if there is none.
+    """
     try:
         fault = test()
     except NoKernel:

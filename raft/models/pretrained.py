@@ -1,4 +1,7 @@
-"""Load tokenizers and configurations from a directory or hub name, with actionable errors; does not import torch."""
+"""Find a pretrained model by its path or hub name, and turn the errors of ``from_pretrained`` into clear messages.
+
+Does not import torch.
+"""
 
 import errno
 import os
@@ -32,7 +35,7 @@ _HUB_HINT = " Hub names include the owner, such as openai-community/gpt2."
 MODEL_FLAG = "--model_name_or_path"
 PREPARED = "output_models/SmolLM2-135M-Instruct"  # where `raft prepare` writes the base of some stored adapters
 # The error of transformers for an attention implementation that an architecture does not have.
-UNSUPPORTED = re.compile(r"(\w+) does not support (an attention implementation|Flash Attention)")
+_UNSUPPORTED_ATTENTION = re.compile(r"(\w+) does not support (an attention implementation|Flash Attention)")
 
 
 def silence_libraries() -> None:
@@ -72,28 +75,35 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
 
 
 def check_model_path(name: str, flag: str) -> None:
-    """Raise UserError unless ``name`` is a model directory or a hub name; suggest the models of a run directory."""
-    looks_local = Path(name).exists() or name.startswith((".", "/", "output_models/")) or name.count("/") != 1
-    looks_local = looks_local or (is_output(name) and not hub.download_file(name, "config.json"))  # such as rm/final
-    if looks_local and not Path(name).is_dir():
+    """Raise UserError unless ``name`` is a model directory or a hub name. The error suggests models that are nearby."""
+    directory = Path(name)
+    if _looks_local(name) and not directory.is_dir():
         hint = "" if "/" in name else _HUB_HINT
         hint += " `raft prepare` writes it." if name.endswith(PREPARED) else ""
         raise UserError(f"{flag}: directory not found: {name}.{hint}")
-    directory = Path(name)
-    if (directory / "config.yaml").is_file() and not (directory / "config.json").is_file():
+    has_config = (directory / "config.json").is_file()
+    if (directory / "config.yaml").is_file() and not has_config:
         models = [str(directory / model) for model in ("best", "final") if (directory / model).is_dir()]
         remedy = f"; use {' or '.join(models)}" if models else " without a model yet (best/, final/)"
         raise UserError(f"{flag}: {name} is a run directory{remedy}.")
     if directory.parent.name == "checkpoints" and (directory / "state.json").is_file():
         command = f"raft export {directory.parent.parent} --checkpoint {directory.name} --output_dir MODEL"
         raise UserError(f"{flag}: {name} is a checkpoint for --resume. Make it a model: {command}")
+    if has_config or is_adapter(name):
+        return
     checkpoints = [path for path in directory.glob("checkpoint-*") if path.name.removeprefix("checkpoint-").isdecimal()]
-    if checkpoints and not (directory / "config.json").is_file() and not is_adapter(name):
+    if checkpoints:
         last = max(checkpoints, key=lambda path: int(path.name.removeprefix("checkpoint-")))
         raise UserError(f"{flag}: {name} has a Trainer's checkpoints, but no model itself; the last one is {last}.")
-    adapters = sorted(str(file.parent) for file in entries(directory, "*/adapter_config.json"))
-    if adapters and not (directory / "config.json").is_file() and not is_adapter(name):
+    if adapters := sorted(str(file.parent) for file in entries(directory, "*/adapter_config.json")):
         raise UserError(f"{flag}: {name} has adapters in its subdirectories; use one of them: {', '.join(adapters)}.")
+
+
+def _looks_local(name: str) -> bool:
+    """Whether a name is meant as a path. A name on the hub has the form OWNER/MODEL."""
+    if Path(name).exists() or name.startswith((".", "/", "output_models/")) or name.count("/") != 1:
+        return True
+    return is_output(name) and not hub.download_file(name, "config.json")  # such as rm/final
 
 
 def check_model_available(name: str, flag: str, *, base: str | None = None) -> None:
@@ -138,10 +148,10 @@ def model_in(path: str) -> str:
 @once_per_command
 def _announce_code(name: str) -> None:
     """Print, once per model, that Python code from its files may run."""
+    if os.environ.get("RANK", "0") != "0":
+        return
     config_file = Path(name) / "config.json"
-    if os.environ.get("RANK", "0") == "0" and (
-        not config_file.is_file() or "auto_map" in text_files.read_json_object(config_file)
-    ):
+    if not config_file.is_file() or "auto_map" in text_files.read_json_object(config_file):
         print(f"--trust_remote_code: running the Python code included with {name}, if any", file=sys.stderr)
 
 
@@ -170,7 +180,7 @@ def is_encoder(config: ModelConfig, *, base: str | None = None) -> bool:
 
 def refuse_attention(error: Exception, requested: str | None, name: str) -> None:
     """Raise UserError if transformers reports that a model does not support the requested attention."""
-    if requested and (unsupported := UNSUPPORTED.match(str(error))):
+    if requested and (unsupported := _UNSUPPORTED_ATTENTION.match(str(error))):
         raise UserError(
             f"--attn_implementation: got {requested}, which {name} ({unsupported[1]}) does not support. Use eager or "
             "auto."

@@ -2,6 +2,13 @@
 
 The linear layers are replaced after the adapter is attached, so peft needs no support for them. The output head, the
 embeddings and the adapter itself keep their precision. Training, sampling and scoring use the same weights.
+
+An adapter learns to make up for the errors of the quantisation, so it gives another model on the original weights.
+Loading such an adapter therefore rounds its base to the quantised values (:func:`round_base`).
+
+After merging, the weights are the quantised values plus a small low-rank *update*, which quantising again would round
+away. A merged model therefore keeps the update's two factors in a file. A run that starts from that model subtracts the
+update, quantises the remainder, and adds the update back.
 """
 
 import logging
@@ -42,6 +49,14 @@ BYTES_PER_WEIGHT = {4: 0.516, 8: 1.0}
 _NEVER_QUANTISED = {"lm_head", "score", "classifier", "original_module", "modules_to_save", "token_adapter"}
 
 
+BLOCK_SIZE = 64  # weights that share a scale in NF4, the 4-bit format of QLoRA
+UPDATE_FILE = "update/factors.safetensors"  # in a subfolder: servers load every top-level safetensors file
+Factors = tuple[torch.Tensor, torch.Tensor]
+"""The matrices ``up`` (out_features, rank) and ``down`` (rank, in_features) of an update, in fp32."""
+Update = dict[str, Factors]
+"""The factors of each layer, by :func:`layer_name`."""
+
+
 def quantize(model: Any, bits: int) -> None:
     """Replace the frozen linear layers of a model by quantised ones, in place.
 
@@ -71,21 +86,21 @@ def linear_layers_in(dtype: torch.dtype | None) -> Iterator[None]:
     transformers loads a weight in the dtype of its placeholder on the meta device. None changes nothing.
     """
 
-    def narrow(owner: nn.Module, name: str, layer: Any) -> None:
+    def use_file_dtype(owner: nn.Module, name: str, layer: Any) -> None:
         if dtype and type(layer) is nn.Linear and layer.weight.is_meta and name not in _NEVER_QUANTISED:
             layer.weight = nn.Parameter(layer.weight.to(dtype))
-            layer.raft_is_narrow = True  # type: ignore[assignment]
+            layer.raft_is_16bit = True  # type: ignore[assignment]
 
-    with nn.modules.module.register_module_module_registration_hook(narrow):
+    with nn.modules.module.register_module_module_registration_hook(use_file_dtype):
         yield
 
 
 @contextmanager
-def shown_in_fp32(model: nn.Module) -> Iterator[None]:
+def with_fp32_placeholders(model: nn.Module) -> Iterator[None]:
     """Give the layers of :func:`linear_layers_in` dummy fp32 weights, since peft casts adapters to their dtype."""
     if (head := getattr(model, "get_output_embeddings", lambda: None)()) is not None:
         _restore_fp32(head)  # peft copies the rows of trained tokens from it
-    layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_narrow", False)]
+    layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_16bit", False)]
     weights = {layer.weight: layer.weight.data for layer in layers if layer.weight.dtype != torch.float32}
     for parameter in weights:
         parameter.data = torch.zeros(()).expand(parameter.shape)
@@ -98,7 +113,7 @@ def shown_in_fp32(model: nn.Module) -> Iterator[None]:
 
 def _restore_fp32(layer: Any) -> Any:
     """Undo :func:`linear_layers_in` for one layer, in place."""
-    if vars(layer).pop("raft_is_narrow", False):
+    if vars(layer).pop("raft_is_16bit", False):
         layer.weight.data = layer.weight.data.float()
     return layer
 
@@ -133,14 +148,12 @@ def dequantized(model: Any) -> Any:
     return freeze_other_modalities(model.requires_grad_(True))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Frozen linear layers with weights in 4 or 8 bits.
-
-
 def quantized_layer(layer: nn.Linear, bits: int, update: Factors | None = None) -> nn.Module:
     """Quantise a layer. A low-rank ``update`` that was merged into its weights is kept separately, unquantised."""
-    if update and (len(update[0]), update[1].shape[1]) == layer.weight.shape:
-        return QuantizedWithUpdate(layer, bits, *update)
+    if update:
+        up, down = update
+        if (up.shape[0], down.shape[1]) == layer.weight.shape:
+            return QuantizedWithUpdate(layer, bits, up, down)
     return _to_4bit(layer) if bits == 4 else Linear8bit(layer)
 
 
@@ -172,7 +185,24 @@ def keep_4bit_layout(model: Any) -> None:
             layer.support_avx512bf16_for_cpu = False
 
 
-class Linear8bit(nn.Module):
+class _FrozenLinear(nn.Module):
+    """A frozen linear layer that dequantises its weights for each pass."""
+
+    def __init__(self, layer: nn.Linear) -> None:
+        super().__init__()
+        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
+
+    @property
+    def weight(self) -> torch.Tensor:
+        """The dequantised weights, (out_features, in_features)."""
+        raise NotImplementedError
+
+    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
+        """Compute the layer for inputs (..., in_features)."""
+        return frozen_linear(inputs, lambda: self.weight, self.bias)
+
+
+class Linear8bit(_FrozenLinear):
     """A frozen linear layer with 8-bit weights and a scale per output; the input keeps its precision.
 
     bitsandbytes also rounds the input, on a CPU only in eval mode: there, log-probabilities from sampling and training
@@ -180,12 +210,12 @@ class Linear8bit(nn.Module):
     """
 
     def __init__(self, layer: nn.Linear) -> None:
-        super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
+        super().__init__(layer)
         original_device = layer.weight.device
         weight = layer.weight.detach().to(quantizing_device() if layer.weight.is_cpu else original_device)
         largest = weight.float().abs().amax(1, keepdim=True).clamp(min=1e-30)
-        # With 126, the rounded scale still covers the largest weight. GPUs divide by a plain number less exactly.
+        # The largest weight maps to 126, so it still fits into 127 after the scale is rounded to bf16. The divisor is a
+        # tensor, because GPUs divide by a plain number less exactly.
         scale = (largest / torch.full_like(largest, 126)).bfloat16()
         self.values = nn.Parameter(
             (weight / scale.float()).round().to(torch.int8).to(original_device), requires_grad=False
@@ -197,12 +227,8 @@ class Linear8bit(nn.Module):
         """The dequantised weights, (out_features, in_features); DoRA reads them."""
         return self.values * self.scale
 
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Compute the layer for inputs (..., in_features)."""
-        return frozen_linear(inputs, lambda: self.weight, self.bias)
 
-
-class Ragged4bit(nn.Module):
+class Ragged4bit(_FrozenLinear):
     """A frozen NF4 layer whose rows are not a multiple of the block size.
 
     On CPUs with AVX-512, bitsandbytes 0.50 restores such rows wrongly, by 28 to 40%. This layer passes one block per
@@ -210,8 +236,7 @@ class Ragged4bit(nn.Module):
     """
 
     def __init__(self, layer: nn.Linear) -> None:
-        super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
+        super().__init__(layer)
         flat = layer.weight.detach().flatten()
         blocks = nn.functional.pad(flat, (0, -len(flat) % BLOCK_SIZE)).view(-1, BLOCK_SIZE)
         values, self.scales = to_nf4(blocks)
@@ -226,19 +251,13 @@ class Ragged4bit(nn.Module):
         flat: torch.Tensor = dequantize_4bit(self.values.data, self.scales).flatten()
         return flat[: self.out_features * self.in_features].view(self.out_features, self.in_features)
 
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Compute the layer for inputs (..., in_features)."""
-        return frozen_linear(inputs, lambda: self.weight, self.bias)
 
-
-class QuantizedWithUpdate(nn.Module):
+class QuantizedWithUpdate(_FrozenLinear):
     """A frozen layer whose weights are a quantised matrix plus ``up @ down``, the update of a merged adapter."""
 
     def __init__(self, layer: nn.Linear, bits: int, up: torch.Tensor, down: torch.Tensor) -> None:
-        super().__init__()
-        self.in_features, self.out_features, self.bias = layer.in_features, layer.out_features, layer.bias
-        rest = nn.Linear(layer.in_features, layer.out_features, bias=False, device="meta")
-        rest.weight = nn.Parameter(layer.weight.detach().float() - up @ down, requires_grad=False)
+        super().__init__(layer)
+        rest = _linear_with(layer.weight.detach().float() - up @ down)
         self.rest = Ragged4bit(rest) if bits == 4 else Linear8bit(rest)
         self.up, self.down = (nn.Parameter(factor.to(layer.weight.dtype), requires_grad=False) for factor in (up, down))
 
@@ -248,22 +267,13 @@ class QuantizedWithUpdate(nn.Module):
         rest = self.rest.values * self.rest.scale.float() if isinstance(self.rest, Linear8bit) else self.rest.weight
         return (rest + self.up @ self.down).to(self.up.dtype)
 
-    def forward(self, inputs: torch.Tensor) -> torch.Tensor:
-        """Compute the layer for inputs (..., in_features)."""
-        return frozen_linear(inputs, lambda: self.weight, self.bias)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Quantise weights to NF4 with 8-bit scales, to exactly the codes that bitsandbytes gives them on a CPU.
-#
-# bitsandbytes' own search for the codes is slow on a CPU, and its GPU kernels may round differently. An adapter needs
-# the same base on every device, so this search uses only operations that give identical results everywhere.
-
-BLOCK_SIZE = 64
-
 
 def to_nf4(weight: torch.Tensor) -> tuple[torch.Tensor, Any]:
-    """Return the packed codes and the ``QuantState`` of a matrix of full blocks, on the CPU."""
+    """Quantise a matrix of full blocks. Return the packed 4-bit codes and bitsandbytes' ``QuantState``, on the CPU.
+
+    The codes are exactly those of bitsandbytes on a CPU. Its own search is slow there, and its GPU kernels may round
+    differently. An adapter needs the same base on every device, so this search gives identical results everywhere.
+    """
     from bitsandbytes.functional import QuantState, get_4bit_type, quantize_blockwise
 
     levels = get_4bit_type("nf4", device="cpu")
@@ -283,11 +293,14 @@ def quantizing_device() -> torch.device:
 
 
 def _encode(blocks: torch.Tensor, bounds: list[float]) -> tuple[torch.Tensor, torch.Tensor]:
-    """Count the bounds below each scaled weight. Return two counts per byte, and each block's largest magnitude."""
+    """Return the codes of all weights, two in each byte, and each block's largest magnitude.
+
+    A block is scaled to the range from -1 to 1. A weight's code is then the number of ``bounds`` below the weight.
+    """
     device = quantizing_device()
-    uses_gpu = device.type != "cpu"
+    blocks_at_once = 1024 * torch.get_num_threads() if device.type == "cpu" else 2**16  # fits the cache, or fills a GPU
     packed, magnitudes = [], []
-    for part in blocks.split(1 << 16 if uses_gpu else 1024 * torch.get_num_threads()):  # fills a GPU, or fits the cache
+    for part in blocks.split(blocks_at_once):
         values = part.to(device).float()
         absmax = values.abs().amax(1)
         scaled = values * absmax.clamp(min=1e-38).reciprocal()[:, None]
@@ -297,20 +310,6 @@ def _encode(blocks: torch.Tensor, bounds: list[float]) -> tuple[torch.Tensor, to
         packed.append(codes[:, 1::2].add(codes[:, ::2], alpha=16).int().to(torch.uint8).cpu())
         magnitudes.append(absmax.cpu())
     return torch.cat(packed), torch.cat(magnitudes)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The low-rank update within a model that was merged on a quantised base.
-#
-# Such a model's weights lie close to the values of the quantisation, so quantising it again would round the update
-# away. The model therefore keeps the update's two factors in a file. A run subtracts the update, quantises the
-# remainder, and adds the update back.
-
-UPDATE_FILE = "update/factors.safetensors"  # in a subfolder: servers load every top-level safetensors file
-Factors = tuple[torch.Tensor, torch.Tensor]
-"""The matrices ``up`` (out_features, rank) and ``down`` (rank, in_features) of an update, in fp32."""
-Update = dict[str, Factors]
-"""The factors of each layer, by :func:`layer_name`."""
 
 
 def layer_name(name: str) -> str:
@@ -348,12 +347,6 @@ def write_update(update: Update, directory: Path) -> None:
         save_file(ups | {f"{name}.down": down for name, (_, down) in update.items()}, directory / UPDATE_FILE)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Give an adapter the base that it was trained on, if the run has quantised that base.
-#
-# An adapter learns to make up for the errors of the quantisation. On the original weights, it gives a different model.
-
-
 def quantisation_of(model: Any, bits: int) -> dict[str, Any]:
     """Describe how a run stores its base, for the record of its adapters. Call this before quantising."""
     if not (bits or is_published_quantised(model)):
@@ -387,13 +380,19 @@ def round_base(adapted: Any, adapter: str) -> None:
     layers = [(name, layer) for name, layer in layers if not f"{name}.".startswith(unused)]
     for name, layer in tqdm(layers, desc="quantising the base", unit="layer", leave=False, delay=1):
         with full_weights([layer.weight], changed=True):
-            copy = nn.Linear(layer.in_features, layer.out_features, bias=False, device="meta")
-            copy.weight = nn.Parameter(narrow(source_of(layer.weight)().cpu(), dtype), requires_grad=False)
+            copy = _linear_with(narrow(source_of(layer.weight)().cpu(), dtype))
             rounded_values = partial(_in_fp32, quantized_layer(copy, bits, update.get(layer_name(name))))
             if isinstance(layer.weight, OnDemand):
                 set_source(cast(nn.Parameter, layer.weight), rounded_values)
             else:
                 layer.weight.copy_(rounded_values())
+
+
+def _linear_with(weight: torch.Tensor) -> nn.Linear:
+    """Wrap a matrix in a frozen linear layer without a bias."""
+    layer = nn.Linear(weight.shape[1], weight.shape[0], bias=False, device="meta")
+    layer.weight = nn.Parameter(weight, requires_grad=False)
+    return layer
 
 
 def _in_fp32(layer: nn.Module) -> torch.Tensor:

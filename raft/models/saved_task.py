@@ -1,7 +1,10 @@
-"""The task stored with a saved model: how its prompts were built, and how its held-out responses were decoded.
+"""Store a run's *task* with its exported model: how prompts were built, and how held-out responses were decoded.
 
-The task is saved with the tokenizer, next to the system message and the stop strings. It is not part of the chat
+The task is saved in tokenizer_config.json, next to the system message and the stop strings. It is not part of the chat
 template, so a client that builds the prompt itself does not apply the task twice. Does not import torch.
+
+The format of tool calls is saved there too, under ``TOOL_FORM``. It is ``HERMES`` (JSON in ``<tool_call>``),
+``OWN_SYNTAX`` (the syntax of the chat template) or ``TAGS`` (the toolkit's tags, which servers do not parse).
 """
 
 import json
@@ -30,8 +33,13 @@ from raft.runs.stored_run import run_of
 TASK = "training_task"
 """The key in tokenizer_config.json. A stored model may lack it."""
 USUAL_CONTEXT, _CONTEXT_STEP = 4096, 1024  # Ollama's default context; longer ones are rounded up to the step
-_TOKEN_SETTINGS = ("bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id")
-_LIMITS_AND_CACHE = ("max_length", "max_new_tokens", "use_cache", "cache_implementation", "cache_config")
+# The fields of a GenerationConfig that do not affect the choice of a token.
+_NOT_SAMPLING_SETTINGS = (
+    "bos_token_id", "eos_token_id", "pad_token_id", "decoder_start_token_id", "max_length", "max_new_tokens",
+    "use_cache", "cache_implementation", "cache_config", "transformers_version",
+)  # fmt: skip
+_HERMES_OPENING = re.compile(r'<tool_call>\s*\{"name": "\Z')  # the text before a tool's name in the Hermes format
+# Jinja code that is prepended to a chat template without a system role.
 _MERGES_SYSTEM = r"""{#- The template below has no system role, so a system message opens the first user message. -#}
 {%- if messages | length > 1 and messages[0].role == 'system' and messages[1].role == 'user' -%}
   {%- set messages = [{'role': 'user', 'content': messages[0].content ~ '\n\n' ~ messages[1].content}]
@@ -103,6 +111,7 @@ class ModelTask:
 
     @property
     def template(self) -> PromptTemplate | None:
+        """The parsed ``prompt_template``."""
         return parse_template(self.prompt_template) if self.prompt_template else None
 
     @property
@@ -115,23 +124,28 @@ class ModelTask:
         """The arguments of transformers' ``generate`` that choose tokens as the held-out evaluation did."""
         if self.temperature is None:
             return {}
+        if self.temperature == 0:
+            return {"do_sample": False, "min_new_tokens": self.min_new_tokens}
         sampling = {"do_sample": True, "temperature": float(self.temperature), "top_p": self.top_p, "top_k": self.top_k}
-        return (sampling if self.temperature else {"do_sample": False}) | {"min_new_tokens": self.min_new_tokens}
+        return sampling | {"min_new_tokens": self.min_new_tokens}
 
     def configure(self, settings: Any) -> list[str]:
-        """Give a ``GenerationConfig`` this decoding; return the removed settings, which the toolkit's sampler ignores.
+        """Replace the sampling settings in a ``GenerationConfig`` by those of this task.
 
         The limit on length is not written, because vLLM would enforce it on clients that ask for more.
+
+        Returns:
+            The removed settings with their values, such as "repetition_penalty 1.1". The run has ignored them.
         """
         decoding = self.generate_options
         if self.temperature is None:
             decoding = {"do_sample": settings.do_sample, "temperature": settings.temperature}
             if settings.do_sample:
                 decoding["top_k"] = 0  # the default of transformers is 50
-        kept = (*_TOKEN_SETTINGS, *_LIMITS_AND_CACHE, "transformers_version")
+
         removed = []
         for name in vars(type(settings)()):
-            if name.startswith("_") or name in kept:
+            if name.startswith("_") or name in _NOT_SAMPLING_SETTINGS:
                 continue
             if getattr(settings, name) and name not in decoding:
                 removed.append(f"{name} {getattr(settings, name)}")
@@ -141,6 +155,13 @@ class ModelTask:
         return removed
 
 
+def as_exported(tokenizer: Any) -> Any:
+    """Copy a tokenizer, and give it the chat template for exports, which a run keeps in ``raft_chat_template``."""
+    exported = copy(tokenizer)
+    exported.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    return exported
+
+
 def _context_of(settings: Mapping[str, Any]) -> int:
     """Count the tokens that a run allows for a row, or for a prompt with its response."""
     sampled = (settings.get("prompt_max_length") or 0) + (settings.get("output_max_length") or 0)
@@ -148,6 +169,7 @@ def _context_of(settings: Mapping[str, Any]) -> int:
 
 
 def _omits_bos(template: ConversationTemplate, messages: Sequence[Message]) -> bool:
+    """Whether the tokenizer adds BOS to a plain text, but the template's prompt has none."""
     bos = [template.tokenizer.bos_token_id]
     return template.tokenizer("a").input_ids[:1] == bos and template.encode_prompt(messages)[:1] != bos
 
@@ -160,7 +182,7 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
         prefills.add(messages[-1].get(PREFILL, ""))
         settings.add(json.dumps(settings_of(messages), sort_keys=True))
     shared: dict[str, Any] = {}
-    if len(settings) == 1 and settings != {"{}"}:
+    if len(settings) == 1 and settings != {"{}"}:  # the same keywords for the template, as JSON
         shared[SETTINGS_KEY] = settings.pop()
     if len(systems) == 1 and (system := systems.pop()):
         shared["system"] = system
@@ -179,8 +201,7 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
 def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> None:
     """Store a run's task in the tokenizer for its exports, replacing any earlier task: see :meth:`ModelTask.of_run`."""
     record_sampling(tokenizer, stop_strings(tokenizer), shared.get("system") or settings.get("system"))
-    exported = copy(tokenizer)
-    exported.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    exported = as_exported(tokenizer)
     if SETTINGS_KEY in shared:  # from a data column; --chat_template_kwargs is already in the template
         set_defaults(exported, shared[SETTINGS_KEY], warns=False)
         tokenizer.raft_chat_template = exported.chat_template
@@ -199,14 +220,12 @@ def record_tool_form(tokenizer: Any, form: str | None) -> None:
     ``TAGS`` adds a preamble to the template that writes tools in the Hermes format.
     """
     form = form or tokenizer.init_kwargs.get(TOOL_FORM)
-    exported = copy(tokenizer)
-    exported.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+    exported = as_exported(tokenizer)
     if not (form and exported.chat_template):
         return
     markup = markup_of(exported)
     if syntax := markup.call_syntax:
-        is_hermes = re.search(r'<tool_call>\s*\{"name": "\Z', syntax.opening)
-        form = HERMES if is_hermes else OWN_SYNTAX
+        form = HERMES if _HERMES_OPENING.search(syntax.opening) else OWN_SYNTAX
         tokenizer.raft_chat_template = with_served_fields(exported.chat_template)
     elif form != TAGS:
         form, has_system = HERMES, markup.system_messages == "rendered"
@@ -227,5 +246,6 @@ def keep_tags_of_run(tokenizer: Any, run: RunDirectory, rows: Iterable[Row], *, 
 
 
 def _use_tags_format(tokenizer: Any) -> None:
+    """Choose ``TAGS``, unless the chat template has a syntax for tool calls."""
     if not (tokenizer.chat_template and markup_of(tokenizer).call_syntax):
         tokenizer.init_kwargs[TOOL_FORM] = TAGS

@@ -1,4 +1,12 @@
-"""A sequence classifier as a reward model: one fp32 score per sequence, computed at its last real token."""
+"""Use a sequence classifier as a reward model: find its head, and compute one fp32 score per sequence.
+
+A classifier is a transformer *body* and a *head*. A decoder's head is a linear layer ``score`` at the last token, and
+an encoder's head pools over the text. Remote code may compute something else, which is called a *custom forward* here.
+
+Other tools save a reward model as a language model with a *value head*, which becomes the ``score`` layer on loading.
+Their layouts are in ``trl/models/modeling_value_head.py`` (0.11), ``llamafactory/train/callbacks.py`` (0.9),
+``openrlhf/models/model.py`` (0.11) and ``dschat/utils/model/reward_model.py``.
+"""
 
 import re
 from collections.abc import Callable
@@ -19,10 +27,18 @@ from raft.core.memory import is_out_of_memory
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, PREFIX, adapter_base, is_adapter
 from raft.models.classes import was_saved_by_remote_class
 from raft.models.loading import cast
-from raft.models.model_files import INDEX, check_weights, pickled_weights, shapes
+from raft.models.model_files import INDEX, check_weights, pickled_weights, read_optional_json, shapes
 from raft.models.on_disk import is_on_demand
 from raft.models.packed_attention import can_pack
 from raft.models.sharding import full_weights, layer_by_layer
+
+VALUE_HEAD_FILE = "value_head.safetensors"  # LLaMA-Factory saves the head separately
+DEEPSPEED_CHAT = "v_head"  # the name of the value head in DeepSpeed-Chat
+_VALUE_HEAD_NAMES = ("v_head.summary", DEEPSPEED_CHAT, "value_head")
+BODY_NAMES = {r"^(?:rwtransformer|rwtranrsformer|pretrained_model)\.": ""}
+"""Prefixes that other tools put before the names of the body's weights; early DeepSpeed-Chat has the misspelled one."""
+# Heads that need their own code: a value head with numbered layers, as GRM has, or a regression head, as UltraRM has.
+_CUSTOM_HEAD = re.compile(r"(v|value)_head\..*\d|(regression|reward)_head\.")
 
 
 class Float32Head(nn.Linear):
@@ -62,7 +78,8 @@ def head_modules(classifier: Any) -> list[str]:
     names = [
         name for name, child in classifier.named_children() if child is not _body(classifier) and [*child.parameters()]
     ]
-    return names + ["pooler"] * any(".pooler." in key for key in getattr(classifier, "raft_missing", ()))
+    has_new_pooler = any(".pooler." in key for key in getattr(classifier, "raft_missing", ()))
+    return [*names, "pooler"] if has_new_pooler else names
 
 
 @torch.no_grad()
@@ -97,15 +114,17 @@ def skip_padding(classifier: Any, pad_token_id: int | None) -> None:
 
 def has_custom_forward(classifier: Any) -> bool:
     """Whether a decoder's remote code computes more than a ``score`` layer at the last token."""
-    return getattr(classifier, "raft_own_forward", False)
+    return getattr(classifier, "raft_custom_forward", False)
 
 
 @torch.no_grad()
 def detect_custom_forward(classifier: Any) -> None:
     """Set :func:`has_custom_forward` for remote code, by comparing its output with a plain ``score`` layer's."""
-    if not type(classifier).__module__.startswith("transformers_modules") or hasattr(classifier, "classifier"):
+    is_remote_code = type(classifier).__module__.startswith("transformers_modules")
+    is_encoder = hasattr(classifier, "classifier")
+    if not is_remote_code or is_encoder:
         return
-    ids = torch.arange(10, 18, device=classifier.get_input_embeddings().weight.device)[None]
+    ids = torch.arange(10, 18, device=classifier.get_input_embeddings().weight.device)[None]  # any short text
     inputs = {"input_ids": ids, "attention_mask": torch.ones_like(ids)}
 
     def outputs(compute: Callable[[], torch.Tensor]) -> torch.Tensor:
@@ -121,13 +140,13 @@ def detect_custom_forward(classifier: Any) -> None:
     expected = outputs(lambda: classifier.score(_body(classifier)(**inputs).last_hidden_state[:, -1]))
     tolerance = 1e-4 if classifier.dtype == torch.float32 else 2e-2
     is_standard = actual.shape == expected.shape and torch.allclose(actual, expected, rtol=tolerance, atol=tolerance)
-    classifier.raft_own_forward = not (is_standard and hasattr(classifier, "score"))
-    if len(actual) not in (0, classifier.config.num_labels):
+    classifier.raft_custom_forward = not (is_standard and hasattr(classifier, "score"))
+    if len(actual) not in (0, classifier.config.num_labels):  # remote code may ignore num_labels
         classifier.config.num_labels = len(actual)
 
 
 # Applied to a classifier's outputs before one of them is selected; named as in the pipelines of transformers.
-FUNCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
+OUTPUT_FUNCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
     "none": lambda outputs: outputs,
     "softmax": lambda outputs: outputs.softmax(-1),
     "log_softmax": lambda outputs: outputs.log_softmax(-1),
@@ -136,14 +155,14 @@ FUNCTIONS: dict[str, Callable[[torch.Tensor], torch.Tensor]] = {
 
 
 class ScoringModel(nn.Module):
-    """Scores sequences with a transformers classifier, with or without LoRA.
+    """A module that scores sequences with a transformers classifier, with or without LoRA.
 
     transformers scores the last token that is not the pad token: if EOS pads, that is the token before EOS. Here only
     the attention mask decides.
 
     Args:
         label: index of the output that is the score.
-        function_to_apply: name in ``FUNCTIONS``; applied to all outputs first.
+        function_to_apply: name in ``OUTPUT_FUNCTIONS``; applied to all outputs first.
         second_text_after: ID of the separator token, for encoders with token types: its first occurrence in a row
             ends the first text of a pair.
         bias: added to all outputs before the function.
@@ -182,39 +201,45 @@ class ScoringModel(nn.Module):
         logits_to_keep: torch.Tensor | None = None,
         use_cache: bool = False,
     ) -> Any:
-        """Score sequences.
+        """Score B sequences of length L.
 
         Args:
             input_ids: (B, L).
-            attention_mask: (B, L), 1 for real tokens; padding on either side.
-            position_ids, logits_to_keep: passed only by :func:`raft.models.forward.read_outputs`.
+            attention_mask: (B, L), 1 for real tokens; padding on either side. None for a packed row.
+            position_ids: (B, L), for a packed row.
+            logits_to_keep: (K,), the positions to score. ``raft.models.forward.read_outputs`` passes them.
 
         Returns:
-            (B,) in fp32.
+            The scores (B,) in fp32. With ``logits_to_keep``, a language model's output with ``logits`` (B, K, 1).
         """
         classifier = self.classifier
         if not has_score_head(classifier):
-            options: dict[str, Any] = {}
-            if self.second_text_after is not None:  # token types: 0 up to and including the first separator, then 1
-                ends = (input_ids == self.second_text_after).long()
-                options["token_type_ids"] = (ends.cumsum(1) - ends).clamp(max=1)
-            outputs = classifier(input_ids=input_ids, attention_mask=attention_mask, **options).logits
-            scores = self._score(outputs.reshape(len(input_ids), -1))
+            scores = self._pooled_scores(input_ids, attention_mask)
             if logits_to_keep is None:
                 return scores
             return CausalLMOutput(logits=scores[:, None, None].expand(-1, len(logits_to_keep), 1))
         options = {"position_ids": position_ids} if attention_mask is None else {"attention_mask": attention_mask}
-        hidden = _body(classifier)(input_ids=input_ids, use_cache=use_cache, **options)
+        hidden = _body(classifier)(input_ids=input_ids, use_cache=use_cache, **options).last_hidden_state
         if logits_to_keep is not None:
-            scores = self._score(classifier.score(hidden.last_hidden_state[:, logits_to_keep]))
+            scores = self._score(classifier.score(hidden[:, logits_to_keep]))
             return CausalLMOutput(logits=scores.view(len(input_ids), -1, 1))
-        ends = (attention_mask * torch.arange(1, attention_mask.shape[1] + 1, device=input_ids.device)).argmax(1)
+        positions_from_1 = torch.arange(1, attention_mask.shape[1] + 1, device=input_ids.device)
+        last_positions = (attention_mask * positions_from_1).argmax(1)
         rows = torch.arange(len(input_ids), device=input_ids.device)
-        return self._score(classifier.score(hidden.last_hidden_state[rows, ends]))
+        return self._score(classifier.score(hidden[rows, last_positions]))
+
+    def _pooled_scores(self, input_ids: torch.Tensor, attention_mask: torch.Tensor) -> torch.Tensor:
+        """Compute the scores (B,) with the classifier's own forward pass, for encoders and remote code."""
+        options = {}
+        if self.second_text_after is not None:  # token types: 0 up to and including the first separator, then 1
+            is_separator = (input_ids == self.second_text_after).long()
+            options["token_type_ids"] = (is_separator.cumsum(1) - is_separator).clamp(max=1)
+        outputs = self.classifier(input_ids=input_ids, attention_mask=attention_mask, **options).logits
+        return self._score(outputs.reshape(len(input_ids), -1))
 
     def _score(self, outputs: torch.Tensor) -> torch.Tensor:
         """Select the label's scores from outputs (..., labels); flat, in fp32."""
-        return FUNCTIONS[self.function_to_apply](outputs.float() + self.output_bias)[..., self.label].flatten()
+        return OUTPUT_FUNCTIONS[self.function_to_apply](outputs.float() + self.output_bias)[..., self.label].flatten()
 
     def gradient_checkpointing_enable(self, **options: Any) -> None:
         """Recompute activations in the backward pass."""
@@ -236,7 +261,7 @@ def can_load_in_bf16(model: ModelConfig, lora: LoraConfig) -> bool:
 
 
 def cast_body(classifier: Any, dtype: torch.dtype) -> None:
-    """Cast a classifier in place. If it was loaded with ``on_disk``, its body is never in fp32 all at once.
+    """Cast a classifier's body in place, and keep its head in fp32. With ``on_disk``, no full fp32 copy is made.
 
     An encoder stays in fp32, because its head is more than a linear layer. Remote code expects a single dtype.
     """
@@ -245,14 +270,9 @@ def cast_body(classifier: Any, dtype: torch.dtype) -> None:
     elif has_score_head(classifier):
         for part in classifier.children():
             cast(part, torch.float32 if part is classifier.score else dtype)
-    if is_on_demand(classifier):
+    if is_on_demand(classifier):  # read the remaining weights from disk
         fp32_weights = [weight for weight in classifier.parameters() if weight.dtype == torch.float32]
         cast(torch.nn.ParameterList(fp32_weights), torch.float32)
-
-
-VALUE_HEAD_FILE = "value_head.safetensors"
-DEEPSPEED_CHAT = "v_head"
-HEADS = ("v_head.summary", DEEPSPEED_CHAT, "value_head")
 
 
 @dataclass(frozen=True)
@@ -277,26 +297,21 @@ class ValueHead:
             vars(classifier.config).pop(name, None)
 
 
-BODY_NAMES = {r"^(?:rwtransformer|rwtranrsformer|pretrained_model)\.": ""}
-"""Prefixes that these tools put before the names of the body's weights; early DeepSpeed-Chat has the misspelled one."""
-
-
 def find_value_head(model: str, flag: str) -> ValueHead | None:
     """Read the value head of a model or adapter; None if it has none, or is a classifier of transformers."""
-    settings = text_files.read_json_object(file) if (file := hub.file_in(model, "config.json")) else {}
-    prefix = settings.get("value_head_prefix")
-    if "SequenceClassification" in str(settings.get("architectures")) and not prefix:
+    settings = read_optional_json(hub.file_in(model, "config.json"))
+    architectures = str(settings.get("architectures"))
+    declared_name = settings.get("value_head_prefix")  # OpenRLHF
+    if "SequenceClassification" in architectures and not declared_name:
         return None
-    is_reward_class = "Reward" in str(settings.get("architectures")) and was_saved_by_remote_class(
-        settings, "AutoModel"
-    )
-    if is_reward_class or was_saved_by_remote_class(
-        settings, "AutoModelForSequenceClassification"
-    ):  # its code reads the head
-        return None
+    is_remote_reward_class = "Reward" in architectures and was_saved_by_remote_class(settings, "AutoModel")
+    if is_remote_reward_class or was_saved_by_remote_class(settings, "AutoModelForSequenceClassification"):
+        return None  # the remote code reads the head
     files = _files_by_tensor(model, flag)
-    names = (prefix, *HEADS, "score" if "RewardModel" in str(settings.get("architectures")) else None)
-    name = next((name for name in names if f"{name}.weight" in files), None)
+    candidates = [declared_name, *_VALUE_HEAD_NAMES]
+    if "RewardModel" in architectures:
+        candidates.append("score")
+    name = next((name for name in candidates if f"{name}.weight" in files), None)
     if name is None:
         return None
 
@@ -304,21 +319,17 @@ def find_value_head(model: str, flag: str) -> ValueHead | None:
         with safe_open(str(hub.file_in(model, files[key])), "pt") as tensors:
             return torch.as_tensor(tensors.get_tensor(key)).float()
 
-    weight, bias = read(f"{name}.weight"), read(f"{name}.bias") if f"{name}.bias" in files else torch.zeros(1)
-    mean, std = (settings.get("mean", 0), settings.get("std", 1)) if settings.get("normalize_reward") else (0, 1)
+    weight = read(f"{name}.weight")
+    bias = read(f"{name}.bias") if f"{name}.bias" in files else torch.zeros(1)
+    mean, std = 0, 1
+    if settings.get("normalize_reward"):  # OpenRLHF standardises scores, which the head can do itself
+        mean, std = settings.get("mean", 0), settings.get("std", 1)
     return ValueHead(name, weight / std, (bias - mean) / std)
 
 
 def unknown_head(model: str, flag: str) -> str | None:
-    """Name a weight of a head that needs its own code, as GRM and UltraRM have; None if there is none."""
-    return min(
-        (
-            key
-            for key in _files_by_tensor(model, flag)
-            if re.match(r"(v|value)_head\..*\d|(regression|reward)_head\.", key)
-        ),
-        default=None,
-    )
+    """Name a weight of a head that needs its own code; None if there is none."""
+    return min(filter(_CUSTOM_HEAD.match, _files_by_tensor(model, flag)), default=None)
 
 
 def any_head(model: str, flag: str) -> str | None:
@@ -328,17 +339,20 @@ def any_head(model: str, flag: str) -> str | None:
         keys += [key.removeprefix(PREFIX) for key in shapes(Path(model, ADAPTER_WEIGHTS), flag=flag)]
         pickled += [file for file in pickled_weights(Path(model)) if file.stem != "adapter_model"]
     heads = sorted(key for key in keys if re.match(r"(score|classifier|v_head|value_head)\.", key))
-    if heads := heads + [file.name for file in pickled if file]:
+    heads += [file.name for file in pickled if file]
+    if heads:
         return f"{heads[0]} of {model}"
     return any_head(adapter_base(model), flag) if is_adapter(model) else None
 
 
 def _files_by_tensor(model: str, flag: str) -> dict[str, str]:
-    for name in (VALUE_HEAD_FILE, INDEX, "model.safetensors"):
-        if file := hub.file_in(model, name):
-            if name != INDEX:
-                return dict.fromkeys(shapes(file, flag=flag), name)
-            if Path(model).is_dir():
-                check_weights(Path(model), flag=flag)
-            return dict(text_files.read_json_object(file)["weight_map"])
+    """Map each tensor to the name of its file. If the value head has a separate file, list only that file."""
+    if file := hub.file_in(model, VALUE_HEAD_FILE):
+        return dict.fromkeys(shapes(file, flag=flag), VALUE_HEAD_FILE)
+    if index := hub.file_in(model, INDEX):
+        if Path(model).is_dir():
+            check_weights(Path(model), flag=flag)
+        return dict(text_files.read_json_object(index)["weight_map"])
+    if file := hub.file_in(model, "model.safetensors"):
+        return dict.fromkeys(shapes(file, flag=flag), "model.safetensors")
     return {}

@@ -1,12 +1,19 @@
-"""Write the model card's commands that start a server with the run's prompt format and decoding settings."""
+"""Tell servers how to prompt and decode an exported model as its training did. Does not import torch.
+
+vLLM and llama.cpp get a command line in the model card. ``tests/other_programs/test_real_cards.py`` compares the names
+of the parsers here with those of vLLM.
+
+Ollama gets a ``Modelfile``, with the chat template translated to Go's template language. Without that file, Ollama
+guesses a template, or from 0.30 on runs the model's template with thinking turned on.
+"""
 
 import json
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from copy import copy
 from dataclasses import dataclass
+from itertools import cycle, islice
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,7 +27,8 @@ from raft.data.chat.thoughts import THINK, opened_by, split_thoughts
 from raft.data.chat.tool_formats import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM
 from raft.models.adapter_settings import UPDATE_KEY, bits_for_other_programs, non_plain_setting, read_record
 from raft.models.config_json import LENGTH, ORIGINAL, context_in, recorded_positions, scaling_of, text_part
-from raft.models.saved_task import USUAL_CONTEXT, ModelTask
+from raft.models.model_files import write_sorted_json
+from raft.models.saved_task import USUAL_CONTEXT, ModelTask, as_exported
 
 WITHOUT_BOS = "--override-kv tokenizer.ggml.add_bos_token=bool:false"
 # The key starts with llama.cpp's name for the architecture, which often differs from the model_type.
@@ -30,171 +38,6 @@ _INLINE_REFERENCES = (
 )
 _VLLM_RANKS = (8, 16, 32, 64, 128, 256, 320, 512)  # --max-lora-rank takes no values between these
 
-
-class _TemplateNeeds(NamedTuple):
-    """The server settings that a chat template needs.
-
-    Attributes:
-        thought_flags: vLLM's flags for a reasoning parser.
-        on_thoughts: a sentence for the model card on the limits of those flags.
-        call_parser: the name of vLLM's tool-call parser.
-        starts_thinking: whether ``enable_thinking=True``, which llama-server passes by default, changes its prompts.
-        needs_types: whether parsing a tool call needs the argument types from its schema: see ``CallSyntax``.
-    """
-
-    thought_flags: str = ""
-    on_thoughts: str = ""
-    call_parser: str | None = None
-    starts_thinking: bool = False
-    needs_types: bool = False
-
-
-def server_commands(
-    directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str, tool_form: object = None
-) -> str:
-    """Format the commands for vLLM and llama.cpp, and what Ollama's clients must send.
-
-    Args:
-        name: the path or hub name under which readers find the model in ``directory``.
-        adapter, base: the contents of adapter_config.json, empty for a full model, and the name of its base model.
-        tool_form: the model's recorded tool-call format, if it was trained with tools.
-    """
-    decoding = {"top_p": task.top_p, "top_k": task.top_k, "min_p": 0}
-    to_send = f"`top_p` {task.top_p:g}"
-    if task.temperature is not None:
-        decoding, to_send = (
-            {"temperature": task.temperature} | decoding,
-            f"`temperature` {task.temperature:g} and {to_send}",
-        )
-
-    file, markup = directory / "config.json", _template_needs(directory, tool_form)
-    config = text_files.read_json_object(file) if file.is_file() else recorded_positions(directory)
-    parser = "hermes" if tool_form == HERMES else markup.call_parser or "PARSER"
-
-    vllm = 'vllm serve "$model" --served-model-name aligned'
-    rank = max([adapter.get("r", 0), *(adapter.get("rank_pattern") or {}).values()])
-    limit = next((limit for limit in _VLLM_RANKS if limit >= rank), None)
-    merging = " First merge the adapter with `raft merge --dtype bf16`."
-    needs_other_base = bits_for_other_programs(directory) or read_record(directory).get(UPDATE_KEY)
-    if adapter and (limit is None or non_plain_setting(adapter) or needs_other_base):
-        name = "MERGED"
-    elif adapter:
-        merging = merging.replace("First", "For llama.cpp and Ollama, first")
-        vllm = f'vllm serve {shlex.quote(base)} --enable-lora --max-lora-rank {limit} --lora-modules aligned="$model"'
-        vllm += ' --tokenizer "$model" --generation-config "$model"'
-    vllm += f" --override-generation-config '{json.dumps(decoding)}'"  # vLLM ignores do_sample
-    vllm += " --chat-template-content-format string"  # it would pass lists of parts, which some templates print
-    vllm = _with_context(vllm, config, task.context) + markup.thought_flags
-    if tool_form in (HERMES, OWN_SYNTAX):
-        vllm += f" --enable-auto-tool-choice --tool-call-parser {parser}"
-    if "--enable-lora" in vllm and base != adapter.get("base_model_name_or_path"):  # cards have no absolute paths
-        vllm += "  # complete the path of the base model"
-
-    flags = (f"--{key.replace('_', '-').replace('temperature', 'temp')} {value:g}" for key, value in decoding.items())
-    llama = f"llama-server --model model.gguf {' '.join(flags)}{' --reasoning off' * markup.starts_thinking}"
-    if task.context:
-        llama += f" --ctx-size {task.context} --parallel 1"  # parallel requests share the context, and would fail
-    llama += f" {WITHOUT_BOS}" * task.omits_bos
-    if _gguf_context_too_short(config, task.context):
-        llama += f' --override-kv "$({_FIND_CONTEXT_KEY})=int:{context_in(config)}"'
-    lines = [
-        f"Either command starts a server with the prompt format and decoding of the run.{merging * bool(adapter)}",
-        "",
-        "```bash",
-        f"model={shlex.quote(name)}",
-        vllm,
-        f"{llama}  # after llama.cpp's convert_hf_to_gguf.py",
-        "```",
-        "",
-        _tools_paragraph(tool_form, parser, needs_types=markup.needs_types)
-        or f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {to_send} there.",
-        *([f"\n{markup.on_thoughts}"] if markup.on_thoughts else []),
-        *(f"\n**Warning:** {warning}" for warning in _server_warnings(config, task.context)),
-    ]
-    if task.omits_bos:
-        lines.append("\n**Warning:** Ollama adds a BOS token to each prompt, which training did not have.")
-    return "\n".join(lines)
-
-
-def _with_context(vllm: str, config: Mapping[str, Any], context: int | None) -> str:
-    """Set vLLM's context length to the range in which it matches training. ``context``: the run's length, if long."""
-    text, scaling = text_part(config), scaling_of(config)
-    length, scaled, kind = text.get(LENGTH), context_in(config), scaling.get("rope_type")
-    if kind == "yarn" and scaled != length:  # vLLM computes all positions, but reads the length as already scaled
-        return f"VLLM_ALLOW_LONG_MAX_MODEL_LEN=1 {vllm} --max-model-len {scaled}"
-    if kind == "dynamic" and scaled != length:  # vLLM accepts the longer prompts, and has no positions for them
-        return f"{vllm} --max-model-len {length}"
-    if kind == "longrope" and context and scaled and context > (scaling.get(ORIGINAL) or text.get(ORIGINAL) or scaled):
-        return f"{vllm} --max-model-len {min(context, scaled)}"  # its default is the original length
-    return vllm
-
-
-def _gguf_context_too_short(config: Mapping[str, Any], context: int | None) -> bool:
-    """Whether a GGUF file declares a shorter context than linear RoPE scaling allows and the run needs.
-
-    Some model authors have already multiplied the length by the factor.
-    """
-    needed = min(context_in(config) or 0, context or USUAL_CONTEXT)
-    return scaling_of(config).get("rope_type") == "linear" and (text_part(config).get(LENGTH) or 0) < needed
-
-
-def _server_warnings(config: Mapping[str, Any], context: int | None) -> Iterator[str]:
-    """Yield a sentence for each part of a model that a server or llama.cpp's converter drops without a warning."""
-    remedy = "Serve this model with vLLM or transformers."
-    length = text_part(config).get(LENGTH) or 0
-    scaled_length, kind = context_in(config) or 0, scaling_of(config).get("rope_type")
-    if config.get("model_type") in ("gemma", "gemma2") and config.get("tie_word_embeddings") is False:
-        yield f"llama.cpp and Ollama ignore the trained output layer of this Gemma, and so write other text. {remedy}"
-    if kind == "dynamic" and length < scaled_length:
-        yield (
-            f"vLLM, llama.cpp and Ollama ignore dynamic RoPE scaling, and so read only {length} tokens. "
-            f"For up to {scaled_length}, use the Python code above."
-        )
-    if _gguf_context_too_short(config, context):
-        yield (
-            f"Ollama, and llama.cpp without an override of `context_length`, read only {length} tokens. "
-            f"Convert a copy whose `{LENGTH}` is {scaled_length}."
-        )
-    if config.get("vision_config"):
-        yield "The GGUF file has only the text part. For images, also run the converter with `--mmproj`."
-
-
-def _tools_paragraph(tool_form: object, parser: str, *, needs_types: bool) -> str:
-    if tool_form == TAGS:
-        return (
-            "The model was trained to call tools in tags that servers do not parse, and its chat template ignores "
-            "`tools`. Use `raft chat --tools`, or train its base model again."
-        )
-    if tool_form not in (HERMES, OWN_SYNTAX):
-        return ""
-    hint = " Replace PARSER by vLLM's parser for the base model." * (parser == "PARSER")
-    return (
-        "The model was trained with tools. Send their schemas as `tools` with each request, and read the reply's "
-        f"`tool_calls`. In transformers, pass `tools=` with the messages.{hint} Ollama's `Modelfile` has no tools."
-    ) + _INLINE_REFERENCES * needs_types
-
-
-def _template_needs(directory: Path, tool_form: object) -> _TemplateNeeds:
-    """Work out what the saved chat template needs from the servers."""
-    from jinja2 import TemplateError
-    from transformers import PreTrainedTokenizerFast
-
-    if any(entries(directory, "tokenizer.json")):
-        with suppress(OSError, ValueError, TypeError, TemplateError, UserError):  # missing or incompatible template
-            tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(directory)
-            return _TemplateNeeds(
-                *flags_for_thoughts(tokenizer),
-                parser_of_calls(tokenizer) if tool_form == OWN_SYNTAX else None,
-                prompt_with(tokenizer, enable_thinking=True) != prompt_with(tokenizer),
-                bool(tool_form == OWN_SYNTAX and (syntax := markup_of(tokenizer).call_syntax) and syntax.needs_types),
-            )
-    return _TemplateNeeds()
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Choose vLLM's parsers of thoughts and calls by the markup of a chat template.
-#
-# ``tests/other_programs/test_real_cards.py`` compares these tables with vLLM.
 
 REASONING_PARSERS = {  # by the tag that opens the thoughts
     THINK: "qwen3",
@@ -229,24 +72,203 @@ TOOL_CALL_PARSERS = {  # by a pattern for the text before the first call's name
     r"<atem:invoke ": "muse_glimmer",
     r"<\|content_invoke_tool_json\|>": "inkling",
 }
+MODELFILE, GGUF = "Modelfile", "model.gguf"
+# Marker texts that stand for the messages of a conversation, to find what a chat template writes around them.
+_SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
+_GO_ESCAPES = {"\n": "\\n", "\\": "\\\\", '"': "\\x22"}
+_PHI_3_TOKENS = {"<unk>", "<s>", "</s>", "<|endoftext|>"}  # llama.cpp requires these in a model named phi3
+PARSED_BY_OLLAMA = ("gpt_oss", "gemma4", "laguna", "nemotron_h")  # model types for which Ollama picks a parser
 
 
-def parser_of_calls(tokenizer: Any) -> str | None:
-    """Name the parser for a template's own syntax; None if none is known."""
-    syntax = markup_of(tokenizer).call_syntax
-    return next(
-        (name for start, name in TOOL_CALL_PARSERS.items() if syntax and re.search(start, syntax.opening)), None
+class _TemplateNeeds(NamedTuple):
+    """The server settings that a chat template needs.
+
+    Attributes:
+        thought_flags: vLLM's flags for a reasoning parser.
+        thought_advice: a sentence for the model card on the limits of those flags.
+        call_parser: the name of vLLM's tool-call parser.
+        starts_thinking: whether ``enable_thinking=True``, which llama-server passes by default, changes its prompts.
+        needs_types: whether parsing a tool call needs the argument types from its schema: see ``CallSyntax``.
+    """
+
+    thought_flags: str = ""
+    thought_advice: str = ""
+    call_parser: str | None = None
+    starts_thinking: bool = False
+    needs_types: bool = False
+
+
+def server_commands(
+    directory: Path, name: str, task: ModelTask, adapter: Mapping[str, Any], base: str, tool_form: object = None
+) -> str:
+    """Format the model card's commands for vLLM and llama.cpp, and say what Ollama's clients must send.
+
+    Args:
+        name: the path or hub name under which readers find the model in ``directory``.
+        adapter, base: the contents of adapter_config.json, empty for a full model, and the name of its base model.
+        tool_form: the model's recorded tool-call format, if it was trained with tools.
+    """
+    needs = _template_needs(directory, tool_form)
+    file = directory / "config.json"
+    config = text_files.read_json_object(file) if file.is_file() else recorded_positions(directory)
+    parser = "hermes" if tool_form == HERMES else (needs.call_parser or "PARSER")
+
+    introduction = "Either command starts a server with the prompt format and decoding of the run."
+    vllm, remark = 'vllm serve "$model" --served-model-name aligned', ""
+    if adapter and (max_rank := _vllm_lora_rank(directory, adapter)):
+        introduction += " For llama.cpp and Ollama, first merge the adapter with `raft merge --dtype bf16`."
+        vllm = f"vllm serve {shlex.quote(base)} --enable-lora --max-lora-rank {max_rank}"
+        vllm += ' --lora-modules aligned="$model" --tokenizer "$model" --generation-config "$model"'
+        if base != adapter.get("base_model_name_or_path"):  # cards have no absolute paths
+            remark = "  # complete the path of the base model"
+    elif adapter:
+        introduction += " First merge the adapter with `raft merge --dtype bf16`."
+        name = "MERGED"
+    vllm += f" --override-generation-config '{json.dumps(_decoding(task))}'"  # vLLM ignores do_sample
+    vllm += " --chat-template-content-format string"  # it would pass lists of parts, which some templates print
+    vllm = _with_context_length(vllm, config, task.context) + needs.thought_flags
+    if tool_form in (HERMES, OWN_SYNTAX):
+        vllm += f" --enable-auto-tool-choice --tool-call-parser {parser}"
+
+    commands = ["```bash", f"model={shlex.quote(name)}", vllm + remark, _llama_command(task, config, needs), "```"]
+    usage = _tools_paragraph(tool_form, parser, needs_types=needs.needs_types) or _ollama_paragraph(task)
+    warnings = [f"**Warning:** {warning}" for warning in _server_warnings(config, task)]
+    return "\n\n".join(filter(None, [introduction, "\n".join(commands), usage, needs.thought_advice, *warnings]))
+
+
+def _decoding(task: ModelTask) -> dict[str, float]:
+    """Return the sampling settings for a server. They include neutral values, because servers have other defaults."""
+    temperature = {} if task.temperature is None else {"temperature": task.temperature}
+    return {**temperature, "top_p": task.top_p, "top_k": task.top_k, "min_p": 0}
+
+
+def _vllm_lora_rank(directory: Path, adapter: Mapping[str, Any]) -> int | None:
+    """Choose vLLM's ``--max-lora-rank`` for an adapter; None if vLLM can serve the adapter only after merging."""
+    needs_other_base = bits_for_other_programs(directory) or read_record(directory).get(UPDATE_KEY)
+    if needs_other_base or non_plain_setting(adapter):
+        return None
+    rank = max([adapter.get("r", 0), *(adapter.get("rank_pattern") or {}).values()])
+    return next((limit for limit in _VLLM_RANKS if limit >= rank), None)
+
+
+def _llama_command(task: ModelTask, config: Mapping[str, Any], needs: _TemplateNeeds) -> str:
+    flags = {"temperature": "--temp", "top_p": "--top-p", "top_k": "--top-k", "min_p": "--min-p"}
+    parts = ["llama-server --model model.gguf", *(f"{flags[key]} {value:g}" for key, value in _decoding(task).items())]
+    if needs.starts_thinking:
+        parts.append("--reasoning off")
+    if task.context:
+        parts.append(f"--ctx-size {task.context} --parallel 1")  # parallel requests share the context, and would fail
+    if task.omits_bos:
+        parts.append(WITHOUT_BOS)
+    if _gguf_context_too_short(config, task.context):
+        parts.append(f'--override-kv "$({_FIND_CONTEXT_KEY})=int:{context_in(config)}"')
+    return " ".join(parts) + "  # after llama.cpp's convert_hf_to_gguf.py"
+
+
+def _ollama_paragraph(task: ModelTask) -> str:
+    settings = f"`top_p` {task.top_p:g}"
+    if task.temperature is not None:
+        settings = f"`temperature` {task.temperature:g} and {settings}"
+    return f"For Ollama, use the `Modelfile`. Its `/v1` ignores two of that file's settings, so send {settings} there."
+
+
+def _with_context_length(vllm: str, config: Mapping[str, Any], context: int | None) -> str:
+    """Set vLLM's context length to the range in which it matches training. ``context``: the run's length, if long."""
+    text, scaling = text_part(config), scaling_of(config)
+    length, scaled, kind = text.get(LENGTH), context_in(config), scaling.get("rope_type")
+    if kind == "yarn" and scaled != length:  # vLLM computes all positions, but reads the length as already scaled
+        return f"VLLM_ALLOW_LONG_MAX_MODEL_LEN=1 {vllm} --max-model-len {scaled}"
+    if kind == "dynamic" and scaled != length:  # vLLM accepts the longer prompts, and has no positions for them
+        return f"{vllm} --max-model-len {length}"
+    original = scaling.get(ORIGINAL) or text.get(ORIGINAL)
+    if kind == "longrope" and context and scaled and context > (original or scaled):
+        return f"{vllm} --max-model-len {min(context, scaled)}"  # its default is the original length
+    return vllm
+
+
+def _gguf_context_too_short(config: Mapping[str, Any], context: int | None) -> bool:
+    """Whether a GGUF file declares a shorter context than linear RoPE scaling allows and the run needs.
+
+    Some model authors have already multiplied the length by the factor.
+    """
+    needed = min(context_in(config) or 0, context or USUAL_CONTEXT)
+    return scaling_of(config).get("rope_type") == "linear" and (text_part(config).get(LENGTH) or 0) < needed
+
+
+def _server_warnings(config: Mapping[str, Any], task: ModelTask) -> Iterator[str]:
+    """Yield a sentence for each part of a model that a server or llama.cpp's converter drops without a warning."""
+    remedy = "Serve this model with vLLM or transformers."
+    length = text_part(config).get(LENGTH) or 0
+    scaled_length, kind = context_in(config) or 0, scaling_of(config).get("rope_type")
+    if config.get("model_type") in ("gemma", "gemma2") and config.get("tie_word_embeddings") is False:
+        yield f"llama.cpp and Ollama ignore the trained output layer of this Gemma, and so write other text. {remedy}"
+    if kind == "dynamic" and length < scaled_length:
+        yield (
+            f"vLLM, llama.cpp and Ollama ignore dynamic RoPE scaling, and so read only {length} tokens. "
+            f"For up to {scaled_length}, use the Python code above."
+        )
+    if _gguf_context_too_short(config, task.context):
+        yield (
+            f"Ollama, and llama.cpp without an override of `context_length`, read only {length} tokens. "
+            f"Convert a copy whose `{LENGTH}` is {scaled_length}."
+        )
+    if config.get("vision_config"):
+        yield "The GGUF file has only the text part. For images, also run the converter with `--mmproj`."
+    if task.omits_bos:
+        yield "Ollama adds a BOS token to each prompt, which training did not have."
+
+
+def _tools_paragraph(tool_form: object, parser: str, *, needs_types: bool) -> str:
+    if tool_form == TAGS:
+        return (
+            "The model was trained to call tools in tags that servers do not parse, and its chat template ignores "
+            "`tools`. Use `raft chat --tools`, or train its base model again."
+        )
+    if tool_form not in (HERMES, OWN_SYNTAX):
+        return ""
+    hint = " Replace PARSER by vLLM's parser for the base model." if parser == "PARSER" else ""
+    paragraph = (
+        "The model was trained with tools. Send their schemas as `tools` with each request, and read the reply's "
+        f"`tool_calls`. In transformers, pass `tools=` with the messages.{hint} Ollama's `Modelfile` has no tools."
     )
+    return paragraph + _INLINE_REFERENCES if needs_types else paragraph
 
 
-def flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
+def _template_needs(directory: Path, tool_form: object) -> _TemplateNeeds:
+    """Work out what the saved chat template needs from the servers."""
+    from jinja2 import TemplateError
+    from transformers import PreTrainedTokenizerFast
+
+    if any(entries(directory, "tokenizer.json")):
+        with suppress(OSError, ValueError, TypeError, TemplateError, UserError):  # missing or incompatible template
+            tokenizer: Any = PreTrainedTokenizerFast.from_pretrained(directory)
+            thought_flags, thought_advice = _flags_for_thoughts(tokenizer)
+            syntax = markup_of(tokenizer).call_syntax if tool_form == OWN_SYNTAX else None
+            return _TemplateNeeds(
+                thought_flags,
+                thought_advice,
+                call_parser=_tool_call_parser(syntax.opening) if syntax else None,
+                starts_thinking=_test_prompt(tokenizer, enable_thinking=True) != _test_prompt(tokenizer),
+                needs_types=bool(syntax and syntax.needs_types),
+            )
+    return _TemplateNeeds()
+
+
+def _tool_call_parser(opening: str) -> str | None:
+    """Name vLLM's parser for a template that writes ``opening`` before a tool's name; None if none is known."""
+    return next((name for pattern, name in TOOL_CALL_PARSERS.items() if re.search(pattern, opening)), None)
+
+
+def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
     """Return the flags that separate thoughts without ever losing an answer, and a sentence on their limits."""
-    prompt, layout = prompt_with(tokenizer), markup_of(tokenizer).thoughts
-    ending = split_thoughts(prompt[-80:])
-    if ending and ending.rest is not None and not ending.rest.strip():  # thinking is off
+    prompt, layout = _test_prompt(tokenizer), markup_of(tokenizer).thoughts
+    ending = split_thoughts(prompt[-80:])  # only the end: a system message may mention the tags
+    if ending and ending.rest is not None and not ending.rest.strip():  # empty thoughts: thinking is off
         return "", ""
     opened = opened_by(prompt)
-    opening = opened or (layout and layout.opening) or THINK * (THINK in str(tokenizer.chat_template))
+    opening = opened or (layout.opening if layout else None)
+    if not opening and THINK in str(tokenizer.chat_template):
+        opening = THINK
     if not opening or opening.startswith("<|channel|>"):  # vLLM parses gpt-oss without a flag
         return "", ""
     if not (name := REASONING_PARSERS.get(opening)):
@@ -256,8 +278,8 @@ def flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
         return f" {flag}", ""
     # The model decides whether it thinks, and many do not: Qwen3's base models share the thinking models' template.
     # Only deepseek_v4 waits for the opening tag, and only if thinking is set to off, which must not change the prompt.
-    for setting in ({"thinking": False}, {"enable_thinking": False}) if opening == THINK else ():
-        if prompt_with(tokenizer, **setting) == prompt:
+    for setting in ({"thinking": False}, {"enable_thinking": False}):
+        if opening == THINK and _test_prompt(tokenizer, **setting) == prompt:
             return (
                 f" --reasoning-parser deepseek_v4 --default-chat-template-kwargs '{json.dumps(setting)}'",
                 "Any thoughts stay in `content` in Ollama, and in vLLM's streamed replies. If the model always thinks, "
@@ -266,16 +288,10 @@ def flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
     return "", f"If the model always thinks, add `{flag}`. vLLM would take any other answer for thoughts."
 
 
-def prompt_with(tokenizer: Any, **settings: bool) -> str:
+def _test_prompt(tokenizer: Any, **settings: bool) -> str:
     """Render a question that is long enough to keep the system turn's markup away from the end of the prompt."""
     messages = [{"role": "user", "content": "How do I get over jet lag? " * 4}]
     return str(tokenizer.apply_chat_template(messages, tokenize=False, add_generation_prompt=True, **settings))
-
-
-FILE, GGUF = "Modelfile", "model.gguf"
-_SYSTEM, _USER, _ANSWER, _NEXT = (PROBE + letter for letter in "SUAN")
-_PHI_3_TOKENS = {"<unk>", "<s>", "</s>", "<|endoftext|>"}  # llama.cpp requires these in a model named phi3
-PARSED_BY_OLLAMA = ("gpt_oss", "gemma4", "laguna", "nemotron_h")  # model types for which Ollama picks a parser
 
 
 @dataclass(frozen=True)
@@ -299,7 +315,7 @@ class Layout:
     def render(self, system: str | None, turns: Sequence[str]) -> str:
         """Render a prompt as the Go template of :meth:`in_go` would. The first and last turns are the user's."""
         text = self.start if system is None else self.to_system + system + self.from_system
-        gaps = [(self.to_answer, self.from_answer)[i % 2] for i in range(len(turns) - 1)]
+        gaps = islice(cycle([self.to_answer, self.from_answer]), len(turns) - 1)
         return text + "".join(turn + gap for turn, gap in zip(turns, [*gaps, self.end], strict=True))
 
     def in_go(self, system: str | None) -> str:
@@ -320,13 +336,10 @@ def write_modelfile(model: Any, tokenizer: Any, directory: Path) -> None:
     """Add the Modelfile to the directory of a saved language model, and the name that its GGUF file needs."""
     _name_for_converter(tokenizer, directory)
     eos_ids = model.generation_config.eos_token_id
-    tokens = [
-        tokenizer.decode([token])
-        for token in (eos_ids if isinstance(eos_ids, list) else [eos_ids])
-        if token is not None
-    ]
-    lines = _lines(tokenizer, tokens, has_parser=model.config.model_type.startswith(PARSED_BY_OLLAMA))
-    (directory / FILE).write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
+    eos_ids = eos_ids if isinstance(eos_ids, list) else [eos_ids]
+    tokens = [tokenizer.decode([token]) for token in eos_ids if token is not None]
+    lines = _modelfile_lines(tokenizer, tokens, has_parser=model.config.model_type.startswith(PARSED_BY_OLLAMA))
+    (directory / MODELFILE).write_text("\n".join(lines) + "\n", encoding="utf-8", newline="\n")
 
 
 def _name_for_converter(tokenizer: Any, directory: Path) -> None:
@@ -338,12 +351,12 @@ def _name_for_converter(tokenizer: Any, directory: Path) -> None:
     if rstrip_by_token.get("<|end|>") and rstrip_by_token.keys() >= _PHI_3_TOKENS:
         file = directory / "config.json"
         config = json.loads(file.read_bytes()) | {"_name_or_path": "phi3"}  # it would turn phi-3 into "Phi 3"
-        file.write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+        write_sorted_json(file, config)
 
 
-def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> Iterator[str]:
-    tokenizer = copy(tokenizer)
-    tokenizer.chat_template = getattr(tokenizer, "raft_chat_template", tokenizer.chat_template)
+def _modelfile_lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> Iterator[str]:
+    """Yield the lines of a Modelfile. ``has_parser``: whether Ollama picks a parser for this model by itself."""
+    tokenizer = as_exported(tokenizer)
     system, layout = getattr(tokenizer, "init_kwargs", {}).get(SYSTEM), layout_of(tokenizer)
     if system and layout and _is_trimmed(system, ConversationTemplate(tokenizer)):
         system = system.strip()  # as the chat template does
@@ -354,7 +367,8 @@ def _lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: bool) -> It
         yield "# The model was trained with tools, which this file does not support. See README.md."
     yield f"FROM ./{GGUF}"
     if layout:
-        yield f'TEMPLATE """{layout.in_go(None if _can_quote(system or "") else system)}"""'
+        system_in_template = None if _can_quote(system or "") else system  # if the SYSTEM line cannot express it
+        yield f'TEMPLATE """{layout.in_go(system_in_template)}"""'
         if not has_parser:
             # From 0.30, Ollama prefers the GGUF's template if that knows tools or thoughts, and then turns thinking on.
             yield "# Keep the next line: without a parser, Ollama may ignore the template above."
@@ -402,7 +416,7 @@ def layout_of(tokenizer: Any) -> Layout | None:
     adds_bos = tokenizer.bos_token and tokenizer("a").input_ids[:1] == [tokenizer.bos_token_id]
 
     def render(system: str | None, turns: Sequence[str]) -> str:
-        messages = [{"role": ("user", "assistant")[i % 2], "content": text} for i, text in enumerate(turns)]
+        messages = [{"role": role, "content": text} for role, text in zip(cycle(["user", "assistant"]), turns)]
         text = template.render_prompt([{"role": "system", "content": system}, *messages] if system else messages)
         return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
 
@@ -411,6 +425,7 @@ def layout_of(tokenizer: Any) -> Layout | None:
         start, after_user = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
         to_answer, after_answer = after_user.split(_ANSWER)
         layout = Layout(start, to_system, after_system.partition(_USER)[0], to_answer, *after_answer.split(_NEXT, 1))
+        # Test the layout on conversations of one and of five turns.
         cases = [(system, ["One", "Two", "Three", "Four", "Five"][:n]) for system in (None, "Zero") for n in (1, 5)]
         return layout if all(layout.render(*case) == render(*case) for case in cases) else None
     return None
@@ -418,11 +433,13 @@ def layout_of(tokenizer: Any) -> Layout | None:
 
 def _to_go(text: str) -> str:
     """Write a text as a Go string literal, escaping every character that a Modelfile would change."""
-    escaped = (
-        {"\n": "\\n", "\\": "\\\\", '"': "\\x22"}.get(char, char if char.isprintable() else f"\\U{ord(char):08x}")
-        for char in text
-    )
-    return '{{ "' + "".join(escaped) + '" }}'
+
+    def escape(char: str) -> str:
+        if char in _GO_ESCAPES:
+            return _GO_ESCAPES[char]
+        return char if char.isprintable() else f"\\U{ord(char):08x}"
+
+    return '{{ "' + "".join(map(escape, text)) + '" }}'
 
 
 def _can_quote(text: str) -> bool:

@@ -1,9 +1,12 @@
-"""Models whose weights ZeRO-3 divides over the ranks: load them part by part, and run them layer by layer.
+"""Run a model layer by layer, if one device does not hold all its weights: they are sharded, or in host memory.
 
-A rank never holds more than its shard and one full layer. Ranks may run different numbers of passes, and even different
-models. Before each layer, every rank announces the layer that it needs, and all ranks gather the layer with the highest
-number. The ranks that need that layer continue, and the others only contribute their shards. A rank that waits in a
-collective operation needs no layer, but still contributes (``raft.core.distributed.before_each_collective``).
+ZeRO-3 *shards* the weights over the ranks. A rank never holds more than its shard and one full layer. Ranks may run
+different numbers of passes, and even different models. Before each layer, every rank announces the layer that it needs,
+and all ranks gather the layer with the highest number. The ranks that need that layer continue, and the others only
+contribute their shards. A rank that waits in a collective operation needs no layer, but still contributes
+(``raft.core.distributed.before_each_collective``).
+
+A frozen model in host memory is *streamed*: each layer is copied to the device only while it runs.
 """
 
 import ctypes
@@ -21,8 +24,8 @@ from raft.core.internals.of_transformers import (
     deepspeed_settings,
 )
 
-_M_MMAP_THRESHOLD = -3  # of mallopt(3)
-_layers: list[list[nn.Parameter]] = []  # of all sharded models, in the same order on every rank
+_M_MMAP_THRESHOLD = -3  # a parameter of glibc's mallopt(3)
+_layers: list[list[nn.Parameter]] = []  # of all running sharded models; layer number N is at index N - 1
 
 
 @contextmanager
@@ -89,22 +92,22 @@ def layer_by_layer(model: nn.Module | None) -> Iterator[None]:
         return
     start = len(_layers)
     with ExitStack() as stack:
-        for module in _layers_of(model):
+        for module in _gathered_together(model):
             parameters = [parameter for parameter in module.parameters() if is_partitioned(parameter)]
             if not parameters:
                 continue
             _layers.append(parameters)
             release(parameters)  # DeepSpeed keeps small ones after a training step
             before, after = _hooks(len(_layers))
-            stack.callback(module.register_forward_pre_hook(before).remove)
-            stack.callback(module.register_forward_hook(after, always_call=True).remove)
+            stack.enter_context(module.register_forward_pre_hook(before))
+            stack.enter_context(module.register_forward_hook(after, always_call=True))
         stack.enter_context(distributed.before_each_collective(_contribute_shards))
-        stack.callback(_layers.__delitem__, slice(start, None))
+        stack.callback(_layers.__delitem__, slice(start, None))  # forget this model's layers
         yield
         distributed.barrier()  # other ranks may still need this rank's shards
 
 
-def _layers_of(module: nn.Module) -> Iterator[nn.Module]:
+def _gathered_together(module: nn.Module) -> Iterator[nn.Module]:
     """Divide a module into transformer layers, which are in a list, and other modules with parameters of their own."""
     containers = [child for child in module.children() if isinstance(child, nn.ParameterList | nn.ParameterDict)]
     has_parameters = any(next(part.parameters(recurse=False), None) is not None for part in (module, *containers))
@@ -115,17 +118,17 @@ def _layers_of(module: nn.Module) -> Iterator[nn.Module]:
         if isinstance(module, nn.ModuleList):
             yield child
         else:
-            yield from _layers_of(child)
+            yield from _gathered_together(child)
 
 
 def largest_layer(model: nn.Module) -> int:
-    """Number of parameters that :func:`layer_by_layer` gathers at a time."""
-    layers = (module.parameters() for module in _layers_of(model))
+    """Count the most parameters that :func:`layer_by_layer` gathers at a time."""
+    layers = (module.parameters() for module in _gathered_together(model))
     return max(sum(full_shape(parameter).numel() for parameter in layer) for layer in layers)
 
 
 def _hooks(layer_number: int) -> tuple[Any, Any]:
-    """Hooks that gather a layer before it runs, and release it afterwards."""
+    """Make the hooks that gather a layer before it runs, and release it afterwards."""
 
     def before(*_: Any) -> None:
         while _gather_next(layer_number) != layer_number:
@@ -197,17 +200,19 @@ def num_streamed(model: nn.Module) -> int:
 
 
 def _move_while_running(layer: nn.Module, device: torch.device, hooks: ExitStack) -> None:
+    """Add hooks that move a layer to the device for each call. Closing ``hooks`` removes them."""
     on_device, weights = hooks.enter_context(ExitStack()), nn.ParameterList(layer.parameters())
     hooks.enter_context(layer.register_forward_pre_hook(lambda *_: on_device.enter_context(moved_to(weights, device))))
     hooks.enter_context(layer.register_forward_hook(lambda *_: on_device.close()))
 
 
 def _move_buffer(module: nn.Module, name: str, device: torch.device) -> None:
-    """Look the buffer up again, because dynamic RoPE replaces it."""
+    """Move a buffer by its name, because dynamic RoPE replaces the tensor during a forward pass."""
     setattr(module, name, module.get_buffer(name).to(device))
 
 
 def _transformer_layers(module: nn.Module) -> Iterator[nn.Module]:
+    """Yield the members of module lists that have parameters. These are the layers that are streamed."""
     for child in module.children():
         if isinstance(module, nn.ModuleList) and not isinstance(child, nn.ModuleList) and [*child.parameters()]:
             yield child

@@ -56,15 +56,19 @@ class SharedBase:
     required: bool = False
 
     def incompatibility(self, adapter: str, *, base: str | None, dtype: Dtype, fingerprint: str | None) -> str | None:
-        """Say why a reward model would score differently on this base, or return None; see `load_on_shared_base`."""
+        """Say why a reward model would score differently on this base, or return None.
+
+        The arguments are those of :func:`load_on_shared_base`.
+        """
         if not is_adapter(adapter):
             return "it is a full model, not a LoRA adapter"
         base = adapter_base(adapter, base=base)
         if dtype not in ("auto", self.dtype):
             return f"it computes in {dtype}, the policy in {self.dtype}"
         policy_fingerprint = self.policy.raft_base_fingerprint
-        records = (recorded_fingerprint(adapter), fingerprint) if policy_fingerprint else ()  # raft plan may lack it
-        recorded = [record for record in records if record is not None]
+        recorded = []  # the fingerprints of the adapter's base, from its two files
+        if policy_fingerprint:  # unknown in raft plan, if the weights are not downloaded
+            recorded = [record for record in (recorded_fingerprint(adapter), fingerprint) if record is not None]
         if not recorded and base != self.name and Path(base).resolve() != Path(self.name).resolve():
             return f"its base is {base}, and without {RECORD_FILE} it cannot be compared with {self.name}"
         if mismatched := [record for record in recorded if record != policy_fingerprint]:
@@ -93,7 +97,7 @@ class SharedBase:
         return classifier
 
     def with_head(self, name: str, head: dict[str, torch.Tensor]) -> SharedBaseClassifier:
-        """A classifier that uses an adapter of the policy, by its name, and a score head."""
+        """Build a classifier that uses an adapter of the policy, by its name, and a score head."""
         model = self.policy.get_base_model()
 
         def body(**inputs: Any) -> Any:
@@ -152,7 +156,7 @@ def load_on_shared_base(
     if reason and shared.required:
         raise UserError(f"--share_base_model: {adapter} cannot share the policy's base model: {reason}.")
     if distributed.is_main():
-        print(f"{adapter} " + (f"is loaded separately: {reason}" if reason else "shares the policy's base model"))
+        print(f"{adapter} is loaded separately: {reason}" if reason else f"{adapter} shares the policy's base model")
     return None if reason else shared.classifier(adapter)
 
 

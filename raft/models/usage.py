@@ -6,16 +6,14 @@ import re
 import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
-from raft.core import text_files
 from raft.core.text_files import entries
 from raft.data.chat.markup import STOP_STRINGS, SYSTEM
 from raft.data.chat.tool_formats import TOOL_FORM
 from raft.data.rows import CHOICE_COLUMNS, plain_name
 from raft.models import serving
 from raft.models.adapter_settings import bits_for_other_programs
-from raft.models.model_files import GENERATION, main_dtype
+from raft.models.model_files import GENERATION, main_dtype, read_optional_json
 from raft.models.saved_task import ModelTask
 from raft.models.tokenizer import TOKENIZER_CONFIG
 
@@ -36,16 +34,14 @@ def answering_example(directory: Path, name: str, *, system: str | None = None, 
         system, task: fallbacks, used if the model's files record no system message or task.
     """
 
-    def read(file: str) -> dict[str, Any]:
-        return text_files.read_json_object(directory / file) if (directory / file).is_file() else {}
-
-    settings, adapter = read(TOKENIZER_CONFIG), read("adapter_config.json")
+    settings = read_optional_json(directory / TOKENIZER_CONFIG)
+    adapter = read_optional_json(directory / "adapter_config.json")
     task = ModelTask.read(settings, directory) or task or ModelTask()
     code = python_example(
         name,
         is_adapter=bool(adapter),
         system=settings.get(SYSTEM) or system,
-        ends=read(GENERATION).get("eos_token_id"),
+        ends=read_optional_json(directory / GENERATION).get("eos_token_id"),
         stop=settings.get(STOP_STRINGS) or (),
         chats=any(entries(directory, "*chat_template*")) or bool(settings.get("chat_template")),
         task=task,
@@ -71,6 +67,8 @@ def python_example(
     """Format a Python snippet that answers a message; transformers loads adapters too if peft is installed.
 
     Args:
+        published_as: the path or hub name under which readers find the model.
+        ends, stop: the token IDs and the strings that end a response.
         chats: whether the model has a chat template; otherwise it continues a text.
         dtype, bits: the precision of an adapter's base model in training; 0 bits if the run did not quantise it.
     """
@@ -110,7 +108,8 @@ def python_example(
 
 def needed_packages(is_adapter: bool, bits: object) -> str:
     """Name the packages that a snippet needs in addition to transformers; peft installs accelerate."""
-    return f"with {'peft' if is_adapter else 'accelerate'}{' and bitsandbytes' * bool(bits)} installed"
+    package = "peft" if is_adapter else "accelerate"
+    return f"with {package} and bitsandbytes installed" if bits else f"with {package} installed"
 
 
 def quantization_code(bits: object, dtype: str) -> str:
@@ -178,12 +177,15 @@ def _client_instructions(task: ModelTask, system: str | None, stop: Sequence[str
 
 
 def with_model_name(card: str, name: str) -> str:
-    """Make the code of a card load the model from another place."""
-    card = re.sub(r"(?m)^name = .*(?=\ntokenizer = AutoTokenizer)", lambda _: f"name = {name!r}", card)  # reward model
-    line = re.search(rf'(?m)^{re.escape(_PIPELINE_CALL)}(".*?")[,)].*', card)
-    if not line:
+    """Make the code in a model card load the model from another place, such as its new name on the hub."""
+    # A reward model's card has the line `name = '...'` before it loads the tokenizer.
+    card = re.sub(r"(?m)^name = .*(?=\ntokenizer = AutoTokenizer)", lambda _: f"name = {name!r}", card)
+    # A language model's card names the model in the call of pipeline; an adapter's card does so twice.
+    call = re.search(rf'(?m)^{re.escape(_PIPELINE_CALL)}(?P<name>".*?")[,)].*', card)
+    if not call:
         return card
-    card = card.replace(line[0], line[0].replace(line[1], _literal(name), 2), 1)
+    card = card.replace(call[0], call[0].replace(call["name"], _literal(name), 2), 1)
+    # The commands for servers start with the line `model=...`. The placeholder MERGED stays.
     return re.sub(r"(?m)^model=(?!MERGED$).*(?=\n(?:\w+=1 )?vllm serve)", lambda _: f"model={shlex.quote(name)}", card)
 
 
@@ -194,7 +196,8 @@ def _literal(value: object) -> str:
 
 def without_private_paths(text: str) -> str:
     """Shorten the absolute paths in a setting, which may list several, since cards are published."""
-    return re.sub(r"(?:^|(?<=[,=])|(?<=, ))/[^,]*", lambda match: _public_path(Path(match[0])), text)
+    absolute_path = r"(?:^|(?<=[,=])|(?<=, ))/[^,]*"  # at the start, or after "," or "="; up to the next comma
+    return re.sub(absolute_path, lambda match: _public_path(Path(match[0])), text)
 
 
 def _public_path(path: Path) -> str:

@@ -18,17 +18,18 @@ import torch
 from safetensors import safe_open
 
 from raft.models.adapter_settings import adapter_base, is_adapter
-from raft.models.model_files import check_weights, read_header, shapes, weight_files
+from raft.models.model_files import check_weights, tensors_in, weight_files
 from raft.models.pretrained import MODEL_FLAG
 
-NUM_SAMPLED = 101  # matrices; a prime, so that sampling does not pick the same matrix in every layer
-NUM_PIECES, PIECE_LENGTH = 32, 1024  # of each sampled matrix
+NUM_SAMPLED = 101  # matrices to measure; a prime, so that sampling does not pick the same matrix in every layer
+NUM_PIECES, PIECE_LENGTH = 32, 1024  # each sampled matrix is read in 32 pieces of 1024 weights
+_LAYER_NUMBER = re.compile(r"\.\d+\.")  # as in model.layers.7.mlp.up_proj.weight
 _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 
 @dataclass(frozen=True)
 class _Matrix:
-    """A tensor in a safetensors file; ``start`` is the position of its first byte there."""
+    """A weight matrix in a safetensors file. The bytes of a quantised matrix count as weights of the dtype ``U8``."""
 
     name: str
     file: Path
@@ -51,6 +52,7 @@ def weight_size(model: str) -> float | None:
     matrices = sorted((matrix for file in files for matrix in _matrices(file)), key=lambda matrix: matrix.name)
     if not matrices:
         return None
+    # Sample at even distances among all weights, so that a large matrix is picked more often than a small one.
     ends = [*accumulate(matrix.length for matrix in matrices)]
     sampled = [matrices[bisect(ends, (i + 0.5) / NUM_SAMPLED * ends[-1])] for i in range(NUM_SAMPLED)]
     rms = {matrix: _root_mean_square(matrix) for matrix in set(sampled)}
@@ -59,19 +61,18 @@ def weight_size(model: str) -> float | None:
 
 
 def _matrices(file: Path) -> Iterator[_Matrix]:
-    """Yield the matrices of numbered layers, and fused experts. Older files also have 4D attention masks."""
-    by_name, (header, num_bytes) = shapes(file, flag=MODEL_FLAG), read_header(file, str(file))
-    start = file.stat().st_size - num_bytes
-    for name, shape in by_name.items():
-        if len(shape) in (2, 3) and all(shape) and re.search(r"\.\d+\.", name):
-            entry = header[name]
-            dtype, length = str(entry.get("dtype")), math.prod(shape)
-            if dtype in _FLOATS and f"{name}.absmax" in header:  # bnb_4bit_quant_storage: the bytes are codes
+    """Yield the 2D weights and the 3D expert weights of numbered layers. Older files also have 4D attention masks."""
+    tensors = tensors_in(file, flag=MODEL_FLAG)
+    for name, tensor in tensors.items():
+        if len(tensor.shape) in (2, 3) and all(tensor.shape) and _LAYER_NUMBER.search(name):
+            dtype, length = tensor.dtype, math.prod(tensor.shape)
+            if dtype in _FLOATS and f"{name}.absmax" in tensors:  # bitsandbytes can store 4-bit codes as floats
                 dtype, length = "U8", length * _FLOATS[dtype].itemsize
-            yield _Matrix(name, file, start + entry["data_offsets"][0], dtype, length)
+            yield _Matrix(name, file, tensor.start, dtype, length)
 
 
 def _root_mean_square(matrix: _Matrix) -> float:
+    """Estimate the RMS of a matrix from a few pieces; NaN if its format is unknown."""
     if matrix.dtype not in _FLOATS:
         values = _dequantised(matrix)
         sample = torch.cat([values[piece.start : piece.stop] for piece in _pieces(len(values))])
@@ -86,10 +87,9 @@ def _root_mean_square(matrix: _Matrix) -> float:
 
 
 def _pieces(length: int) -> list[range]:
-    return [
-        range(length)[start : start + PIECE_LENGTH]
-        for start in range(0, length, max(PIECE_LENGTH, length // NUM_PIECES))
-    ]
+    """Choose evenly spaced ranges of indices in a flattened matrix."""
+    stride = max(PIECE_LENGTH, length // NUM_PIECES)
+    return [range(start, min(start + PIECE_LENGTH, length)) for start in range(0, length, stride)]
 
 
 def _dequantised(matrix: _Matrix) -> torch.Tensor:

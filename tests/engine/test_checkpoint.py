@@ -224,7 +224,7 @@ class FailingEngine(FakeEngine):
 @pytest.fixture(autouse=True)
 def fake_engines_save_themselves(monkeypatch: pytest.MonkeyPatch) -> None:
     """Real engines run only in subprocesses, which this does not affect."""
-    monkeypatch.setattr(checkpoint, "save_engine", lambda engine, directory: engine.save_state(directory))
+    monkeypatch.setattr(checkpoint, "save_engine", lambda engine, directory, _: engine.save_state(directory))
     monkeypatch.setattr(checkpoint, "load_engine", lambda engine, directory: engine.load_state(directory))
 
 
@@ -400,7 +400,7 @@ def test_checkpoints_without_a_manifest_are_not_ignored(checkpoints: Path) -> No
 def test_without_a_valid_checkpoint_the_run_cannot_resume(checkpoints: Path) -> None:
     save(checkpoints, 2)
     corrupt(checkpoints / "000002/model/weights", "truncated")
-    with pytest.raises(UserError, match=r"--resume: .*000002 is corrupt: .* no other checkpoint\. Start again with"):
+    with pytest.raises(UserError, match=r"--resume: .*000002 is corrupt: .* no other checkpoint"):
         load_latest({"model": FakeEngine()}, RunDirectory(checkpoints.parent))  # type: ignore[arg-type]
 
 

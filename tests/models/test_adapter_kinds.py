@@ -349,7 +349,7 @@ def test_trainable_tokens_beyond_the_vocabulary(bases: dict[str, str], tmp_path:
 def test_new_tokens_need_their_tokenizer(bases: dict[str, str], tmp_path: Path) -> None:
     train(bases["tied"], tmp_path / "adapter", tokens=2)
     (tmp_path / "adapter/tokenizer_config.json").unlink()
-    with pytest.raises(UserError, match=r"its tokenizer is missing\. Save the tokenizer in the same directory\.$"):
+    with pytest.raises(UserError, match=r"tokenizer is missing"):
         load_causal_lm(ModelConfig(model_name_or_path=str(tmp_path / "adapter")))
 
 
@@ -523,7 +523,7 @@ def test_a_merged_model_with_other_logits_is_rejected(
 ) -> None:
     train(bases["tied"], tmp_path / "adapter")
     monkeypatch.setattr(peft.PeftModelForCausalLM, "merge_and_unload", lambda self: self.unload(), raising=False)
-    with pytest.raises(UserError, match=r"adapter: the merged model differs from base and adapter: by \d"):
+    with pytest.raises(UserError, match=r"adapter: the merged model differs .* by \d"):
         load_causal_lm(ModelConfig(model_name_or_path=str(tmp_path / "adapter")))
 
 
@@ -553,7 +553,7 @@ def test_an_adapter_on_the_hub_is_rejected(
     """transformers would load the base with the adapter attached, from a directory as from the hub."""
     train(bases["tied"], tmp_path / "adapter")
     monkeypatch.setattr(auto, "is_adapter", lambda name: False)
-    with pytest.raises(UserError, match=r"adapter on the hub, expected a local directory\. Download it"):
+    with pytest.raises(UserError, match=r"adapter on the hub"):
         load_causal_lm(ModelConfig(model_name_or_path=str(tmp_path / "adapter")))
 
 

@@ -124,7 +124,7 @@ def test_a_lost_or_resized_tensor_is_found(change, said, monkeypatch):
         save_file(tensors, directory / "model.safetensors")
 
     families.build("Llama", Path("base"))
-    monkeypatch.setattr("raft.engine.export.add_unloaded", damage)
+    monkeypatch.setattr("raft.engine.export.copy_unloaded_tensors", damage)
     sft("--model_name_or_path base")
     assert said in Path("run/summary.json").read_text()
 

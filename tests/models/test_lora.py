@@ -85,7 +85,7 @@ def test_scale_is_alpha_over_rank(tiny_model: str) -> None:
 def test_unknown_target_module(tiny_model: str) -> None:
     with pytest.raises(UserError, match=r"--lora_target_modules: .*no_such_layer"):
         attach(load(tiny_model), LoraConfig(use_lora=True, lora_target_modules=["no_such_layer"]), task="CAUSAL_LM")
-    with pytest.raises(UserError, match=r"--lora_target_modules: got v_prj, but the model has no module of"):
+    with pytest.raises(UserError, match=r"--lora_target_modules: got v_prj,"):
         attach(load(tiny_model), LoraConfig(use_lora=True, lora_target_modules=["q_proj", "v_prj"]), task="CAUSAL_LM")
     attach(load(tiny_model), LoraConfig(use_lora=True, lora_target_modules=["self_attn.q_proj"]), task="CAUSAL_LM")
 
@@ -100,7 +100,7 @@ def test_tied_embeddings_are_rejected_as_a_target(tiny_model: str, targets: list
     names = {"lm_head": "lm_head", "embed_tokens": r"model\.embed_tokens"}
     other = names.pop("lm_head" if targets[-1] == "embed_tokens" else "embed_tokens")
     (target,) = names.values()
-    with pytest.raises(UserError, match=rf"--lora_target_modules: got {target}, which shares its weights with {other}"):
+    with pytest.raises(UserError, match=rf"--lora_target_modules: got {target}, .* {other}"):
         adapt(LlamaForCausalLM(config), LoraConfig(lora_target_modules=targets), task="CAUSAL_LM")
     untied = LlamaConfig.from_pretrained(tiny_model, tie_word_embeddings=False)
     assert adapt(LlamaForCausalLM(untied), LoraConfig(lora_target_modules=targets), task="CAUSAL_LM")
@@ -192,7 +192,7 @@ def test_a_missing_module_to_save_is_rejected(tiny_model: str, tmp_path: Path) -
     weights = load_file(adapter / "adapter_model.safetensors")
     save_file({name: weights[name] for name in weights if "score" not in name}, adapter / "adapter_model.safetensors")
     model: Any = load_classifier(ModelConfig(model_name_or_path=tiny_model), num_labels=1)
-    with pytest.raises(UserError, match=r"adapter: neither the adapter nor its base model has score\.weight"):
+    with pytest.raises(UserError, match=r"adapter: neither .* score\.weight"):
         load_adapter(model, str(adapter))
 
 

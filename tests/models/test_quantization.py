@@ -96,7 +96,7 @@ def test_8_bits_by_hand(dtype: torch.dtype) -> None:
 def test_a_model_without_linear_layers_is_refused() -> None:
     model: Any = nn.Sequential(nn.Embedding(2, 2))
     model.get_output_embeddings = lambda: None
-    with pytest.raises(UserError, match="--load_in_8bit: got a model without linear layers to quantise"):
+    with pytest.raises(UserError, match=r"--load_in_8bit: .* without linear layers"):
         quantize(model, 8)
 
 

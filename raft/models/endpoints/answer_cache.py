@@ -1,6 +1,13 @@
-"""Cache an endpoint's answers on disk, and forecast a run's requests and tokens.
+"""Cache an endpoint's answers on disk, so that an interrupted command does not pay twice, and forecast a run's cost.
 
-:class:`CachedEndpoint` uses the cache, and counts every answer towards the forecast.
+A client cannot tell whether a served model has changed. So by default, answers are reused only to resume an interrupted
+command, with a warning. The option ``cache=true`` makes answers *lasting*: any later command may reuse them.
+
+Each process appends to files of its own, which needs no locks, even on a network's file system. A line has the digest
+of a request, and its answer. Neither requests nor API keys are stored.
+
+Every answer, cached or not, also counts towards the *demand*: the requests and tokens that a part of a run has needed.
+:func:`forecast` extrapolates the demand to the whole run.
 """
 
 import hashlib
@@ -29,6 +36,18 @@ _CHARACTERS_PER_TOKEN = 4  # if the server reports no tokens
 _TOKENS_FOR_THOUGHTS = 2048  # minimum token limit once the model has reasoned, as reasoning varies widely in length
 
 
+MAX_AGE_DAYS = 30  # older answers are not reused
+_SECONDS_PER_DAY = 86400
+_KEY_LENGTH = 32
+_SPENT_KEY = b"0" * _KEY_LENGTH  # replaces the key of an answer that has served its command
+_LINE_START = re.compile(rb"[0-9a-f]{%d}\{" % _KEY_LENGTH)
+_Location = tuple[Path, int]  # a file, and the start of a line in it
+_lock = threading.RLock()
+Demand = dict[tuple[str, str], Counter[str]]
+"""By flag and model: ``requests``, prompt tokens (``read``) and completion tokens (``written``), with cache hits."""
+_demand_lock = threading.Lock()
+
+
 class CachedEndpoint(ChatEndpoint):
     """An endpoint with a cache. Judges and samplers call :meth:`answer`, so that each answer is paid for once.
 
@@ -41,11 +60,14 @@ class CachedEndpoint(ChatEndpoint):
 
     reuses: bool | None = None
     is_judge = False
-    _needed, _served_model = 0, ""  # the minimum max_tokens of a reduced request; the model name in the first reply
+    _min_token_limit = 0  # the least max_tokens for a reduced request, which grows with the replies
+    _served_model = ""  # the model's name in the first reply
 
     def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
         reply = super().reply(messages, fields, tools)
-        self._needed = max(self._needed, 2 * _written(reply), _TOKENS_FOR_THOUGHTS * _has_thought(reply))
+        self._min_token_limit = max(self._min_token_limit, 2 * _num_generated(reply))
+        if _has_thought(reply):
+            self._min_token_limit = max(self._min_token_limit, _TOKENS_FOR_THOUGHTS)
         self._served_model = self._served_model or reply.model
         return reply
 
@@ -68,34 +90,43 @@ class CachedEndpoint(ChatEndpoint):
         new_replies: list[Reply] = []
 
         def send() -> Reply:
-            limit = max(usual_tokens or 0, self._needed)
-            is_reduced = bool(usual_tokens) and limit < fields["max_tokens"]
-            if is_reduced and (reduced := self._reply_unless_refused(messages, {**fields, "max_tokens": limit}, tools)):
-                new_replies.append(reduced)
-            if not new_replies or new_replies[0].cut_off in AT_THE_LIMIT:
-                new_replies.append(self.reply(messages, fields, tools))
-                if is_reduced and len(new_replies) == 1 and not new_replies[0].lost:  # the server has refused the limit
-                    self._needed = fields["max_tokens"]
+            new_replies.extend(self._send_reduced_first(messages, fields, tools, usual_tokens))
             return replace(new_replies[-1], num_timeouts=0)
 
-        all_fields = self.with_extra_body(fields)
-        is_random = bool(all_fields.get("temperature"))
-        cache = self._store()
-        reply = cache.once([messages, all_fields, tools], send, is_usable, is_random=is_random) if cache else send()
-        token_usage.count(self.name, reused=int(not new_replies))
+        if cache := self._cache():
+            all_fields = self.with_extra_body(fields)
+            is_random = bool(all_fields.get("temperature"))
+            reply = cache.get_or_send([messages, all_fields, tools], send, is_usable, is_random=is_random)
+        else:
+            reply = send()
+        token_usage.count(self.name, reused=0 if new_replies else 1)
         for billed in new_replies or [reply]:
-            count = 1 + billed.num_timeouts  # a service bills an answer that came too late
-            prompt_tokens = (
-                billed.num_prompt_tokens or len(json.dumps(messages, ensure_ascii=False)) // _CHARACTERS_PER_TOKEN
-            )
-            add_demand(
-                self.client.flag,
-                self.name,
-                requests=count,
-                read=count * prompt_tokens,
-                written=count * _written(billed),
-            )
+            self._count_demand(messages, billed)
         return reply
+
+    def _send_reduced_first(
+        self, messages: Messages, fields: Mapping[str, Any], tools: Messages, usual_tokens: int | None
+    ) -> list[Reply]:
+        """Try a reduced token limit, and the full limit if necessary. Return all replies; the last is the answer."""
+        limit = max(usual_tokens or 0, self._min_token_limit)
+        if not usual_tokens or limit >= fields["max_tokens"]:
+            return [self.reply(messages, fields, tools)]
+        reduced = self._reply_unless_refused(messages, {**fields, "max_tokens": limit}, tools)
+        if reduced and reduced.cut_off not in AT_THE_LIMIT:
+            return [reduced]
+        full = self.reply(messages, fields, tools)
+        if reduced:
+            return [reduced, full]
+        if not full.lost:  # the server has refused only the reduced limit, so do not try that again
+            self._min_token_limit = fields["max_tokens"]
+        return [full]
+
+    def _count_demand(self, messages: Messages, reply: Reply) -> None:
+        count = 1 + reply.num_timeouts  # a service bills an answer that came too late
+        num_read = reply.num_prompt_tokens or len(json.dumps(messages, ensure_ascii=False)) // _CHARACTERS_PER_TOKEN
+        amounts = {"requests": count, "read": count * num_read, "written": count * _num_generated(reply)}
+        with _demand_lock:
+            _demand().setdefault((self.client.flag, self.name), Counter()).update(amounts)
 
     def _reply_unless_refused(self, messages: Messages, fields: Mapping[str, Any], tools: Messages) -> Reply | None:
         with suppress(Refused):
@@ -105,42 +136,26 @@ class CachedEndpoint(ChatEndpoint):
             token_usage.count(self.name, lost=-1)  # the request is sent again
         return None
 
-    def _store(self) -> Answers | None:
+    def _cache(self) -> AnswerCache | None:
         if self.reuses is False:
             return None
         address = self.client.address
         is_local_server = is_local(address.hostname or "")
         # llama.cpp ignores the name in a request. Its reply to a judge's example shows which model it has.
-        endpoint = address.geturl(), self.model, self._served_model if is_local_server and self.is_judge else ""
-        return answers_of(endpoint, self.client.flag, is_lasting=bool(self.reuses))
+        served_model = self._served_model if is_local_server and self.is_judge else ""
+        endpoint = (address.geturl(), self.model, served_model)
+        return _cache_of(endpoint, self.client.flag, is_lasting=bool(self.reuses))
 
 
-def _written(reply: Reply) -> int:
+def _num_generated(reply: Reply) -> int:
     """Count a reply's completion tokens, or estimate them from its text."""
     return reply.num_completion_tokens or len(reply.thoughts + reply.text) // _CHARACTERS_PER_TOKEN
 
 
 def _has_thought(reply: Reply) -> bool:
     """Whether a reply involved reasoning. Many services hide the thoughts, and only count their tokens."""
-    return bool(reply.thoughts) or "</think>" in reply.text or reply.num_completion_tokens > len(reply.text) + 32
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Keep the answers of endpoints on disk, so that an interrupted command does not pay twice.
-#
-# A client cannot tell whether a served model has changed. So by default, answers are reused only to resume an
-# interrupted command, with a warning. ``cache=true`` makes answers *lasting*: any later command may reuse them.
-#
-# Each process appends to files of its own, which needs no locks, even on a network's file system. A line has the digest
-# of a request, and its answer. Neither requests nor API keys are stored.
-
-DAYS = 30  # older answers are not reused
-_SECONDS_PER_DAY = 86400
-_KEY_LENGTH = 32
-_SPENT_KEY = b"0" * _KEY_LENGTH  # replaces the key of an answer that has served its command
-_LINE_START = re.compile(rb"[0-9a-f]{%d}\{" % _KEY_LENGTH)
-_Location = tuple[Path, int]  # a file, and the start of a line in it
-_lock = threading.RLock()
+    has_hidden_tokens = reply.num_completion_tokens > len(reply.text) + 32  # a token has at least one character
+    return bool(reply.thoughts) or "</think>" in reply.text or has_hidden_tokens
 
 
 @dataclass(eq=False)
@@ -150,11 +165,11 @@ class _Command:
     kind: str
     outputs: list[str]
     is_server: bool
-    stores: dict[Path, Answers] = field(default_factory=dict)
+    caches: dict[Path, AnswerCache] = field(default_factory=dict)
     has_warned: bool = False
 
     @contextmanager
-    def surviving(self) -> Iterator[None]:
+    def warning_on_failure(self) -> Iterator[None]:
         """Turn all failures of the cache into one warning."""
         try:
             yield
@@ -179,20 +194,23 @@ def home() -> Path:
 @contextmanager
 def caching_answers(config: Any) -> Iterator[None]:
     """Cache answers while a command runs. If the command succeeds, delete the answers that are not lasting."""
-    paths = (getattr(group, flag, None) for group in vars(config).values() for flag in ("output_file", "output_dir"))
-    outputs = [os.path.abspath(item) for path in paths if path for item in (path if isinstance(path, list) else [path])]
+    outputs: list[str] = []
+    for group in vars(config).values():
+        for flag in ("output_file", "output_dir"):
+            if paths := getattr(group, flag, None):
+                outputs += map(os.path.abspath, paths if isinstance(paths, list) else [paths])
     command = _Command(type(config).__name__, outputs, is_server=getattr(config, "_is_server", False))
     _commands.append(command)
     try:
         yield
     finally:
         _commands.remove(command)
-    for store in command.stores.values():
-        with command.surviving():
-            store.finish()
+    for cache in command.caches.values():
+        with command.warning_on_failure():
+            cache.finish()
 
 
-def answers_of(endpoint: object, flag: str, *, is_lasting: bool) -> Answers | None:
+def _cache_of(endpoint: object, flag: str, *, is_lasting: bool) -> AnswerCache | None:
     """Return the cache of an endpoint; None if no answer could be reused. ``endpoint`` is any JSON identifier."""
     command = next(iter(_commands), _NO_COMMAND)
     if command.is_server and not is_lasting:
@@ -202,28 +220,30 @@ def answers_of(endpoint: object, flag: str, *, is_lasting: bool) -> Answers | No
             folder = home() / "stable" / _digest([endpoint, True])
         else:
             folder = home() / "changing" / _digest([endpoint, f"{command.kind} {command.outputs}"])
-        if folder not in command.stores:
+        if folder not in command.caches:
             _delete_expired()
-            command.stores[folder] = Answers(folder, command, flag, is_lasting=is_lasting)
-        return command.stores[folder]
+            command.caches[folder] = AnswerCache(folder, command, flag, is_lasting=is_lasting)
+        return command.caches[folder]
 
 
-class Answers:
+class AnswerCache:
     """The cache of one model at one address."""
 
     def __init__(self, folder: Path, command: _Command, flag: str, *, is_lasting: bool) -> None:
         self._folder, self._command, self._flag, self._is_lasting = folder, command, flag, is_lasting
-        self._name = secrets.token_hex(8)
-        self._turns: WeakValueDictionary[bytes, Any] = WeakValueDictionary()  # a lock for each request in flight
-        self._places: dict[bytes, list[_Location]] = {}  # the unused answers to each request, oldest first
-        self._used_offsets: dict[Path, set[int]] = {}
+        self._name = secrets.token_hex(8)  # starts the names of this process's files
+        self._request_locks: WeakValueDictionary[bytes, Any] = (
+            WeakValueDictionary()
+        )  # a lock for each request in flight
+        self._locations: dict[bytes, list[_Location]] = {}  # the unused answers to each request, oldest first
+        self._used_offsets: dict[Path, set[int]] = {}  # the lines that this command has read
         self._oldest, self._has_announced = time.time(), False
-        with command.surviving():
+        with command.warning_on_failure():
             for path in sorted(filter(Path.is_file, folder.glob("*.txt")), key=os.path.getmtime):
-                with command.surviving(), suppress(FileNotFoundError):
+                with command.warning_on_failure(), suppress(FileNotFoundError):
                     self._index(path)
 
-    def once(
+    def get_or_send(
         self, request: object, send: Callable[[], Reply], is_worth_keeping: Callable[[Reply], bool], *, is_random: bool
     ) -> Reply:
         """Return a cached answer, or else send the request. Only lasting, deterministic answers are served twice."""
@@ -233,14 +253,14 @@ class Answers:
         request_lock = threading.Lock()
         if is_shared:  # wait for an identical request that is in flight
             with _lock:
-                request_lock = self._turns.setdefault(key, request_lock)
+                request_lock = self._request_locks.setdefault(key, request_lock)
         with request_lock:
-            reply, place = self._take(key) or (send(), None)
-            if place is None and not reply.lost and is_worth_keeping(reply):
-                with self._command.surviving():
-                    place = self._write(key, reply)
-            if place and is_shared:
-                self._places[key] = [place]
+            reply, location = self._take(key) or (send(), None)
+            if location is None and not reply.lost and is_worth_keeping(reply):
+                with self._command.warning_on_failure():
+                    location = self._write(key, reply)
+            if location and is_shared:
+                self._locations[key] = [location]
             return reply
 
     def finish(self) -> None:
@@ -248,7 +268,7 @@ class Answers:
         if self._is_lasting:
             return
         # Commands without outputs share a folder, so another command may still need the remaining answers.
-        files_with_unused = {path for places in self._places.values() for path, _ in places}
+        files_with_unused = {path for locations in self._locations.values() for path, _ in locations}
         for path in self._folder.glob("*.txt"):
             is_used_up = path in self._used_offsets and path not in files_with_unused
             with suppress(FileNotFoundError):  # another rank does the same
@@ -260,6 +280,7 @@ class Answers:
             self._folder.rmdir()
 
     def _index(self, path: Path) -> None:
+        """Note where each answer in a file starts. Raise ValueError at the end if any line is corrupt."""
         self._oldest = min(self._oldest, path.stat().st_mtime)
         is_corrupt = False
         with path.open("rb") as file:
@@ -267,16 +288,17 @@ class Answers:
                 if not _LINE_START.match(line):
                     is_corrupt = True
                 elif not line.startswith(_SPENT_KEY):
-                    self._places.setdefault(line[:_KEY_LENGTH], []).append((path, file.tell() - len(line)))
+                    self._locations.setdefault(line[:_KEY_LENGTH], []).append((path, file.tell() - len(line)))
         if is_corrupt:
             raise ValueError(path)
 
     def _take(self, key: bytes) -> tuple[Reply, _Location] | None:
+        """Take the oldest unused answer to a request; None if there is none."""
         with _lock:
-            while self._places.get(key):
-                path, start = self._places[key].pop(0)
+            while self._locations.get(key):
+                path, start = self._locations[key].pop(0)
                 self._used_offsets.setdefault(path, set()).add(start)
-                with self._command.surviving(), suppress(FileNotFoundError):  # the user may clear the cache
+                with self._command.warning_on_failure(), suppress(FileNotFoundError):  # the user may clear the cache
                     if reply := _read(path, start, key):
                         self._announce_reuse()
                         return reply, (path, start)
@@ -319,7 +341,7 @@ def _read(path: Path, start: int, key: bytes) -> Reply | None:
         if _has_expired(path) or file.read(_KEY_LENGTH) != key:
             return None
         fields = json.loads(file.readline())
-    for name, default in asdict(Reply(tokens=[])).items():
+    for name, default in asdict(Reply(tokens=[])).items():  # each field must have the type of its default
         expected = (str, type(None)) if default is None else type(default)
         if not isinstance(fields[name], expected):
             raise TypeError(name)
@@ -331,6 +353,7 @@ def _read(path: Path, start: int, key: bytes) -> Reply | None:
 
 
 def _mark_as_spent(path: Path, starts: set[int]) -> None:
+    """Overwrite the keys of some lines, so that they are not reused. The file keeps its age."""
     before = path.stat()
     with path.open("r+b") as file:
         for start in starts:
@@ -344,7 +367,7 @@ def _digest(value: object) -> str:
 
 
 def _has_expired(path: Path) -> bool:
-    return time.time() - path.stat().st_mtime > DAYS * _SECONDS_PER_DAY
+    return time.time() - path.stat().st_mtime > MAX_AGE_DAYS * _SECONDS_PER_DAY
 
 
 def _delete_expired() -> None:
@@ -353,23 +376,9 @@ def _delete_expired() -> None:
             path.unlink()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Forecast the requests and tokens of a whole run from a small part of the run.
-
-Demand = dict[tuple[str, str], Counter[str]]
-"""By flag and model: ``requests``, prompt tokens (``read``) and completion tokens (``written``), with cache hits."""
-_demand_lock = threading.Lock()
-
-
 @once_per_command
 def _demand() -> Demand:
     return {}
-
-
-def add_demand(flag: str, model: str, **amounts: int) -> None:
-    """Count a request."""
-    with _demand_lock:
-        _demand().setdefault((flag, model), Counter()).update(amounts)
 
 
 def take_demand() -> Demand:
@@ -387,14 +396,22 @@ def take_demand() -> Demand:
 
 
 def forecast(*parts: tuple[Demand, float], subject: str = "The whole run") -> Iterator[str]:
-    """Yield a sentence for each endpoint, given the demand of each part of a run and how often it repeats."""
-    for key in dict.fromkeys(key for demand, _ in parts for key in demand):
-        kinds = ("requests", "read", "written")
-        total = {kind: sum(count * demand[key][kind] for demand, count in parts if key in demand) for kind in kinds}
+    """Yield a sentence for each endpoint, given the demand of each part of a run and how often that part repeats."""
+    totals: dict[tuple[str, str], dict[str, float]] = {}
+    for demand, num_repeats in parts:
+        for endpoint, amounts in demand.items():
+            total = totals.setdefault(endpoint, {"requests": 0, "read": 0, "written": 0})
+            for kind in total:
+                total[kind] += num_repeats * amounts[kind]
+    for (flag, model), total in totals.items():
         if total["requests"]:
-            yield f"{subject} will send {_format_demand(key[0].split()[0], key[1], total)}."
+            yield (
+                f"{subject} will send about {_two_digits(total['requests'])} requests to {model} ({flag.split()[0]}), "
+                f"with {_two_digits(total['read'])} prompt tokens and {_two_digits(total['written'])} completion "
+                "tokens."
+            )
 
 
-def _format_demand(flag: str, model: str, total: Mapping[str, float]) -> str:
-    requests, num_in, num_out = (f"{float(f'{amount:.2g}'):,.0f}" for amount in total.values())
-    return f"about {requests} requests to {model} ({flag}), with {num_in} prompt tokens and {num_out} completion tokens"
+def _two_digits(amount: float) -> str:
+    """Round a number to two significant digits: 12345 becomes "12,000"."""
+    return f"{float(f'{amount:.2g}'):,.0f}"

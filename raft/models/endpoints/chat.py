@@ -1,4 +1,8 @@
-"""A client for a server's ``/chat/completions``, used for judges, teachers and served models."""
+"""A client for a server's ``/chat/completions``, used for judges, teachers and served models.
+
+It reads replies as OpenAI, vLLM, SGLang, Ollama, llama.cpp and OpenRouter write them. The *fields* of a request are its
+settings, such as ``temperature``: everything but the model, the messages and the tools.
+"""
 
 import json
 import math
@@ -18,13 +22,16 @@ from raft.models.endpoints.hosted_services import ServiceTools
 Messages = Sequence[Mapping[str, Any]]
 NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
 """Values without an effect. They are sent because local servers would otherwise apply values of their own."""
+# Patterns for a server's error text. The request exceeds the model's context:
 _TOO_LONG = re.compile(r"(?i)context[ _](length|size|window)|max_model_len|max_\w*tokens\W* (is too large|exceeded)")
+# The fault lies in the messages or in the model's output, so changing a field would not help:
 _CONTENT_ERROR = re.compile(rf"{UNPARSED}|status 403|content_filter|content management policy")
 # Errors that show a working model: some services return an error for a reply truncated at the token limit.
 _ERROR_AFTER_OUTPUT = re.compile(rf"{UNPARSED}|failed_generation|output limit was reached")
 _TOOL_ERROR = re.compile(r"(?i)tool|function|schema")
 SENT_BACK = ("reasoning_details", *REASONING_KEYS)
 """Reasoning keys of an earlier answer. Some servers require them in the next request, and others refuse them."""
+_TOP_K_ZERO = "top_k=0"  # among the refused fields, it means that the server wants -1 for "no limit", as SGLang does
 _TEST_MESSAGES = [{"role": "user", "content": "Hi"}]
 _TEXT_SCHEMA = {"type": "object", "properties": {"text": {"type": "string"}}}
 _TEST_TOOLS = [
@@ -32,196 +39,6 @@ _TEST_TOOLS = [
 ]
 """A simple tool for the short test request, because the server may be refusing only the row's own tools."""
 
-
-class ChatEndpoint:
-    """Sends requests in the form that a server accepts, and counts their tokens.
-
-    A field that the server refuses by name is not sent again. Tools are translated only once the server has refused
-    them, so that a served model gets the prompt that it was trained on.
-
-    After a failure, a short test request checks the server. If the server works, only that request fails. Only
-    the test request waits for a server that is down, so a text that always fails does not hold up the run.
-
-    Args:
-        extra_body: the user's own fields. They override a request's fields, and are sent even if the server refuses
-            them.
-    """
-
-    def __init__(self, client: HttpClient, model: str, extra_body: Mapping[str, Any] | None = None) -> None:
-        self.extra_body = dict(extra_body or {})
-        self.client, self.model, self.name = client, model, model.rstrip("/").rpartition("/")[2]
-        self._refused, self._has_worked = set[str](), False
-        self._refused_tools = set[int]()  # the hash of each list
-        token_usage.count(self.name)
-
-    def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
-        """Send a request. On failure, set ``Reply.lost``, or raise UserError if a short test request fails too."""
-        failures: list[TransientError] = []
-        # The second round is for a server that has come back in the meantime.
-        retry_limits = (QUICK_RETRIES, 0) if self.client.settings.retries is None else (None,)
-        for retries in retry_limits:
-            try:
-                return self._record_outcome(self._negotiate(messages, fields, tools, retries, failures), failures)
-            except (Refused, Unanswered) as error:
-                failure = error
-            if UNPARSED not in str(failure):
-                self._require_server(failure, fields, tools)
-            if isinstance(failure, Refused):
-                break
-        reason = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
-        if isinstance(failure, Unanswered) and failures[1:]:
-            reason = f"no response to POST /chat/completions after {len(failures)} attempts: {failures[-1]}"
-        blames_fields = isinstance(failure, Refused) and bool(failure.body) and not _CONTENT_ERROR.search(reason)
-        return self._record_outcome(Reply(lost=reason, is_refused=blames_fields), failures)
-
-    def with_extra_body(self, fields: Mapping[str, Any]) -> dict[str, Any]:
-        """Add the user's own fields. An object such as ``chat_template_kwargs`` keeps its other keys."""
-        merged = dict(fields)
-        for name, value in self.extra_body.items():
-            are_objects = isinstance(value, Mapping) and isinstance(fields.get(name), Mapping)
-            merged[name] = {**fields[name], **value} if are_objects else value
-        return merged
-
-    def _record_outcome(self, reply: Reply, failures: Sequence[TransientError]) -> Reply:
-        token_usage.count(self.name, lost=int(bool(reply.lost)))
-        if reply.cut_off not in (None, *CUT_OFF):
-            warn_once(f"{self.client.flag}: responses with the unknown finish_reason {reply.cut_off} count as cut off")
-        return replace(reply, num_timeouts=sum(isinstance(failure, TimedOut) for failure in failures))
-
-    def _require_server(self, error: UserError, fields: Mapping[str, Any], tools: Messages) -> None:
-        test_fields = {name: value for name, value in fields.items() if name != "continue_final_message"} | {
-            "max_tokens": 16
-        }
-        try:
-            self._negotiate(_TEST_MESSAGES, test_fields, _TEST_TOOLS if tools else (), None, [])
-        except Unanswered:
-            raise  # its message says how long the run has waited
-        except UserError as test_error:
-            if not _ERROR_AFTER_OUTPUT.search(getattr(test_error, "body", "") or str(test_error)):
-                raise error from test_error
-
-    def _negotiate(
-        self,
-        messages: Messages,
-        fields: Mapping[str, Any],
-        tools: Messages,
-        retries: int | None,
-        failures: list[TransientError],
-    ) -> Reply:
-        """Send a request; while the server refuses it, translate its tools, or omit the field that is to blame."""
-        tools_hash = hash(json.dumps([*tools]))
-        translated = ServiceTools(messages, tools) if tools_hash in self._refused_tools else None
-        user_fields = {name: value for name, value in self.with_extra_body(fields).items() if name in self.extra_body}
-        fields = {name: value for name, value in fields.items() if name not in user_fields}
-        is_new, refused = not self._has_worked, set(self._refused)
-        while True:
-            sent_fields = _without_refused(fields, refused)
-            sent_messages, sent_tools = (translated.messages, translated.tools) if translated else (messages, tools)
-            turns = [{key: value for key, value in message.items() if key not in refused} for message in sent_messages]
-            request = (
-                {"model": self.model}
-                | ({"tools": [*sent_tools]} if sent_tools else {})
-                | {"messages": turns}
-                | sent_fields
-                | user_fields
-            )
-            try:
-                reply = self._send(request, fields.get("max_tokens"), retries, failures, translated)
-                break
-            except Refused as error:
-                if _CONTENT_ERROR.search(str(error)) or _ERROR_AFTER_OUTPUT.search(error.body):
-                    raise
-                if _TOO_LONG.search(error.body):  # without max_tokens, the reply may fill the remaining context
-                    if fields.pop("max_tokens", None) is None:
-                        raise
-                    continue
-                blamed = _fields_to_drop(sent_fields, turns, error.body, is_new=is_new) - refused
-                # A complaint about a tool may name an argument such as temperature, which is also a field.
-                blames_tools = not translated and (_TOOL_ERROR.search(error.body) or not blamed)
-                if blames_tools and (translation := ServiceTools(messages, tools)).differs:
-                    translated = translation
-                elif blamed:
-                    refused |= blamed  # the field may have been the only fault, so undo a new translation
-                    translated = translated if tools_hash in self._refused_tools else None
-                else:
-                    raise
-        if translated:
-            self._refused_tools.add(tools_hash)
-            warn_once(
-                f"{self.client.flag}: the endpoint refuses the names or types of some tools, so they are translated"
-            )
-        self._refused, self._has_worked = self._refused | refused, True
-        if dropped := [name for name in fields if name in refused - {"max_tokens"} and not _is_neutral(name, fields)]:
-            warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(dropped))}, so that is not sent")
-        return reply
-
-    def _send(
-        self,
-        request: Mapping[str, Any],
-        max_tokens: int | None,
-        retries: int | None,
-        failures: list[TransientError],
-        translated: ServiceTools | None,
-    ) -> Reply:
-        replies = []
-
-        def check(data: bytes) -> None:
-            try:
-                body = text_files.parse_json(data, "")
-                token_usage.count(self.name, requests=1, **usage_in(body))
-                if not (error := error_in(body)):
-                    replies.append(read_reply(translated.restored(body) if translated else body, max_tokens))
-                    return
-            except (UserError, LookupError, TypeError, AttributeError, ValueError) as cause:
-                raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
-            code = str(error.get("code") if isinstance(error, dict) else "")
-            if not re.fullmatch(r"[45]\d\d", code):
-                raise TransientError(f"its reply reports {brief(error, 300)}")
-            error_body = json.dumps(error).encode()
-            raise self.client.error_for_status("POST /chat/completions", int(code), "in its reply", error_body)
-
-        def record_failure(failure: TransientError) -> None:
-            failures.append(failure)
-            if isinstance(failure, TimedOut):
-                token_usage.count(self.name, requests=1, timed_out=1)
-                warn_once(f"{self.client.flag}: a request timed out, and may be billed all the same", in_trials=True)
-
-        payload = json.dumps(request).encode()
-        self.client.request(
-            "POST", "/chat/completions", payload, check=check, retries=retries, on_failure=record_failure
-        )
-        return replies[0]
-
-
-def _fields_to_drop(sent_fields: Mapping[str, Any], messages: Messages, error_text: str, *, is_new: bool) -> set[str]:
-    """Choose the fields to drop: the least important of the fields that the server's error names.
-
-    ``is_new`` means that the server has not answered yet, so it may be rejecting a field without naming it.
-    """
-    candidates = {*sent_fields, *(key for message in messages for key in message if key in SENT_BACK)}
-    named = {name for name in candidates if re.search(rf"\b{name}\b", error_text)}
-    if "response_format" in sent_fields and re.search(r"(?i)json.schema|structured.output|json mode", error_text):
-        named.add("response_format")
-    if "top_k" in named and sent_fields["top_k"] == 0 and "-1" in error_text:
-        return {"top_k=0"}  # SGLang wants -1
-    neutral = {name for name in sent_fields if _is_neutral(name, sent_fields)}
-    return named & neutral or named - {"temperature"} or named or (neutral if is_new else set())
-
-
-def _is_neutral(name: str, fields: Mapping[str, Any]) -> bool:
-    return name in NEUTRAL and (fields[name] == NEUTRAL[name] or (name, fields[name]) == ("top_k", -1))
-
-
-def _without_refused(fields: Mapping[str, Any], refused: set[str]) -> dict[str, Any]:
-    """Omit refused fields, or use the alternative form that some servers expect."""
-    alternatives = {"top_k": -1} if "top_k=0" in refused and fields.get("top_k") == 0 else {}
-    if "max_tokens" in refused and "max_tokens" in fields:  # OpenAI's reasoning models
-        alternatives["max_completion_tokens"] = fields["max_tokens"]
-    return {name: value for name, value in {**fields, **alternatives}.items() if name not in refused}
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Parse a reply of ``/chat/completions``, as OpenAI, vLLM, SGLang, Ollama, llama.cpp and OpenRouter write it.
 
 FINISHED = ("stop", "tool_calls", "function_call", "eos", "eos_token", "end_turn", "stop_sequence", "tool_use")
 FAILED = ("error", "abort", "insufficient_system_resource")
@@ -271,29 +88,219 @@ class Reply:
         return _read_calls(self.message)
 
 
-def error_in(body: Any) -> Any:
+class ChatEndpoint:
+    """Sends requests in the form that a server accepts, and counts their tokens.
+
+    A field that the server refuses by name is not sent again. Tools are translated only once the server has refused
+    them, so that a served model gets the prompt that it was trained on.
+
+    After a failure, a short test request checks the server. If the server works, only that request fails. Only
+    the test request waits for a server that is down, so a text that always fails does not hold up the run.
+
+    Args:
+        extra_body: the user's own fields. They override a request's fields, and are sent even if the server refuses
+            them.
+    """
+
+    def __init__(self, client: HttpClient, model: str, extra_body: Mapping[str, Any] | None = None) -> None:
+        self.extra_body = dict(extra_body or {})
+        self.client, self.model, self.name = client, model, model.rstrip("/").rpartition("/")[2]
+        self._refused, self._has_worked = set[str](), False
+        self._refused_tools = set[int]()  # the hash of each list
+        token_usage.count(self.name)
+
+    def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
+        """Send a request. On failure, set ``Reply.lost``, or raise UserError if a short test request fails too."""
+        failures: list[TransientError] = []
+        # Unless the user has set the retries, retry only briefly. After the test request has waited for the server,
+        # send the request once more.
+        retry_limits = (QUICK_RETRIES, 0) if self.client.settings.retries is None else (None,)
+        for retries in retry_limits:
+            try:
+                return self._record_outcome(self._negotiate(messages, fields, tools, retries, failures), failures)
+            except (Refused, Unanswered) as error:
+                failure = error
+            if UNPARSED not in str(failure):
+                self._require_server(failure, fields, tools)
+            if isinstance(failure, Refused):
+                break
+        reason = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
+        if isinstance(failure, Unanswered) and len(failures) > 1:
+            reason = f"no response to POST /chat/completions after {len(failures)} attempts: {failures[-1]}"
+        blames_fields = isinstance(failure, Refused) and bool(failure.body) and not _CONTENT_ERROR.search(reason)
+        return self._record_outcome(Reply(lost=reason, is_refused=blames_fields), failures)
+
+    def with_extra_body(self, fields: Mapping[str, Any]) -> dict[str, Any]:
+        """Add the user's own fields. An object such as ``chat_template_kwargs`` keeps its other keys."""
+        merged = dict(fields)
+        for name, value in self.extra_body.items():
+            are_objects = isinstance(value, Mapping) and isinstance(fields.get(name), Mapping)
+            merged[name] = {**fields[name], **value} if are_objects else value
+        return merged
+
+    def _record_outcome(self, reply: Reply, failures: Sequence[TransientError]) -> Reply:
+        token_usage.count(self.name, lost=int(bool(reply.lost)))
+        if reply.cut_off not in (None, *CUT_OFF):
+            warn_once(f"{self.client.flag}: responses with the unknown finish_reason {reply.cut_off} count as cut off")
+        return replace(reply, num_timeouts=sum(isinstance(failure, TimedOut) for failure in failures))
+
+    def _require_server(self, error: UserError, fields: Mapping[str, Any], tools: Messages) -> None:
+        """Send a short test request, and raise ``error`` if the server refuses that too."""
+        test_fields = {**fields, "max_tokens": 16}
+        test_fields.pop("continue_final_message", None)
+        try:
+            self._negotiate(_TEST_MESSAGES, test_fields, _TEST_TOOLS if tools else (), None, [])
+        except Unanswered:
+            raise  # its message says how long the run has waited
+        except UserError as test_error:
+            if not _ERROR_AFTER_OUTPUT.search(getattr(test_error, "body", "") or str(test_error)):
+                raise error from test_error
+
+    def _negotiate(
+        self,
+        messages: Messages,
+        fields: Mapping[str, Any],
+        tools: Messages,
+        retries: int | None,
+        failures: list[TransientError],
+    ) -> Reply:
+        """Send a request; while the server refuses it, translate its tools, or omit the field that is to blame.
+
+        Args:
+            failures: receives the error of each attempt that is retried.
+        """
+        tools_hash = hash(json.dumps([*tools]))
+        translated = ServiceTools(messages, tools) if tools_hash in self._refused_tools else None
+        user_fields = {name: value for name, value in self.with_extra_body(fields).items() if name in self.extra_body}
+        fields = {name: value for name, value in fields.items() if name not in user_fields}
+        is_new, refused = not self._has_worked, set(self._refused)
+        while True:
+            sent_fields = _without_refused(fields, refused)
+            sent_messages, sent_tools = (translated.messages, translated.tools) if translated else (messages, tools)
+            turns = [{key: value for key, value in message.items() if key not in refused} for message in sent_messages]
+            tools_field = {"tools": [*sent_tools]} if sent_tools else {}
+            request = {"model": self.model, **tools_field, "messages": turns, **sent_fields, **user_fields}
+            try:
+                reply = self._send(request, fields.get("max_tokens"), retries, failures, translated)
+                break
+            except Refused as error:
+                if _CONTENT_ERROR.search(str(error)) or _ERROR_AFTER_OUTPUT.search(error.body):
+                    raise
+                if _TOO_LONG.search(error.body):  # without max_tokens, the reply may fill the remaining context
+                    if fields.pop("max_tokens", None) is None:
+                        raise
+                    continue
+                blamed = _fields_to_drop(sent_fields, turns, error.body, is_new=is_new) - refused
+                # A complaint about a tool may name an argument such as temperature, which is also a field.
+                blames_tools = not translated and (_TOOL_ERROR.search(error.body) or not blamed)
+                if blames_tools and (translation := ServiceTools(messages, tools)).differs:
+                    translated = translation
+                elif blamed:
+                    refused |= blamed  # the field may have been the only fault, so undo a new translation
+                    translated = translated if tools_hash in self._refused_tools else None
+                else:
+                    raise
+        if translated:
+            self._refused_tools.add(tools_hash)
+            warn_once(
+                f"{self.client.flag}: the endpoint refuses the names or types of some tools, so they are translated"
+            )
+        self._refused, self._has_worked = self._refused | refused, True
+        if dropped := [name for name in fields if name in refused - {"max_tokens"} and not _is_neutral(name, fields)]:
+            warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(dropped))}, so that is not sent")
+        return reply
+
+    def _send(
+        self,
+        request: Mapping[str, Any],
+        max_tokens: int | None,
+        retries: int | None,
+        failures: list[TransientError],
+        translated: ServiceTools | None,
+    ) -> Reply:
+        """Send one request, with retries. A malformed reply, or one that reports an error, counts as a failure."""
+        replies = []
+
+        def check(data: bytes) -> None:
+            try:
+                body = text_files.parse_json(data, "")
+                token_usage.count(self.name, requests=1, **_usage_in(body))
+                if not (error := _error_in(body)):
+                    replies.append(_read_reply(translated.restored(body) if translated else body, max_tokens))
+                    return
+            except (UserError, LookupError, TypeError, AttributeError, ValueError) as cause:
+                raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
+            code = str(error.get("code") if isinstance(error, dict) else "")
+            if not re.fullmatch(r"[45]\d\d", code):
+                raise TransientError(f"its reply reports {brief(error, 300)}")
+            error_body = json.dumps(error).encode()
+            raise self.client.error_for_status("POST /chat/completions", int(code), "in its reply", error_body)
+
+        def record_failure(failure: TransientError) -> None:
+            failures.append(failure)
+            if isinstance(failure, TimedOut):
+                token_usage.count(self.name, requests=1, timed_out=1)
+                warn_once(f"{self.client.flag}: a request timed out, and may be billed all the same", in_trials=True)
+
+        payload = json.dumps(request).encode()
+        self.client.request(
+            "POST", "/chat/completions", payload, check=check, retries=retries, on_failure=record_failure
+        )
+        return replies[0]
+
+
+def _fields_to_drop(sent_fields: Mapping[str, Any], messages: Messages, error_text: str, *, is_new: bool) -> set[str]:
+    """Choose the fields to drop: the least important of the fields that the server's error names.
+
+    ``is_new`` means that the server has not answered yet, so it may be rejecting a field without naming it.
+    """
+    candidates = {*sent_fields, *(key for message in messages for key in message if key in SENT_BACK)}
+    named = {name for name in candidates if re.search(rf"\b{name}\b", error_text)}
+    if "response_format" in sent_fields and re.search(r"(?i)json.schema|structured.output|json mode", error_text):
+        named.add("response_format")
+    if "top_k" in named and sent_fields["top_k"] == 0 and "-1" in error_text:
+        return {_TOP_K_ZERO}
+    neutral = {name for name in sent_fields if _is_neutral(name, sent_fields)}
+    if not named:
+        return neutral if is_new else set()
+    if named & neutral:
+        return named & neutral
+    return named - {"temperature"} or named
+
+
+def _is_neutral(name: str, fields: Mapping[str, Any]) -> bool:
+    return name in NEUTRAL and (fields[name] == NEUTRAL[name] or (name, fields[name]) == ("top_k", -1))
+
+
+def _without_refused(fields: Mapping[str, Any], refused: set[str]) -> dict[str, Any]:
+    """Omit refused fields, or use the alternative form that some servers expect."""
+    alternatives = {"top_k": -1} if _TOP_K_ZERO in refused and fields.get("top_k") == 0 else {}
+    if "max_tokens" in refused and "max_tokens" in fields:  # OpenAI's reasoning models
+        alternatives["max_completion_tokens"] = fields["max_tokens"]
+    return {name: value for name, value in {**fields, **alternatives}.items() if name not in refused}
+
+
+def _error_in(body: Any) -> Any:
     """Return the error that a reply with status 200 reports, or None."""
     choice = body["choices"][0] if body.get("choices") else {}
     reason = str(choice.get("finish_reason")).lower()
-    top_level = body if body.get("object") == "error" else None
-    return (
-        body.get("error")
-        or choice.get("error")
-        or top_level
-        or (f"finish_reason {reason}" if reason in FAILED else None)
-    )
+    if error := body.get("error") or choice.get("error"):
+        return error
+    if body.get("object") == "error":
+        return body
+    return f"finish_reason {reason}" if reason in FAILED else None
 
 
-def read_reply(body: Any, max_tokens: int | None) -> Reply:
+def _read_reply(body: Any, max_tokens: int | None) -> Reply:
     """Read a reply without an error; raises LookupError, TypeError, AttributeError or ValueError if it is malformed."""
-    choice, usage = body["choices"][0], usage_in(body)
+    choice, usage = body["choices"][0], _usage_in(body)
     message: Any = choice.get("message")
     reason: str = str(choice.get("finish_reason") or "").lower()
     counts: dict[str, Any] = {f"num_{name}": int(usage.get(name, 0)) for name in ("prompt_tokens", "completion_tokens")}
     if not message and reason in CUT_OFF:  # Azure's filter, and Gemini's reasoning that has used up the tokens
         return Reply(cut_off=reason, **counts)
     calls = _read_calls(message)
-    thoughts = next((text for key in REASONING_KEYS if isinstance(text := message.get(key), str) and text), "")
+    thoughts = next((text for text in map(message.get, REASONING_KEYS) if isinstance(text, str) and text), "")
     may_be_empty = any([calls, thoughts, reason in CUT_OFF, message.get("refusal")])
     content = message.get("content") if may_be_empty else message["content"]
     text = with_calls(_text(content, "text"), calls)
@@ -302,7 +309,8 @@ def read_reply(body: Any, max_tokens: int | None) -> Reply:
     # Without a finish reason, use the token count. Ollama reports no reason when it stops a repetitive text.
     num_generated = usage.get("completion_tokens")
     if not reason:
-        reason = "length" if num_generated is not None and not 0 < num_generated < (max_tokens or math.inf) else "stop"
+        has_ended = num_generated is None or 0 < num_generated < (max_tokens or math.inf)
+        reason = "stop" if has_ended else "length"
     thoughts += _text(content, "thinking") if isinstance(content, list) else ""
     cut_off = None if reason in FINISHED else reason
     model, tokens = str(body.get("model") or ""), _tokens_in(choice)
@@ -326,13 +334,12 @@ def _tokens_in(choice: Any) -> list[Token]:
     tokens = []
     for entry in entries or ():
         top = [item for item in entry.get("top_logprobs") or () if item.get("logprob") is not None]
-        tokens.append(
-            Token(str(entry["token"]), [(str(item["token"]), min(float(item["logprob"]), 0)) for item in top])
-        )
+        alternatives = [(str(item["token"]), min(float(item["logprob"]), 0)) for item in top]
+        tokens.append(Token(str(entry["token"]), alternatives))
     return tokens
 
 
-def usage_in(body: Any) -> dict[str, float]:
+def _usage_in(body: Any) -> dict[str, float]:
     """Return the tokens and the cost that a reply reports. Reasoning tokens are among the completion tokens."""
     usage = body.get("usage") if isinstance(body, dict) else None
     if not isinstance(usage, dict):
@@ -342,7 +349,7 @@ def usage_in(body: Any) -> dict[str, float]:
     reported = {name: usage.get(name) for name in names}
     if isinstance(details, dict) and details.get("reasoning_tokens"):
         reported["reasoning_tokens"] = details["reasoning_tokens"]
-    valid = {name: n for name, n in reported.items() if isinstance(n, int | float) and 0 <= n < 1e12}
+    valid = {name: n for name, n in reported.items() if isinstance(n, int | float) and 0 <= n < 1e12}  # not nonsense
     num_generated = valid.pop("total_tokens", 0) - valid.get("prompt_tokens", math.inf)
     # Gemini has its thoughts only in the total.
     if (num_hidden := num_generated - valid.get("completion_tokens", 0)) > 0:
@@ -354,5 +361,12 @@ def _text(content: Any, kind: str) -> str:
     """Join the parts of one kind, such as text or thinking, if the content is a list of parts."""
     if not isinstance(content, list):
         return "" if content is None else str(content)
-    parts = (part.get(kind) if isinstance(part, dict) else part * (kind == "text") for part in content)
-    return "".join(_text(part, "text") for part in parts)
+    texts = []
+    for part in content:
+        if isinstance(part, dict):
+            texts.append(_text(part.get(kind), "text"))
+        elif part is None:
+            raise TypeError("a part of the content is null")
+        elif kind == "text":
+            texts.append(_text(part, "text"))
+    return "".join(texts)

@@ -1,4 +1,8 @@
-"""Handle the quirks of hosted model APIs: headers, hangs, quotas, and refused tool names and schemas."""
+"""Handle the quirks of hosted model APIs: headers, hangs, quotas, and refused tool names and schemas.
+
+Tools are translated only for a service that has refused them. The translation covers common refusals of OpenAI,
+Anthropic and Gemini, but not all: a nested ``$ref`` stays, for example.
+"""
 
 import json
 import math
@@ -16,17 +20,24 @@ from raft.core.http_client import HttpClient, Refused, RemoteSettings
 from raft.data.chat.json_schema import map_subschemas, resolved
 from raft.data.expected_calls import with_json_types
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The HTTP client for a language model: Azure's header, hangs, and quotas for which a retry is pointless.
-
 TIMEOUT = 600.0  # seconds, as in OpenAI's client: a model may think for minutes
-QUICK = 60.0  # seconds in which a working server answers a short request
+SHORT_REQUEST_SECONDS = 60.0  # a working server needs no longer for a short request
 # Seconds of silence after which the run gives up on a judge: before its first answer, and after its first answer.
 FIRST_SILENCE, LATER_SILENCE = 480.0, 840.0
 _SHORT_WAIT = 120.0  # a wait of up to N seconds is worth a retry, as some daily limits refill gradually
 _SECONDS_PER_DAY = 86400
+# Patterns for the text of a reply with status 429, "too many requests".
 _QUOTA_USED_UP = re.compile(rb"(?i)per.?day|daily|(insufficient|no) (balance|credit|funds)|credits? are depleted")
 _RETRY_SOON = re.compile(rb"(?i)per min|try again in [\d.]+ ?m?s")
+
+
+REPORTED_AFTER = 100.0  # seconds of silence after which the user gets a note
+_MAX_NAME_LENGTH = 64
+_INVALID_IN_TOOL_NAME = re.compile(r"[^\w-]|\A(?=[\d-]|\Z)", re.ASCII)  # also matches before a leading digit or "-"
+_INVALID_IN_ARGUMENT_NAME = re.compile(r"[^\w.-]|\A\Z", re.ASCII)
+_INVALID_AT_TOP_LEVEL = ("$ref", "anyOf", "oneOf", "allOf", "not", "enum", "const")
+_ARGUMENT_IN_REF = re.compile(r"(?<=\A#/properties/)[^/]*")  # "city" in the reference "#/properties/city/items"
+_Objects = Sequence[Mapping[str, Any]]
 
 
 class DefaultTimeout(RemoteSettings):
@@ -59,16 +70,17 @@ class ServiceClient(HttpClient):
         return error
 
     def _send_once(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
-        with self._silence.watching(self._note_silence, QUICK):
+        with self._silence.watching(self._note_silence, SHORT_REQUEST_SECONDS):
             return super()._send_once(method, path, body, limit)
 
     def _timeout(self) -> float:
+        """Shorten the default timeout, so that the run gives up on a hung server after the longest silence."""
         if not isinstance(self.settings, DefaultTimeout):
             return self.settings.timeout
         remaining = self._longest_silence() - self._silence.seconds
         if not self._silence.seconds:
-            remaining -= QUICK  # for the short request, which tells a slow judge from a hung judge
-        return min(self.settings.timeout, max(remaining, QUICK))
+            remaining -= SHORT_REQUEST_SECONDS  # for the test request, which tells a slow judge from a hung one
+        return min(self.settings.timeout, max(remaining, SHORT_REQUEST_SECONDS))
 
     def _hang_message(self) -> str | None:
         if not isinstance(self.settings, DefaultTimeout) or self._silence.seconds < self._longest_silence():
@@ -77,10 +89,12 @@ class ServiceClient(HttpClient):
         return f"for {minutes:.0f} minutes: the server hangs. If it is only slow, set --reward_timeout"
 
     def _longest_silence(self) -> float:
+        """Return the seconds without any answer after which the server counts as hung."""
         if self.settings.retries is None:
             return LATER_SILENCE if self._has_answered else FIRST_SILENCE
-        all_attempts = 2 * QUICK * (self.settings.retries + 1) - QUICK  # a short request follows the last attempt
-        return max(all_attempts, TIMEOUT + QUICK)  # a request that timed out early might not be sent again
+        # Allow for every attempt of a request and of the short test request, but at least for one full timeout.
+        all_attempts = (2 * self.settings.retries + 1) * SHORT_REQUEST_SECONDS
+        return max(all_attempts, TIMEOUT + SHORT_REQUEST_SECONDS)
 
     def _headers(self, body: bytes | None) -> dict[str, str]:
         headers = super()._headers(body)
@@ -93,14 +107,8 @@ class ServiceClient(HttpClient):
         return headers
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Measure how long a server has left all requests waiting. A slow server answers some, but a hung server answers none.
-
-REPORTED_AFTER = 100.0  # seconds
-
-
 class Silence:
-    """A timer of how long a server has answered no request of any thread."""
+    """A timer of how long a server has left all requests waiting. A slow server answers some, but a hung one none."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -146,20 +154,6 @@ class Silence:
                     report(seconds)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Translate tools for a service that refuses their names or schemas, and translate its calls back.
-#
-# This covers common refusals of OpenAI, Anthropic and Gemini, but not all: a nested ``$ref`` stays, for example.
-# Nothing is translated for a server that accepts the original tools.
-
-_MAX_NAME_LENGTH = 64
-_INVALID_IN_TOOL_NAME = re.compile(r"[^\w-]|\A(?=[\d-]|\Z)", re.ASCII)  # also matches before a leading digit or "-"
-_INVALID_IN_ARGUMENT_NAME = re.compile(r"[^\w.-]|\A\Z", re.ASCII)
-_INVALID_AT_TOP_LEVEL = ("$ref", "anyOf", "oneOf", "allOf", "not", "enum", "const")
-_ARGUMENT_IN_REF = re.compile(r"(?<=\A#/properties/)[^/]*")
-_Objects = Sequence[Mapping[str, Any]]
-
-
 class ServiceTools:
     """The tools and messages of one request, translated for a strict service.
 
@@ -171,16 +165,17 @@ class ServiceTools:
         offered = {tool["function"]["name"]: tool["function"] for tool in tools}
         called = [call["function"]["name"] for message in messages for call in message.get("tool_calls") or ()]
         names = _allowed_names([*offered, *called], _INVALID_IN_TOOL_NAME)
-        keys = {
+        argument_names = {
             name: _allowed_names(resolved(tool.get("parameters")).properties, _INVALID_IN_ARGUMENT_NAME)
             for name, tool in offered.items()
         }
         self._names = _reversed(names)
-        self._keys = {names[name]: _reversed(key_map) for name, key_map in keys.items()}
+        self._argument_names = {names[name]: _reversed(key_map) for name, key_map in argument_names.items()}
         self.tools = [
-            {"type": "function", "function": _translate_tool(offered[name], names[name], keys[name])} for name in keys
+            {"type": "function", "function": _translate_tool(offered[name], names[name], argument_names[name])}
+            for name in argument_names
         ]
-        self.messages = [_with_calls_renamed(message, names, keys) for message in messages]
+        self.messages = [_with_calls_renamed(message, names, argument_names) for message in messages]
         self.differs = (self.tools, self.messages) != ([*tools], [*messages])
 
     def restored(self, body: Any) -> Any:
@@ -188,7 +183,7 @@ class ServiceTools:
         choice = body["choices"][0]
         if not isinstance(choice.get("message"), dict):
             return body
-        message = _with_calls_renamed(choice["message"], self._names, self._keys)
+        message = _with_calls_renamed(choice["message"], self._names, self._argument_names)
         return body | {"choices": [choice | {"message": message}]}
 
 
@@ -210,7 +205,7 @@ def _reversed(names: Mapping[str, str]) -> dict[str, str]:
     return {new: old for old, new in names.items()}
 
 
-def _translate_tool(tool: Mapping[str, Any], name: str, keys: Mapping[str, str]) -> dict[str, Any]:
+def _translate_tool(tool: Mapping[str, Any], name: str, argument_names: Mapping[str, str]) -> dict[str, Any]:
     """Rename a tool and its arguments, and make the top of its schema a plain object."""
     if "parameters" not in tool:
         return {**tool, "name": name}
@@ -218,28 +213,28 @@ def _translate_tool(tool: Mapping[str, Any], name: str, keys: Mapping[str, str])
     top = {keyword: value for keyword, value in schema.items() if keyword not in _INVALID_AT_TOP_LEVEL}
     top |= {
         "type": "object",
-        "properties": {keys[key]: dict(subschema) for key, subschema in schema.properties.items()},
+        "properties": {argument_names[key]: dict(subschema) for key, subschema in schema.properties.items()},
     }
     required = top.get("required") if schema.keyword("anyOf") or schema.keyword("oneOf") else schema.required
     if required and isinstance(required, list):
-        top["required"] = [keys.get(key, key) for key in dict.fromkeys(map(str, required))]
-    kept = {field: value for field, value in tool.items() if field != "strict"}  # strict needs additionalProperties
-    return kept | {"name": name, "parameters": _simplify_schema(with_json_types(top), keys)}
+        top["required"] = [argument_names.get(key, key) for key in dict.fromkeys(map(str, required))]
+    others = {field: value for field, value in tool.items() if field != "strict"}  # strict needs additionalProperties
+    return others | {"name": name, "parameters": _simplify_schema(with_json_types(top), argument_names)}
 
 
-def _simplify_schema(schema: Any, keys: Mapping[str, str]) -> Any:
+def _simplify_schema(schema: Any, argument_names: Mapping[str, str]) -> Any:
     """Rewrite the keywords that a service refuses, at any depth. A refused constraint moves to the description.
 
     Args:
-        keys: the new names of the tool's arguments, to which a ``$ref`` may point.
+        argument_names: the new names of the tool's arguments, to which a ``$ref`` may point.
     """
 
-    def renamed(step: re.Match[str]) -> str:
-        return keys.get(unquote(step[0]).replace("~1", "/").replace("~0", "~"), step[0])
+    def renamed(step: re.Match[str]) -> str:  # a JSON pointer writes "/" as "~1", and "~" as "~0"
+        return argument_names.get(unquote(step[0]).replace("~1", "/").replace("~0", "~"), step[0])
 
     if not isinstance(schema, dict):
         return schema
-    schema = map_subschemas(schema, lambda inner: _simplify_schema(inner, keys))
+    schema = map_subschemas(schema, lambda inner: _simplify_schema(inner, argument_names))
     if isinstance(schema.get("$ref"), str):
         schema["$ref"] = _ARGUMENT_IN_REF.sub(renamed, schema["$ref"])
     if "const" in schema:
@@ -248,26 +243,25 @@ def _simplify_schema(schema: Any, keys: Mapping[str, str]) -> Any:
     if isinstance(schema.get("enum"), list) and not all(isinstance(value, str) for value in schema["enum"]):
         constraints["enum"] = schema.pop("enum")
     if constraints := {keyword: value for keyword, value in constraints.items() if isinstance(value, dict | list)}:
-        schema["description"] = (
-            f"{schema.get('description') or ''} {json.dumps(constraints, ensure_ascii=False)}".lstrip()
-        )
+        description = schema.get("description") or ""
+        schema["description"] = f"{description} {json.dumps(constraints, ensure_ascii=False)}".lstrip()
     if not isinstance(schema.get("required", []), list):
         del schema["required"]
     if "array" in str(schema.get("type")) and not isinstance(schema.get("items"), dict):
         item_schemas = schema.get("prefixItems") or schema.get("items")
         schema["items"] = {"anyOf": item_schemas} if item_schemas and isinstance(item_schemas, list) else {}
     if isinstance(schema.get("type"), list) and "anyOf" not in schema:
+        # Turn a list of types into alternatives, each with the keywords that belong to its type.
         keywords_by_type = {"array": ("items",), "object": ("properties", "required")}
-        schema["anyOf"] = [
-            {"type": kind}
-            | {keyword: schema.pop(keyword) for keyword in keywords_by_type.get(kind, ()) if keyword in schema}
-            for kind in schema.pop("type")
-        ]
+        schema["anyOf"] = []
+        for kind in schema.pop("type"):
+            moved = {keyword: schema.pop(keyword) for keyword in keywords_by_type.get(kind, ()) if keyword in schema}
+            schema["anyOf"].append({"type": kind, **moved})
     return schema
 
 
 def _with_calls_renamed(
-    message: Mapping[str, Any], names: Mapping[str, str], keys: Mapping[str, Mapping[str, str]]
+    message: Mapping[str, Any], names: Mapping[str, str], argument_names: Mapping[str, Mapping[str, str]]
 ) -> Mapping[str, Any]:
     """Rename the calls of a message, and their arguments. Malformed calls stay unchanged."""
 
@@ -277,19 +271,19 @@ def _with_calls_renamed(
             return call
         changes = {"name": names.get(name, name)}
         if "arguments" in function:
-            changes["arguments"] = _with_keys_renamed(function["arguments"], keys.get(name, {}))
+            changes["arguments"] = _with_arguments_renamed(function["arguments"], argument_names.get(name, {}))
         return call | {"function": function | changes}
 
     calls = message.get("tool_calls")
     return {**message, "tool_calls": [*map(renamed, calls)]} if isinstance(calls, list) else message
 
 
-def _with_keys_renamed(arguments: Any, keys: Mapping[str, str]) -> Any:
-    """Rename the keys of an object, which may be JSON text."""
+def _with_arguments_renamed(arguments: Any, argument_names: Mapping[str, str]) -> Any:
+    """Rename the arguments of a call, which are an object or JSON text."""
     if isinstance(arguments, dict):
-        return {keys.get(key, key): value for key, value in arguments.items()}
+        return {argument_names.get(key, key): value for key, value in arguments.items()}
     with suppress(ValueError, TypeError, RecursionError):
         parsed = json.loads(arguments)
-        if isinstance(parsed, dict) and any(keys.get(key, key) != key for key in parsed):
-            return json.dumps(_with_keys_renamed(parsed, keys), ensure_ascii=False)
+        if isinstance(parsed, dict) and any(argument_names.get(key, key) != key for key in parsed):
+            return json.dumps(_with_arguments_renamed(parsed, argument_names), ensure_ascii=False)
     return arguments
