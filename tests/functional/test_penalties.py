@@ -1,7 +1,7 @@
 import pytest
 
-from raft.functional.penalties import outside_bounds, overlong_penalty
 from raft.functional.resemblance import copied_share, repeated_share
+from raft.rewards.rules.penalties import outside_bounds, overlong_penalty
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from raft.models.serving import REASONING_PARSERS, TOOL_CALL_PARSERS
 from raft.models.tokenizer import load_tokenizer
 from raft.rollout.samplers.endpoint import as_openai
 from raft.runs.files import write_jsonl
-from tests.data.test_served_tools import EPISODE, PARAMETERS, QUESTION, SYSTEM, calling, read
+from tests.data.test_tool_formats import EPISODE, PARAMETERS, QUESTION, SYSTEM, calling, read
 from tests.other_programs.real_programs import SOURCE, posted, running
 from tests.other_programs.test_real_exports import (
     PROMPTS,

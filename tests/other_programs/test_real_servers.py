@@ -15,7 +15,7 @@ from transformers import AutoTokenizer
 from raft.data.chat.templates import ConversationTemplate
 from raft.rollout.samplers.endpoint import as_openai
 from raft.runs.files import read_jsonl, write_json, write_jsonl
-from tests.data.test_served_tools import EPISODE, SYSTEM, TIDE, read
+from tests.data.test_tool_formats import EPISODE, SYSTEM, TIDE, read
 from tests.documented import FENCE
 from tests.other_programs.real_programs import SERVERS, SOURCE, for_ollama, posted, running
 from tests.processes import ROOT, free_port

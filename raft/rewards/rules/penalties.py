@@ -11,7 +11,6 @@ from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.data.cells import truth_of
 from raft.data.chat.thoughts import names_markup
-from raft.functional.penalties import outside_bounds, overlong_penalty
 from raft.functional.resemblance import copied_share, repeated_share
 from raft.functional.words import split_words, tokenize
 from raft.rewards.rules import languages
@@ -256,3 +255,23 @@ def languages_differ(prompt: str, response: str, confidence: float) -> bool:
     by_language = dict(language_model().rank(prompt))
     is_clear = max(by_language.values()) >= MIN_PROMPT_PROBABILITY
     return is_clear and by_language.get(language, 0.0) < MAX_FOREIGN_PROBABILITY
+
+
+def overlong_penalty(length: int, max_length: int, cache: int) -> float:
+    """Soft overlong punishment (DAPO, arXiv 2503.14476, eq. 13).
+
+    Args:
+        length: |y|, response length in tokens.
+        max_length: L_max, at which the penalty reaches -1.
+        cache: L_cache, number of tokens before L_max over which the penalty grows.
+    """
+    if length <= max_length - cache:
+        return 0.0
+    if length <= max_length:
+        return ((max_length - cache) - length) / cache
+    return -1.0
+
+
+def outside_bounds(length: int, shortest: int, longest: int | None) -> float:
+    """-1 if the length is below ``shortest`` or above ``longest``, else 0."""
+    return -1.0 if length < shortest or (longest is not None and length > longest) else 0.0
