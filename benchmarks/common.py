@@ -12,16 +12,15 @@ from multiprocessing import get_context
 from pathlib import Path
 from typing import Any, Literal
 
-from raft.core.argument import argument
 from raft.core.config import require
+from raft.core.flags import Group, argument
 
 Precision = Literal["bf16", "autocast", "fp32"]
 """Precision of the peers: bf16 weights, fp32 weights under torch.autocast to bf16, or fp32."""
 WEIGHTS = {"bf16": "bfloat16", "autocast": "float32", "fp32": "float32"}
 
 
-@dataclass(frozen=True)
-class Work:
+class Work(Group):
     """Work: the same for every peer"""
 
     model_name_or_path: str = argument("HuggingFaceTB/SmolLM2-135M-Instruct", "Model to train.")
@@ -41,7 +40,7 @@ class Work:
         None, "KV cache of transformers' generate in TRL, such as static. Default: its own choice."
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         for name in ("num_prompts", "output_max_length", "iterations", "num_eval_prompts"):
             require(getattr(self, name) >= 1, f"--{name}: got {getattr(self, name)}, expected an integer >= 1.")
         k = self.num_samples_per_prompt

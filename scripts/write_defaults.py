@@ -11,8 +11,8 @@ from pathlib import Path
 
 from raft.algorithms.loop.defaults import ON_POLICY
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import schema_of
 from raft.cli.help import default_cases
+from raft.cli.schema import schema_of
 
 FILE = Path(__file__).resolve().parents[1] / "docs" / "defaults.md"
 MARK = "<!-- scripts/write_defaults.py writes the rest of this page. -->\n"

@@ -12,7 +12,8 @@ from typing import get_args
 
 from raft.cli.api import FUNCTIONS
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import Flag, schema_of
+from raft.cli.schema import schema_of
+from raft.core.flags import Flag
 
 FILE = Path(__file__).resolve().parents[1] / "raft" / "cli" / "api_keywords.py"
 IN_THE_API = ("sft", "reward", "dpo", "align", "ppo", "probe", "evaluate", "merge", "score")
@@ -38,9 +39,9 @@ def type_of_value(flag: Flag) -> str:
         return f"{words} | bool" if "true" in flag.choices else words
     if flag.kind is not str:
         return flag.kind.__name__
-    if flag.options["reads"] == "data":
+    if flag.options.reads == "data":
         return "Data"
-    placeholder = str(flag.options["metavar"]).split("|")[0]
+    placeholder = str(flag.options.metavar).split("|")[0]
     return {"JSON": "str | Mapping[str, Any]", "N": "int | str"}.get(placeholder, "Text")
 
 

@@ -32,7 +32,7 @@ def compute_once() -> None:
 
     from raft.algorithms.loop.config import AlignConfig
     from raft.algorithms.ppo_config import PpoRunConfig
-    from raft.cli.flags import schema_of
+    from raft.cli.schema import schema_of
     from raft.core.internals.of_deepspeed import import_muon_uncompiled
     from raft.evaluation.plots import draw_curves, new_figure
     from raft.runs.nodes import _digest_of_code

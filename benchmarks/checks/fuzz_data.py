@@ -18,10 +18,10 @@ from hypothesis import strategies as st
 from benchmarks.checks.fuzz_inputs import RAW, as_json, changed, changes, damaged
 from benchmarks.checks.fuzz_target import Target
 from raft.cli.arguments import parse
-from raft.cli.flags import schema_of
 from raft.cli.main import COMMANDS
-from raft.core.argument import to_dict
+from raft.cli.schema import schema_of
 from raft.core.errors import UserError
+from raft.core.settings import to_dict
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import load_rows
 from raft.data.tokens.encoding import encode_rows, encode_scored_pairs

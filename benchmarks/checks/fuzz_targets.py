@@ -25,8 +25,8 @@ from benchmarks.checks.fuzz_data import (
 )
 from benchmarks.checks.fuzz_inputs import VALUES, Change, as_json, changed, changes, damaged
 from benchmarks.checks.fuzz_target import Target
-from raft.core.argument import to_dict, with_settings
 from raft.core.config_files import load_yaml
+from raft.core.settings import to_dict, with_flags
 from raft.rewards.builtin_rules import load_rule
 from raft.rewards.models.contract import RewardContract
 from raft.runs import manifest, resume_policy, run_directory
@@ -118,7 +118,7 @@ def books(plan: Any, directory: Path) -> None:
         path.write_bytes(damaged(path.read_bytes(), made))
         assert journal.read("x", 1, lambda _: [1]) in ({}, {0: {"a": [1.5]}})
     if what == "resume":
-        config = with_settings(config_class("sft")(), data={"dataset_path": "x"})
+        config = with_flags(config_class("sft")(), {"dataset_path": "x"})
         (directory / "config.yaml").write_text(json.dumps(to_dict(config)))
         change_file(directory / "config.yaml", made)
         recorded = load_yaml(directory / "config.yaml")

@@ -28,6 +28,9 @@ from itertools import cycle
 from pathlib import Path
 from typing import Any
 
+from raft.core.flags import Group
+from raft.core.settings import CommandConfig
+
 ROOT = Path(__file__).parents[2]
 sys.path.insert(0, str(ROOT))
 os.environ.update(CUDA_VISIBLE_DEVICES="", DS_ACCELERATOR="cpu", OMP_NUM_THREADS="1", TOKENIZERS_PARALLELISM="false")
@@ -36,7 +39,7 @@ from benchmarks.checks.tiny_runs import TRAINING, ZERO, command_flags, fork_rank
 from benchmarks.phases import announce_phases  # noqa: E402
 from benchmarks.same_run import differences  # noqa: E402
 from raft.cli.arguments import parse  # noqa: E402
-from raft.core.argument import argument  # noqa: E402
+from raft.core.flags import argument  # noqa: E402
 
 TIMEOUT = 600.0  # seconds until a run counts as hanging
 DYING = 60.0  # maximum seconds until a run exits after SIGTERM or the loss of a process
@@ -44,8 +47,7 @@ STARTING = "starting"
 KILL, STOP, LOSE_ONE = HOW = ("killed", "stopped", "lost_a_process")
 
 
-@dataclass(frozen=True)
-class Settings:
+class Settings(Group):
     """Kill test"""
 
     quick: bool = argument(False, "Two runs and 6 kills, for the tests.")
@@ -55,7 +57,7 @@ class Settings:
 
 
 @dataclass(frozen=True)
-class KillTestConfig:
+class KillTestConfig(CommandConfig):
     """Kill runs at random times, resume and compare them."""
 
     settings: Settings = field(default_factory=Settings)

@@ -113,7 +113,7 @@ class Workspace:
         """Take RAFT once through the prompts. A run on a checker skips its evaluations, and so has no verdict."""
         flags = [f"--config={self.task.config}", "--eval_dataset_path=validation.jsonl", *self._reward_flags()]
         flags += [] if "dataset_path" in cell.settings else ["--dataset_path=train.jsonl"]
-        batch_size = AlignConfig.defaults_for({"dataset_path": "train.jsonl"})["raft_batch_size"]
+        batch_size = AlignConfig.dependent_defaults({"dataset_path": "train.jsonl"})["raft_batch_size"]
         batch_size = int(cell.settings.get("raft_batch_size", batch_size))
         flags += [f"--raft_batch_size={batch_size}"] if cell.commit else []  # its default may have been another
         flags.append(f"--num_raft_iteration={self.task.num_prompts // batch_size}")

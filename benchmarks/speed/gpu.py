@@ -20,6 +20,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, ClassVar, Literal
 
+from raft.core.flags import Group
+from raft.core.settings import CommandConfig
+
 ROOT = Path(__file__).resolve().parents[2]
 if str(ROOT) not in sys.path:
     sys.path.insert(0, str(ROOT))
@@ -28,8 +31,8 @@ import torch  # noqa: E402
 
 from raft.cli.arguments import parse  # noqa: E402
 from raft.core import distributed  # noqa: E402
-from raft.core.argument import argument  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
+from raft.core.flags import argument  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
 from raft.runs.run_directory import environment  # noqa: E402
 
@@ -41,8 +44,7 @@ SHAPES = {"1b": (2048, 16, 32, 8, 8192, 128256, True), "7b": (4096, 32, 32, 32, 
 SHAPES["tiny"] = (64, 2, 2, 1, 64, 512, True)
 
 
-@dataclass(frozen=True)
-class Measuring:
+class Measuring(Group):
     """Measuring"""
 
     parts: list[Part] = argument(["sampling", "scoring", "sft"], "Parts to measure.")
@@ -64,7 +66,7 @@ class Measuring:
 
 
 @dataclass(frozen=True)
-class GpuConfig:
+class GpuConfig(CommandConfig):
     """Compare sampling, scoring and fine-tuning on one GPU with its physical limits."""
 
     measuring: Measuring = field(default_factory=Measuring)
@@ -289,8 +291,13 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
     prompts = random_ids(model, 4 * size // k, measuring.prompt_tokens).tolist()
     sampling = SamplingParams(max_tokens=2 * measuring.output_max_length, max_tokens_from=1)
     options: dict[str, Any] = {"num_samples": k, "sampling": sampling, "rollout_batch_size": size, "may_stream": True}
-    vllm = BackendConfig("vllm", "auto", 0.6, vllm_options=[] if on_gpu else ["enforce_eager=true"])
-    for config in (BackendConfig("native"), vllm):
+    vllm = BackendConfig(
+        rollout_backend="vllm",
+        sampling_weights="auto",
+        vllm_gpu_memory_utilization=0.6,
+        vllm_options=[] if on_gpu else ["enforce_eager=true"],
+    )
+    for config in (BackendConfig(rollout_backend="native"), vllm):
         row = {"backend": config.rollout_backend, "rows": size}
         if config is vllm and not find_spec("vllm"):
             yield row | {"skipped": "vLLM is not installed"}
@@ -298,7 +305,10 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
         with TemporaryDirectory() as folder:
             for part in (model.config, tokenizer):
                 part.save_pretrained(folder)
-            source, width = ModelConfig(folder, "bf16" if on_gpu else "fp32"), len(prompts[0]) + sampling.max_tokens
+            source, width = (
+                ModelConfig(model_name_or_path=folder, dtype="bf16" if on_gpu else "fp32"),
+                len(prompts[0]) + sampling.max_tokens,
+            )
             torch.cuda.empty_cache()
             backend = load_backend(config, source, tokenizer, width=width)
         with backend.sampling_from(nullcontext(model)):

@@ -13,11 +13,15 @@ import platform
 import re
 import sys
 from collections.abc import Callable
-from dataclasses import asdict, dataclass, field, replace
+from copy import replace
+from dataclasses import asdict, dataclass, field
 from importlib import metadata, util
 from pathlib import Path
 from statistics import median
 from typing import Any, ClassVar, Literal
+
+from raft.core.flags import Group
+from raft.core.settings import CommandConfig
 
 ROOT = Path(__file__).resolve().parents[2]
 if str(ROOT) not in sys.path:  # run as a script; the peers' processes inherit this path
@@ -26,9 +30,9 @@ if str(ROOT) not in sys.path:  # run as a script; the peers' processes inherit t
 from benchmarks.common import Measurement, Precision, Work, in_own_process  # noqa: E402
 from benchmarks.speed.peers import measure_raft, measure_trl  # noqa: E402
 from raft.cli.arguments import parse  # noqa: E402
-from raft.core.argument import argument  # noqa: E402
 from raft.core.devices import resolve_dtype  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
+from raft.core.flags import argument  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
 
 OTHERS: dict[str, Callable[[Work, Precision], Measurement]] = {"trl": measure_trl}
@@ -36,8 +40,7 @@ PHASES = ("sampling", "scoring", "training")
 PACKAGES = ("torch", "transformers", "deepspeed", "peft", "trl", "accelerate")
 
 
-@dataclass(frozen=True)
-class Measuring:
+class Measuring(Group):
     """Measuring"""
 
     peers: list[Literal["trl"]] = argument(["trl"], "Peers to compare with.")
@@ -52,7 +55,7 @@ class Measuring:
 
 
 @dataclass(frozen=True)
-class BenchmarkConfig:
+class BenchmarkConfig(CommandConfig):
     """Compare one iteration of this toolkit with TRL's GRPOTrainer."""
 
     measuring: Measuring = field(default_factory=Measuring)
@@ -112,7 +115,7 @@ def measure_apart[Result](measure: Callable[..., Result], *arguments: Any) -> Re
 
 def without_paths(work: Work) -> dict[str, Any]:
     """The workload for the result, with names of models and data instead of paths."""
-    values = asdict(work)
+    values = dict(work)
     return {
         name: Path(value).name if "path" in name or "base" in name else value
         for name, value in values.items()

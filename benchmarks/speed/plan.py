@@ -14,6 +14,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import Any, ClassVar
 
+from raft.core.flags import Group
+from raft.core.settings import CommandConfig
+
 ROOT = Path(__file__).resolve().parents[2]
 if str(ROOT) not in sys.path:  # run as a script
     sys.path.insert(0, str(ROOT))
@@ -21,8 +24,8 @@ if str(ROOT) not in sys.path:  # run as a script
 from benchmarks.common import in_own_process  # noqa: E402
 from benchmarks.speed.iteration import cpu_model, machine_label, num_cores, version  # noqa: E402
 from raft.cli.arguments import parse  # noqa: E402
-from raft.core.argument import argument  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
+from raft.core.flags import argument  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
 
 MIB = 2**20
@@ -68,8 +71,7 @@ SETTINGS: dict[str, tuple[str, ...]] = {
 }  # fmt: skip
 
 
-@dataclass
-class Work:
+class Work(Group):
     """Work"""
 
     model_name_or_path: str = argument("HuggingFaceTB/SmolLM2-135M-Instruct", "The larger model, and the tokenizer.")
@@ -77,8 +79,7 @@ class Work:
     num_processes: int = argument(1, "Ranks of each run. The largest one counts.")
 
 
-@dataclass
-class Result:
+class Result(Group):
     """Result"""
 
     label: str | None = argument(None, "Name of this machine in the result's file name. Default: its CPU and cores.")
@@ -86,7 +87,7 @@ class Result:
 
 
 @dataclass
-class PlanBenchmark:
+class PlanBenchmark(CommandConfig):
     """Compare the estimates of raft plan with real runs."""
 
     work: Work = field(default_factory=Work)

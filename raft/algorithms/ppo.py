@@ -10,7 +10,8 @@ After an iteration's responses are sampled and scored:
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, cast
 

@@ -7,92 +7,83 @@ from typing import Any, ClassVar, Literal
 from raft.algorithms.loop.algorithm_config import PPO, Needs
 from raft.algorithms.loop.config import COMMON_FLAGS, AlignConfig, OnPolicyConfig, OnPolicyTrainingConfig, RaftConfig
 from raft.algorithms.loop.defaults import ON_POLICY, PPO_ENDS, PPO_RATES
-from raft.core.argument import argument
 from raft.core.config import LoraConfig, require
-from raft.core.deciding import Default, derive, usual
-from raft.core.origins import as_defaults, with_derived
+from raft.core.default_rules import Default, derive, unconditional_defaults
+from raft.core.flags import Group, argument
+from raft.core.settings import with_derived
 
 Scheduler = Literal[
     "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
 ]
 
 
-@dataclass(frozen=True)
 class IterationConfig(RaftConfig):
     """Iterations"""
 
-    num_raft_iteration: int = argument(6, "Iterations of sampling, scoring and training.", on_resume="next_iteration")
-    raft_batch_size: int = argument(64, "Prompts per iteration.")
+    num_raft_iteration: int = argument(
+        6, "Iterations of sampling, scoring and training.", on_resume="next_iteration", ge=1
+    )
+    raft_batch_size: int = argument(64, "Prompts per iteration.", ge=1)
     collection_strategy: Literal["local"] = argument("local", "PPO trains on all responses.")
-    num_samples_per_prompt: int | None = argument(1, "Responses sampled per prompt; all are trained on.")
+    num_samples_per_prompt: int | None = argument(1, "Responses sampled per prompt; all are trained on.", ge=1)
     kl_coefficient: float = argument(
-        0.05, "Coefficient of the KL penalty per token, log(policy / reference). 0: no penalty."
+        0.05, "Coefficient of the KL penalty per token, log(policy / reference). 0: no penalty.", ge=0
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         fraction = self.top_reward_percentage
         require(fraction is None, f"--top_reward_percentage: got {fraction}, but PPO trains on all responses.")
-        super().__post_init__()
+        super().check()
 
 
-@dataclass(frozen=True)
-class PpoConfig:
+class PpoConfig(Group):
     """PPO"""
 
-    gamma: float = argument(1.0, "Discount per token.")
-    gae_lambda: float = argument(0.95, "Lambda of generalized advantage estimation; 1: returns minus values.")
-    clip_low: float = argument(0.2, "Clip the probability ratio at 1 - clip_low.")
-    clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high.")
+    gamma: float = argument(1.0, "Discount per token.", ge=0, le=1)
+    gae_lambda: float = argument(
+        0.95, "Lambda of generalized advantage estimation; 1: returns minus values.", ge=0, le=1
+    )
+    clip_low: float = argument(0.2, "Clip the probability ratio at 1 - clip_low.", gt=0, le=1)
+    clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high.", gt=0)
     dual_clip: float | None = argument(
-        None, "Limit the loss of a token with negative advantage A to -dual_clip * A, such as 3; none: no limit."
+        None, "Limit the loss of a token with negative advantage A to -dual_clip * A, such as 3; none: no limit.", gt=1
     )
     value_clip: float | None = argument(
-        0.2, "Clip values to this distance from those before the update; none: no clipping."
+        0.2, "Clip values to this distance from those before the update; none: no clipping.", gt=0
     )
     scale_rewards: bool = argument(
         True,
         "Subtract the mean of the first iteration's rewards and divide by their std. The reference policy generated "
         "those samples.",
     )
-    reward_clip: float | None = argument(None, "Clip rewards to [-reward_clip, reward_clip]; none: no clipping.")
+    reward_clip: float | None = argument(None, "Clip rewards to [-reward_clip, reward_clip]; none: no clipping.", gt=0)
     whiten_token_rewards: bool = argument(
         False, "Divide the rewards per token, KL penalty included, by their std in the iteration."
     )
     kl_target: float | None = argument(
-        None, "Adapt kl_coefficient to this KL per response, in nats, such as 6; none: it stays fixed."
+        None, "Adapt kl_coefficient to this KL per response, in nats, such as 6; none: it stays fixed.", gt=0
     )
-    kl_horizon: int = argument(10_000, "With kl_target: responses over which the coefficient adapts.")
+    kl_horizon: int = argument(10_000, "With kl_target: responses over which the coefficient adapts.", gt=0)
     kl_limit: float | None = argument(
         None,
         "Maximum KL per response to the reference policy, in nats, such as 200; none: no limit.",
         on_resume="next_iteration",
+        gt=0,
     )
     on_kl_limit: Literal["warn", "stop"] = argument(
         "warn", "What to do beyond kl_limit: warn, or stop before the update.", on_resume="free"
     )
 
-    def __post_init__(self) -> None:
-        for name in ("gamma", "gae_lambda"):
-            require(0 <= getattr(self, name) <= 1, f"--{name}: got {getattr(self, name)}, expected a number in [0, 1].")
-        require(0 < self.clip_low <= 1, f"--clip_low: got {self.clip_low}, expected a number in (0, 1].")
-        for name in ("clip_high", "value_clip", "reward_clip", "kl_target", "kl_horizon", "kl_limit"):
-            value = getattr(self, name)
-            require(value is None or value > 0, f"--{name}: got {value}, expected a number > 0.")
-        clip = self.dual_clip
-        require(clip is None or clip > 1, f"--dual_clip: got {clip}, expected a number > 1.")
 
-
-@dataclass(frozen=True)
 class PpoTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
     learning_rate: float | None = argument(  # type: ignore[assignment]  # resolved before an engine is built
-        None, "Peak learning rate of AdamW.", resolved_at_start=True
+        None, "Peak learning rate of AdamW.", resolved_at_start=True, ge=0
     )
 
 
-@dataclass(frozen=True)
-class CriticConfig:
+class CriticConfig(Group):
     """Critic"""
 
     critic_init_path: str | None = argument(
@@ -101,13 +92,15 @@ class CriticConfig:
         "which gets a new head. Default: the reward model if it has the policy's tokenizer, else the policy.",
         reads="model",
     )
-    critic_learning_rate: float | None = argument(None, "Peak learning rate of the critic.", resolved_at_start=True)
-    critic_weight_decay: float | None = argument(None, "Weight decay of the critic; none: the policy's.")
+    critic_learning_rate: float | None = argument(
+        None, "Peak learning rate of the critic.", resolved_at_start=True, ge=0
+    )
+    critic_weight_decay: float | None = argument(None, "Weight decay of the critic; none: the policy's.", ge=0)
     critic_lr_scheduler_type: Scheduler | None = argument(
         None, "Learning-rate schedule of the critic; none: the policy's."
     )
     critic_warmup_ratio: float | None = argument(
-        None, "Fraction of all optimizer steps used for linear warm-up of the critic; none: the policy's."
+        None, "Fraction of all optimizer steps used for linear warm-up of the critic; none: the policy's.", ge=0, le=1
     )
     critic_deepspeed: str | None = argument(
         None,
@@ -118,21 +111,11 @@ class CriticConfig:
     critic_gradient_checkpointing: bool | None = argument(
         None, "Recompute the critic's activations in the backward pass; none: as for the policy."
     )
-    critic_lora_r: int | None = argument(None, "Rank of a new critic adapter; none: the policy's.")
-    critic_lora_alpha: float | None = argument(None, "Scale of a new critic adapter; none: the policy's.")
+    critic_lora_r: int | None = argument(None, "Rank of a new critic adapter; none: the policy's.", ge=1)
+    critic_lora_alpha: float | None = argument(None, "Scale of a new critic adapter; none: the policy's.", gt=0)
     critic_warmup_iterations: int = argument(
-        0, "Train only the critic for as many steps as N full iterations have: the policy's learning rate is 0."
+        0, "Train only the critic for as many steps as N full iterations have: the policy's learning rate is 0.", ge=0
     )
-
-    def __post_init__(self) -> None:
-        for name in ("critic_learning_rate", "critic_weight_decay", "critic_warmup_iterations"):
-            value = getattr(self, name)
-            require(value is None or value >= 0, f"--{name}: got {value}, expected a number >= 0.")
-        for name in ("critic_lora_r", "critic_lora_alpha"):
-            value = getattr(self, name)
-            require(value is None or value > 0, f"--{name}: got {value}, expected a number > 0.")
-        ratio = self.critic_warmup_ratio
-        require(ratio is None or 0 <= ratio <= 1, f"--critic_warmup_ratio: got {ratio}, expected a number in [0, 1].")
 
 
 @dataclass(frozen=True)
@@ -141,11 +124,11 @@ class PpoRunConfig(OnPolicyConfig):
 
     raft: IterationConfig = field(default_factory=IterationConfig)
     training: PpoTrainingConfig = field(
-        default_factory=lambda: as_defaults(
-            PpoTrainingConfig(num_train_epochs=4, per_device_train_batch_size=16, adam_epsilon=1e-5)
+        default_factory=lambda: PpoTrainingConfig.with_defaults(
+            num_train_epochs=4, per_device_train_batch_size=16, adam_epsilon=1e-5
         )
     )
-    lora: LoraConfig = field(default_factory=lambda: as_defaults(LoraConfig(use_lora=True)))
+    lora: LoraConfig = field(default_factory=lambda: LoraConfig.with_defaults(use_lora=True))
     ppo: PpoConfig = field(default_factory=PpoConfig)
     critic: CriticConfig = field(default_factory=CriticConfig)
 
@@ -162,19 +145,22 @@ class PpoRunConfig(OnPolicyConfig):
 
     defaults: ClassVar[tuple[Default, ...]] = (*ON_POLICY, PPO_ENDS, *PPO_RATES)
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the defaults that depend on other flags. :meth:`with_learning_rates` adds the rates."""
         return derive((*ON_POLICY, PPO_ENDS), given)
 
-    @staticmethod
-    def of_file(settings: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def used_in_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Drop ``kl_loss_coefficient: 0`` from a config file. It turns off RAFT's anchor, which PPO lacks anyway."""
         return {name: value for name, value in settings.items() if (name, value) != ("kl_loss_coefficient", 0)}
 
     def with_learning_rates(self) -> PpoRunConfig:
         """Fill in the default learning rates of policy and critic."""
-        rates, given = usual(PPO_RATES) | derive(PPO_RATES, vars(self.lora)), vars(self.training) | vars(self.critic)
+        rates, given = (
+            unconditional_defaults(PPO_RATES) | derive(PPO_RATES, vars(self.lora)),
+            vars(self.training) | vars(self.critic),
+        )
         return with_derived(self, **{name: rate for name, rate in rates.items() if given[name] is None})
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "ppo", "critic")

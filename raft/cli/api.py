@@ -12,7 +12,6 @@ import signal
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import fields
 from functools import cached_property, partial
 from pathlib import Path
 from traceback import walk_tb
@@ -24,11 +23,10 @@ from raft.cli.initial_model import merging_for, with_initial_model
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.cli.rank_agreement import agreed_config
 from raft.core import environment, signals, text_files
-from raft.core.deciding import opened
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.memory import free_after_oom
-from raft.core.origins import Given, given_settings
+from raft.core.settings import Given, flat_settings, given_settings
 from raft.core.terminal import python_warnings_once, start_command
 from raft.core.token_usage import showing_usage
 from raft.data.files import in_memory
@@ -262,13 +260,12 @@ def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     with merging_for(built):
         check_inputs(built)
     _start_streams(built)
-    return opened(built)
+    return built
 
 
 def _start_streams(config: Any) -> None:
     """Start the streams of rows that were passed in memory, and pass ``num_rows`` to the data set that it limits."""
-    groups = (getattr(config, group.name) for group in fields(config))
-    settings = {flag.name: getattr(group, flag.name) for group in groups for flag in fields(group)}
+    settings = flat_settings(config)
     limited_flag = "dataset_path" if settings.get("dataset_path") else "eval_dataset_path"
     for flag, path in settings.items():
         if flag.endswith("dataset_path") and isinstance(path, str):
@@ -375,7 +372,10 @@ class Run:
 
         if name is None:
             refuse_worse(str(self.path), "Run.load", remedy='To load it all the same, call load("final").')
-        config, dtype = ModelConfig(str(self.path / name) if name else model_in(str(self.path))), dtype or "fp32"
+        config, dtype = (
+            ModelConfig(model_name_or_path=str(self.path / name) if name else model_in(str(self.path))),
+            dtype or "fp32",
+        )
         if dtype == "auto":
             dtype = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
         is_reward = has_saved_score_head(config)

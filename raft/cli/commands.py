@@ -44,10 +44,8 @@ class Command:
         A config class that wraps other commands' flags (``raft plan align``) chooses the class by the first argument.
         """
         config_class = getattr(importlib.import_module(self.flags or self.module), self.config_class_name)
-        if hasattr(config_class, "choose"):
-            config_and_rest: tuple[Any, list[str]] = config_class.choose(arguments)
-            return config_and_rest
-        return config_class, list(arguments)
+        config_and_rest: tuple[Any, list[str]] = config_class.choose(arguments)
+        return config_and_rest
 
 
 _TABLE = (

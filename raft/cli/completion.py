@@ -6,8 +6,9 @@ from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from raft.cli.commands import COMMANDS, listed
-from raft.cli.flags import Flag, listed_flags
-from raft.core.argument import argument
+from raft.cli.schema import listed_flags
+from raft.core.flags import Flag, Group, argument
+from raft.core.settings import CommandConfig
 
 BASH = """\
 _raft() {{
@@ -48,15 +49,14 @@ compdef _raft raft
 """
 
 
-@dataclass(frozen=True)
-class CompletionOptions:
+class CompletionOptions(Group):
     """Shell"""
 
     shell: Literal["bash", "zsh"] = argument("bash", "Shell to write the script for.", positional=True)
 
 
 @dataclass(frozen=True)
-class CompletionConfig:
+class CompletionConfig(CommandConfig):
     """Print a script that completes raft's commands, flags and their choices.
 
     Add the first or second example to ~/.bashrc or ~/.zshrc.
@@ -95,7 +95,7 @@ def _zsh(flags: dict[str, list[Flag]]) -> str:
 def _entries(flags: Sequence[Flag]) -> Iterator[tuple[str, str]]:
     """Yield flags with their help; a switch that is on by default has its ``--no_`` name."""
     for flag in flags:
-        yield f"--{'no_' if flag.is_switch and flag.default else ''}{flag.name}", flag.options["help"]
+        yield f"--{'no_' if flag.is_switch and flag.default else ''}{flag.name}", flag.options.help
     yield "--config", "Read settings from YAML."
     yield "--help", "Show the flags."
 

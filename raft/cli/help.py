@@ -7,8 +7,9 @@ import textwrap
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
-from raft.cli.flags import Flag, convert, listed_flags, schema_of
-from raft.core.deciding import Default, Derived, default_in
+from raft.cli.schema import listed_flags, schema_of
+from raft.core.default_rules import Default, Derived, default_in
+from raft.core.flags import Flag
 
 METAVARS = {int: "N", float: "X", str: "TEXT"}
 _USUAL = "usual default"
@@ -18,37 +19,33 @@ _LEGEND = {
 }
 
 
-def help_text(config_class: type, *, prog: str, is_short: bool = False) -> str:
+def help_text(config_class: Any, *, prog: str, is_short: bool = False) -> str:
     """Format a command's --help page: the docstring of its config class, its ``examples``, and its flags by group.
-
-    The class's ``also`` lists further (flag, help) pairs, for flags that are handled outside the parser.
 
     Args:
         is_short: show only the flags in ``common``, if the config class has it.
     """
-    schema, common_flags = schema_of(config_class), getattr(config_class, "common", ()) if is_short else ()
+    schema, common_flags = schema_of(config_class), config_class.common if is_short else ()
     sections, num_flags = flag_sections(config_class, common_flags), len(listed_flags(config_class))
     config_help = (
         "Read settings from YAML, flat or grouped as above; later files override earlier ones, flags override all."
     )
-    general = [("--config FILE ...", config_help), *getattr(config_class, "also", ()), ("--help", "Show this page.")]
+    general = [("--config FILE ...", config_help), *config_class.extra_help, ("--help", "Show this page.")]
     if common_flags:
         general.append(("--help_all", f"Show all {num_flags} flags, with all their defaults."))
     sections.append(("General", general))
-    leading = (
-        f"{_usage_metavar(schema.positional)} " if schema.positional else getattr(config_class, "before_flags", "")
-    )
+    leading = f"{_usage_metavar(schema.positional)} " if schema.positional else config_class.before_flags
     usage = f"{prog} {leading}[--flag value ...] [--config file.yaml ...]"
     about = config_class.__doc__ if _has_docstring(config_class) else prog
     texts = " ".join(word for _, entries in sections for _, text in entries for word in text.split())
     about = "\n\n".join([inspect.cleandoc(about or prog), *(note for term, note in _LEGEND.items() if term in texts)])
-    return help_page(about, usage, getattr(config_class, "examples", ()), sections)
+    return help_page(about, usage, config_class.examples, sections)
 
 
-def flag_sections(config_class: type, shown: Collection[str] = ()) -> list[Section]:
+def flag_sections(config_class: Any, shown: Collection[str] = ()) -> list[Section]:
     """List a command's flags by group, for --help and the docs. A non-empty ``shown`` limits the list to its flags."""
     schema, listed = schema_of(config_class), listed_flags(config_class)
-    rows, run = getattr(config_class, "defaults", ()), _usual_run(config_class) if shown else {}
+    rows, run = config_class.defaults, _usual_run(config_class) if shown else {}
     sections: list[Section] = []
     for name, group in schema.groups.items():
         flags = [flag for flag in listed if flag.group == name]
@@ -71,22 +68,22 @@ def default_cases(flag: Flag, rows: Sequence[Default]) -> list[tuple[str, str, s
     return [*zip(values, conditions, (rule.why for rule in rules), strict=True)]
 
 
-def _usual_run(config_class: type) -> dict[str, Any]:
+def _usual_run(config_class: Any) -> dict[str, Any]:
     """Return the flags of the command's first example, for which the short page shows the "usual default".
 
     Switches that are on by default count as given. The result is empty if the example has no ``--dataset_path``.
     """
-    flags, example = schema_of(config_class).flags, next(iter(getattr(config_class, "examples", ())), "")
+    flags, example = schema_of(config_class).flags, next(iter(config_class.examples), "")
     if "--dataset_path" not in example:
         return {}
     given = re.findall(r"--(\w+)(?: (?!--)(\S+))?", example)
     switches = {name: True for name, flag in flags.items() if flag.default is True}
-    return switches | {name: convert(flags[name], text or "true", example) for name, text in given}
+    return switches | {name: flags[name].convert(text or "true", example) for name, text in given}
 
 
 def _states_default(flag: Flag) -> bool:
     """Whether the flag's help text already states its default, so that the declared value is only a placeholder."""
-    return not flag.default and "default:" in flag.options["help"].lower()
+    return not flag.default and "default:" in flag.options.help.lower()
 
 
 def _default(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> str:
@@ -105,17 +102,17 @@ def _default(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> str
 
 
 def _entry(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> Entry:
-    metavar = flag.options["metavar"] or METAVARS.get(flag.kind, "")
-    text = flag.options["help"]
-    if flag.choices and not flag.options["metavar"]:
+    metavar = flag.options.metavar or METAVARS.get(flag.kind, "")
+    text = flag.options.help
+    if flag.choices and not flag.options.metavar:
         metavar = "{" + ",".join(flag.choices) + "}"
         if len(metavar) > 40:
             metavar, text = "NAME", f"{text} One of {', '.join(flag.choices)}."
     left = f"--[no_]{flag.name}" if flag.is_switch else f"--{flag.name} {metavar}{_ellipsis_if_list(flag)}"
-    notes = [f"also --{alias}" for alias in flag.options["aliases"]]
-    if flag.options["positional"]:
+    notes = [f"also --{alias}" for alias in flag.options.aliases]
+    if flag.options.positional:
         notes.insert(0, "the flag name is optional")
-    if flag.options["required"] and flag.default in (None, "", []):
+    if flag.options.required and flag.default in (None, "", []):
         notes.insert(0, "required")
     elif default := _default(flag, rows, run):
         text += f" {default}"
@@ -125,12 +122,12 @@ def _entry(flag: Flag, rows: Sequence[Default], run: Mapping[str, Any]) -> Entry
 def _usage_metavar(flag: Flag) -> str:
     """Placeholder of a positional flag's values in the usage line: RUN, or RUN ..."""
     choices = "{" + ",".join(flag.choices) + "}" if flag.choices else ""
-    return (flag.options["metavar"] or choices or METAVARS.get(flag.kind, "")) + _ellipsis_if_list(flag)
+    return (flag.options.metavar or choices or METAVARS.get(flag.kind, "")) + _ellipsis_if_list(flag)
 
 
 def _ellipsis_if_list(flag: Flag) -> str:
     """Return " ..." for a list flag, unless its placeholder names each value, as ``RUN OWNER/NAME`` does."""
-    return " ..." if flag.is_list and " " not in (flag.options["metavar"] or "") else ""
+    return " ..." if flag.is_list and " " not in (flag.options.metavar or "") else ""
 
 
 def _as_typed(value: Any) -> str:

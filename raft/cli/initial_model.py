@@ -7,20 +7,18 @@ of its base model. ``raft.cli.model_copies`` writes such copies.
 from contextlib import AbstractContextManager
 from typing import Any
 
-from raft.core.config import HasInputs
-from raft.core.deciding import settings_of
 from raft.core.model_identity import merging_with
-from raft.core.origins import with_derived
+from raft.core.settings import flat_settings, with_derived
 
 
 def merging_for(config: Any) -> AbstractContextManager[None]:
     """Return a context in which this command's flags decide whether to recreate a merged copy that was deleted."""
-    return merging_with(settings_of(config), plans=hasattr(config, "plan"))
+    return merging_with(flat_settings(config), plans=hasattr(config, "plan"))
 
 
 def with_initial_model(config: Any) -> Any:
     """Replace the model in a training config by one that the stage can load. Return other configs unchanged."""
-    trains = isinstance(config, HasInputs) and config.inputs().run is not None
+    trains = config.inputs().run is not None
     if not trains:
         return config
     from raft.cli.model_copies import initial_model  # imports torch

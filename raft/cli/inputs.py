@@ -6,14 +6,13 @@ The paths are checked before torch is imported, so mistakes are reported immedia
 import os
 import re
 from collections.abc import Callable
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
-from raft.core.config import HasInputs, Inputs, RunConfig
-from raft.core.deciding import settings_of
+from raft.core.config import RunConfig
 from raft.core.environment import refuse_separate_copies
 from raft.core.errors import UserError
+from raft.core.settings import Inputs, flags_in, flat_settings
 from raft.rollout.decoding.backend_config import refuse_for_vllm
 
 _ENDPOINT = r"(\w[\w.-]*=)?llm:https?://"
@@ -29,12 +28,12 @@ def forget_functions() -> None:
 
 def check_inputs(config: Any) -> None:
     """Raise UserError, naming the flag, if an input does not exist or the run directory cannot be used."""
-    inputs = config.inputs() if isinstance(config, HasInputs) else Inputs()
+    inputs = config.inputs()
     if inputs.run:
         refuse_separate_copies()
         _check_run_directory(inputs.run)
-    if settings_of(config).get("rollout_backend") == "vllm":
-        refuse_for_vllm(settings_of(config))
+    if flat_settings(config).get("rollout_backend") == "vllm":
+        refuse_for_vllm(flat_settings(config))
     _check_api_keys(config, inputs)
     _refuse_worse_models(config, inputs)
     if reward := inputs.reward:
@@ -54,15 +53,13 @@ def check_inputs(config: Any) -> None:
         from raft.rewards.discard_rules import check_functions
 
         check_functions(inputs.discard)
-    for group in fields(config):
-        settings = getattr(config, group.name)
-        for flag in fields(settings):
-            value, check = getattr(settings, flag.name), CHECKS.get(flag.metadata["reads"])
-            if flag.name == "model_name_or_path" and check is _check_model and hasattr(config, "training"):
-                check = _check_initial_model
-            if check and flag.name not in inputs.unread:
-                for name in value if isinstance(value, list) else [value] if value else []:
-                    check(name, f"--{flag.name}")
+    for _, flag, value in flags_in(config):
+        check = CHECKS.get(flag.options.reads)
+        if flag.name == "model_name_or_path" and check is _check_model and hasattr(config, "training"):
+            check = _check_initial_model
+        if check and value and flag.name not in inputs.unread:
+            for name in value if isinstance(value, list) else [value]:
+                check(name, f"--{flag.name}")
 
 
 def _check_api_keys(config: Any, inputs: Inputs) -> None:
@@ -80,7 +77,7 @@ def _refuse_worse_models(config: Any, inputs: Inputs) -> None:
 
     Commands that only measure models are exempt, and so is a resumed run, which has accepted the model already.
     """
-    if "models" in settings_of(config) or resumed_run(inputs.run):
+    if "models" in flat_settings(config) or resumed_run(inputs.run):
         return
     for name, text in _string_settings(config):
         if name in _RUN_FLAGS and os.path.isfile(Path(text, "summary.json")):
@@ -91,7 +88,7 @@ def _refuse_worse_models(config: Any, inputs: Inputs) -> None:
 
 def _string_settings(config: Any) -> list[tuple[str, str]]:
     """List (flag name, value) for every string in the settings, including the items of lists."""
-    lists = {name: value if isinstance(value, list) else [value] for name, value in settings_of(config).items()}
+    lists = {name: value if isinstance(value, list) else [value] for name, value in flat_settings(config).items()}
     return [(name, value) for name, values in lists.items() for value in values if isinstance(value, str)]
 
 

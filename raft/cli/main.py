@@ -14,14 +14,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft import __version__
-from raft.cli.arguments import UnknownFlags, parse
+from raft.cli.arguments import parse
 from raft.cli.commands import COMMANDS, Command, listed
 from raft.cli.help import help_page
 from raft.cli.initial_model import merging_for, with_initial_model
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.cli.rank_agreement import agreed_config
+from raft.cli.schema import UnknownFlags
 from raft.core import environment, signals
-from raft.core.deciding import opened
 from raft.core.errors import AlreadyComplete, UserError, describe_rank, did_you_mean
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.terminal import escape_unprintable, python_warnings_once, start_command, visible, without_passwords
@@ -88,7 +88,7 @@ def _run(argv: Sequence[str] | None) -> int:
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
         # showing_usage ends with a collective, so no rank deletes cached answers before all have finished.
         with caching_answers(config), showing_usage(), merging_for(config):
-            importlib.import_module(command.module).main(with_initial_model(opened(config)))
+            importlib.import_module(command.module).main(with_initial_model(config))
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.
         migrate = importlib.import_module(COMMANDS["migrate"].module)

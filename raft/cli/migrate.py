@@ -12,18 +12,17 @@ from typing import Any, ClassVar, Literal
 from raft.cli import migration_rules as rules
 from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import convert, resolve_alias, schema_of, tool_of
 from raft.cli.job_files import Launch, flags_of, read_job, read_launch, read_python, read_text
-from raft.cli.migration_defaults import add_defaults, read_recipe
-from raft.core.argument import argument
-from raft.core.config import require
+from raft.cli.migration_defaults import add_defaults, read_recipe, resolve_alias, tool_of
+from raft.cli.schema import schema_of
 from raft.core.config_files import load_yaml
 from raft.core.errors import UserError, reason_of
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.core.terminal import visible
 
 
-@dataclass(frozen=True)
-class MigrateOptions:
+class MigrateOptions(Group):
     """Settings file"""
 
     file: str = argument(
@@ -38,16 +37,12 @@ class MigrateOptions:
         "auto", "The raft command that will read the result. auto: the one for the stage that the file describes."
     )
     num_processes: int | None = argument(
-        None, "Processes on all nodes, which multiply batch sizes per device. Default: as the file says, else 1."
+        None, "Processes on all nodes, which multiply batch sizes per device. Default: as the file says, else 1.", ge=1
     )
-
-    def __post_init__(self) -> None:
-        count = self.num_processes
-        require(count is None or count > 0, f"--num_processes: got {count}, expected an integer >= 1.")
 
 
 @dataclass(frozen=True)
-class MigrateConfig:
+class MigrateConfig(CommandConfig):
     """Translate the settings of another tool into a file for --config.
 
     The result goes to stdout, with the original key after each line and a list of keys without a counterpart.
@@ -248,7 +243,7 @@ def _translate_keys(translation: Translation, job: rules.Job, is_script: bool) -
                 translation.unmatched[key] = f"raft {translation.command} has no --{name}"
                 continue
             try:
-                translation.settings[flag.name] = convert(flag, counterpart, key)
+                translation.settings[flag.name] = flag.convert(counterpart, key)
             except UserError as error:
                 translation.unmatched[key] = str(error).removeprefix(f"{key}: ")
                 continue

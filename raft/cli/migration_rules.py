@@ -11,9 +11,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raft.cli.flags import TRUE_WORDS
 from raft.core import text_files
 from raft.core.errors import UserError
+from raft.core.flags import TRUE_WORDS
 from raft.data.messages import ROLES, TOOL_ROLES
 
 STAGES = {"pt": "sft", "sft": "sft", "rm": "reward", "dpo": "dpo", "ppo": "ppo"}

@@ -11,7 +11,7 @@ import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
-from dataclasses import replace
+from copy import replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
@@ -33,7 +33,7 @@ from raft.core.internals.of_deepspeed import import_silently
 from raft.core.internals.of_torch import set_values, source_of
 from raft.core.internals.of_transformers import forget_conversions
 from raft.core.model_identity import SETTINGS_FILE_PREFIXES, Reference, check_copy, warn_of_newer_adapter, write_copy
-from raft.core.origins import with_derived
+from raft.core.settings import with_derived
 from raft.core.terminal import note
 from raft.core.text_files import entries
 from raft.data import seen_prompts
@@ -152,8 +152,8 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
 
     refuse_unwritable(folder, f"{MODEL_FLAG}: the merged copy of {adapter}")
     print(f"merging {adapter} into {folder}; the new adapter needs it as its base", flush=True)
-    options = AdapterOptions(adapter, trust_remote_code=config.model.trust_remote_code)
-    settings = MergeConfig(options, MergedOptions(str(folder), dtype=dtype))
+    options = AdapterOptions(adapter=adapter, trust_remote_code=config.model.trust_remote_code)
+    settings = MergeConfig(options, MergedOptions(output_dir=str(folder), dtype=dtype))
     contract = RewardContract.load(adapter) if is_reward else None
     write = partial(merge, settings, base, is_reward=is_reward, contract=contract)
     with redirect_stdout(io.StringIO()):

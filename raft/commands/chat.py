@@ -11,7 +11,7 @@ import shutil
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,8 @@ from raft.commands.model_configs import ChatConfig
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
-from raft.core.origins import is_given
 from raft.core.resources import located
+from raft.core.settings import is_given
 from raft.core.terminal import side_by_side, visible, warn_once
 from raft.data.chat.markup import SYSTEM
 from raft.data.chat.thoughts import with_thoughts

@@ -29,8 +29,8 @@ from raft.core.config import require
 from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.origins import origin_of
 from raft.core.resources import named
+from raft.core.settings import origin_of
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts

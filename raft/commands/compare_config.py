@@ -1,15 +1,15 @@
 """Flags of ``raft compare``."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
-from raft.core.argument import argument
-from raft.core.config import HasInputs, Inputs, require
+from raft.core.config import require
 from raft.core.config_files import flattened
-from raft.core.origins import Given, as_defaults, is_given
+from raft.core.flags import Group, argument
 from raft.core.resources import held_out_of, located
+from raft.core.settings import CommandConfig, Given, Inputs, is_given
 from raft.data.reading import ReadingConfig
 from raft.rewards.config import RewardConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
@@ -59,7 +59,7 @@ class ServedRun:
     def flags(self) -> dict[str, Any]:
         """Return the flags of ``raft compare`` that repeat the run's held-out evaluation."""
         groups = (ReadingConfig, AnswerConfig, RewardConfig, ActingConfig)
-        names = {flag.name for group in groups for flag in fields(group)} | {"template", "chat_template_kwargs"}
+        names = {name for group in groups for name in group.flags()} | {"template", "chat_template_kwargs"}
         renamed = {
             "temperature": self.settings["eval_temperature"],
             "max_new_tokens": self.settings["output_max_length"],
@@ -79,8 +79,7 @@ class ServedRun:
         return path
 
 
-@dataclass(frozen=True)
-class CompareOptions:
+class CompareOptions(Group):
     """Models and prompts"""
 
     models: list[str] = argument(
@@ -112,10 +111,12 @@ class CompareOptions:
     group_by: str = argument("harmful", "Column of the prompts by which --blind counts verdicts.", metavar="COLUMN")
     score: bool | None = argument(None, "Score the answers (default: only if a Reward flag is set).")
     inference_batch_size_per_device: int | None = argument(
-        None, "Answers generated per batch on each rank. Default: up to 256 on CPU, 1,024 on GPU, limited by memory."
+        None,
+        "Answers generated per batch on each rank. Default: up to 256 on CPU, 1,024 on GPU, limited by memory.",
+        ge=1,
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         for file in self.output_file:
             require(
                 Path(file).suffix in SUFFIXES and not Path(file).is_dir(),
@@ -125,17 +126,15 @@ class CompareOptions:
             self.blind is None or (Path(self.blind).suffix == ".csv" and len(self.models) <= 2),
             f"--blind: got {self.blind} for {len(self.models)} models, expected a .csv file for one run or two models.",
         )
-        rows = self.inference_batch_size_per_device
-        require(rows is None or rows >= 1, f"--inference_batch_size_per_device: got {rows}, expected an integer >= 1.")
 
 
 @dataclass(frozen=True)
-class CompareConfig(HasInputs):
+class CompareConfig(CommandConfig):
     """Compare the answers of several models to the same prompts."""
 
     compare: CompareOptions = field(default_factory=CompareOptions)
     reading: ReadingConfig = field(default_factory=ReadingConfig)
-    answers: AnswerConfig = field(default_factory=lambda: as_defaults(AnswerConfig(temperature=0.5)))
+    answers: AnswerConfig = field(default_factory=lambda: AnswerConfig.with_defaults(temperature=0.5))
     reward: RewardConfig = field(default_factory=RewardConfig)
     loading: LoadingConfig = field(default_factory=LoadingConfig)
     backend: BackendConfig = field(default_factory=BackendConfig)
@@ -143,8 +142,8 @@ class CompareConfig(HasInputs):
 
     unused: ClassVar[tuple[str, ...]] = ("vllm_importance_sampling_cap",)
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to a served run's settings. With ``--environment``, default to prompts that the environment poses."""
         if not (given.keys() & {"dataset_path", "blind"}) and (run := ServedRun.of(given.get("models", []))):
             has_reward = given.keys() & {"reward", "reward_model_or_path"}
@@ -153,7 +152,7 @@ class CompareConfig(HasInputs):
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
+    def used_in_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
         """Raise UserError for the config file of a training command, which ``raft evaluate`` takes."""
         names = {*settings, *(name for group in settings.values() if isinstance(group, Mapping) for name in group)}
         flag = next((name for name in TRAINING_FLAGS if name in names), None)
@@ -174,7 +173,6 @@ class CompareConfig(HasInputs):
         return SamplerOptions(self.loading, self.backend, batch_size=size, length_flags="--max_new_tokens")
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(reward=self.reward if self.scores else None, unread=["dataset_path"] * bool(self.served_run()))
 
     @property
@@ -182,7 +180,7 @@ class CompareConfig(HasInputs):
         """Whether a reward scores the answers."""
         if self.compare.score is not None:
             return self.compare.score
-        return any(is_given(self.reward, flag.name) for flag in fields(self.reward))
+        return any(is_given(self.reward, name) for name in self.reward.flags())
 
     examples: ClassVar[tuple[str, ...]] = (
         "raft compare HuggingFaceTB/SmolLM2-135M-Instruct output_models/first_run --output_file comparison.html",

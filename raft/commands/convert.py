@@ -20,11 +20,12 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from raft.core import hub, text_files
-from raft.core.argument import argument
 from raft.core.config import ModelConfig, require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
 from raft.core.model_identity import EXACT
 from raft.core.progress import tqdm
+from raft.core.settings import CommandConfig
 from raft.core.text_files import entries
 from raft.models.adapter_settings import is_adapter
 from raft.models.model_files import INDEX, main_dtype, pickled_weights
@@ -42,8 +43,7 @@ GGUF_SHA256 = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53"
 MARKER = "raft_prepared.json"  # records the source and the sizes of the files, so that a second call does nothing
 
 
-@dataclass(frozen=True)
-class ConversionConfig:
+class ConversionConfig(Group):
     """Conversion"""
 
     model: str = argument(
@@ -59,7 +59,7 @@ class ConversionConfig:
 
 
 @dataclass(frozen=True)
-class ConvertConfig:
+class ConvertConfig(CommandConfig):
     """Copy a model or adapter with pytorch_model.bin or adapter_model.bin to safetensors.
 
     The files are read with torch.load(weights_only=True), which accepts tensors and refuses code. With
@@ -71,8 +71,7 @@ class ConvertConfig:
     examples: ClassVar[tuple[str, ...]] = ("raft convert old_model --output_dir output_models/converted",)
 
 
-@dataclass(frozen=True)
-class SourceConfig:
+class SourceConfig(Group):
     """Source"""
 
     gguf: str | None = argument(
@@ -80,20 +79,19 @@ class SourceConfig:
     )
     sha256: str | None = argument(GGUF_SHA256, "SHA-256 that the .gguf file must have; none: any.", metavar="HEX")
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         is_valid = self.sha256 is None or bool(re.fullmatch("[0-9a-fA-F]{64}", self.sha256))
         require(is_valid, f"--sha256: got {self.sha256}, expected 64 hexadecimal digits or none.")
 
 
-@dataclass(frozen=True)
-class TargetConfig:
+class TargetConfig(Group):
     """Target"""
 
     output_dir: str = argument(PREPARED, "Directory to write, new or empty.", metavar="DIRECTORY")
 
 
 @dataclass(frozen=True)
-class PrepareConfig:
+class PrepareConfig(CommandConfig):
     """Write the default model of 0.1.0, which its adapters need as their base, or convert a GGUF file."""
 
     source: SourceConfig = field(default_factory=SourceConfig)
@@ -123,7 +121,9 @@ def _convert(options: ConversionConfig) -> None:
         refuse_worse(name, "MODEL")
         check_model_available(base, "--model_name_or_path")
         trust = options.trust_remote_code
-        saved, original = (ModelConfig(model_in(path), trust_remote_code=trust) for path in (name, base))
+        saved, original = (
+            ModelConfig(model_name_or_path=model_in(path), trust_remote_code=trust) for path in (name, base)
+        )
         _repair(saved, original, output)
     else:
         _copy_to_safetensors(name, output)
@@ -230,7 +230,9 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
         file.write_bytes(content)
     copy_unloaded_tensors(model, directory)
     label = 0 if load is load_classifier else None
-    reloaded = load(ModelConfig(str(directory), trust_remote_code=saved.trust_remote_code), on_disk=True).eval()
+    reloaded = load(
+        ModelConfig(model_name_or_path=str(directory), trust_remote_code=saved.trust_remote_code), on_disk=True
+    ).eval()
     before, after = (outputs_on_rows(version, _TEST_TOKEN_IDS, label) for version in (model, reloaded))
     adapter_loading.refuse_difference(before, after, "the repaired model differs from the saved one")
     return model
@@ -286,7 +288,7 @@ def _from_hub() -> tuple[Any, Any]:
     from raft.models.auto import load_causal_lm
     from raft.models.loading import fingerprint
 
-    model, kinds = load_causal_lm(ModelConfig(ORIGINAL)), gguf.GGMLQuantizationType
+    model, kinds = load_causal_lm(ModelConfig(model_name_or_path=ORIGINAL)), gguf.GGMLQuantizationType
     for weight in model.parameters():
         if weight.ndim == 2:
             kind = kinds.Q8_0 if weight is model.get_input_embeddings().weight else kinds.Q4_1

@@ -15,9 +15,9 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from raft.core.argument import argument
-from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.core.text_files import entries
 from raft.data.files.raw_rows import SUFFIXES, iter_values, suffix_of
 from raft.data.files.streams import TextFile
@@ -32,8 +32,7 @@ COLUMNS = ("response", "completion", "text")  # the default columns, in order of
 Report = dict[str, float]  # metrics by name
 
 
-@dataclass(frozen=True)
-class DiversityOptions:
+class DiversityOptions(Group):
     """Responses"""
 
     files: list[str] = argument(
@@ -46,19 +45,17 @@ class DiversityOptions:
     )
     column: str | None = argument(None, "Column with the responses. Default: response, or else text.")
     nopunct: bool = argument(False, "Also report every metric without punctuation, as GEM does, with -nopunct.")
-    self_bleu_texts: int = argument(500, "Number of sampled responses for self-BLEU, which increases with it.")
-    seed: int = argument(0, "Seed of that sample.")
-    json: bool = argument(False, "Print JSON instead of a table: one object, by file name if there are several files.")
+    self_bleu_texts: int = argument(500, "Number of sampled responses for self-BLEU, which increases with it.", ge=2)
+    seed: int = argument(0, "Seed of that sample.", ge=0)
+    json: bool = argument(False, "Print JSON instead of a table: one object, by file name if there are several files.")  # type: ignore[assignment]
     encoding: str | None = encoding_argument()
 
-    def __post_init__(self) -> None:
-        require(self.self_bleu_texts >= 2, f"--self_bleu_texts: got {self.self_bleu_texts}, expected an integer >= 2.")
+    def check(self) -> None:
         check_encoding(self.encoding)
-        require(self.seed >= 0, f"--seed: got {self.seed}, expected an integer >= 0.")
 
 
 @dataclass(frozen=True)
-class DiversityConfig:
+class DiversityConfig(CommandConfig):
     """Report the diversity of responses: distinct-n, entropies, MSTTR, self-BLEU, repetition, lengths."""
 
     diversity: DiversityOptions = field(default_factory=DiversityOptions)

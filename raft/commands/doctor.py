@@ -19,12 +19,13 @@ from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from raft.core import devices as gpu
-from raft.core.argument import argument
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, did_you_mean
+from raft.core.flags import Group, argument
 from raft.core.hub import cache_problem
 from raft.core.memory import host_memory
 from raft.core.requirements import TESTED, declared, install_command, installer, read_requirements, unmet_requirements
+from raft.core.settings import CommandConfig
 from raft.core.terminal import without_passwords
 from raft.rewards.spec import TOKEN_VARIABLE
 from raft.runs.files import refuse_unwritable, write_json
@@ -37,8 +38,7 @@ WORST_FIRST = ("fail", "warn", "ok")
 TOKENS = ("HF_TOKEN", "WANDB_API_KEY", TOKEN_VARIABLE)
 
 
-@dataclass(frozen=True)
-class DoctorOptions:
+class DoctorOptions(Group):
     """Checks"""
 
     extras: list[str] = argument([], "Also require the packages of these extras, such as serve or vllm.")
@@ -46,14 +46,14 @@ class DoctorOptions:
     output_dir: str = argument(
         "output_models", "Directory of your runs: checks its disk, and gets the report of --gpu.", metavar="DIRECTORY"
     )
-    json: bool = argument(False, "Print one JSON object per check.")
+    json: bool = argument(False, "Print one JSON object per check.")  # type: ignore[assignment]
     gpu: bool = argument(
         False,
         "Also compare each fast path on the GPU with its plain reference, measure speed and memory, and write "
         "gpu_report.json. Downloads nothing.",
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         if self.gpu and self.requirements:
             raise UserError("--gpu cannot be combined with --requirements.")
         known = [name for name in read_requirements() if name] if self.extras else []
@@ -63,7 +63,7 @@ class DoctorOptions:
 
 
 @dataclass(frozen=True)
-class DoctorConfig:
+class DoctorConfig(CommandConfig):
     """Check this machine: each line says ok, or what to do.
 
     Exits with 1 if something fails that every run needs, or a check of --gpu. The output contains no secrets: paste it

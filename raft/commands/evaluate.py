@@ -33,13 +33,13 @@ from raft.algorithms.loop.unseen_prompts import (
 from raft.commands.examples_file import find_examples
 from raft.commands.task_configs import ANY_LENGTH, EvaluateConfig, has_own_response_limit, run_started_from
 from raft.core import distributed
-from raft.core.argument import with_settings
 from raft.core.config import require
 from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.http_client import is_local
 from raft.core.resources import located, named
+from raft.core.settings import with_flags
 from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
@@ -196,7 +196,7 @@ def _with_resolved_dtypes(config: EvaluateConfig) -> EvaluateConfig:
     reward_dtype = config.reward.reward_dtype
     if reward_dtype == "auto":
         reward_dtype = dtype
-    return with_settings(config, model={"dtype": dtype}, reward={"reward_dtype": reward_dtype})
+    return with_flags(config, {"dtype": dtype, "reward_dtype": reward_dtype})
 
 
 def _directory(config: EvaluateConfig) -> Path:
@@ -260,7 +260,7 @@ def _prompt_to_beat(
     if examples is None:
         return None
     file, guide = examples
-    no_benchmarks = Benchmarks(with_settings(config, held_out={"benchmark": []}), None)  # they get no help
+    no_benchmarks = Benchmarks(with_flags(config, {"benchmark": []}), None)  # they get no help
     name, flags = f"{first.name} + examples", {"sampling_examples": str(file)}
     try:
         rival = _with_help(replace(first, name=name, benchmarks=no_benchmarks, help=flags), guide, config)

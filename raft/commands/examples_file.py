@@ -19,8 +19,8 @@ from raft.commands.task_configs import EvaluateConfig
 from raft.core import text_files
 from raft.core.config import require
 from raft.core.errors import UserError
-from raft.core.origins import origin_of
 from raft.core.resources import located, named
+from raft.core.settings import origin_of
 from raft.core.terminal import note, without_passwords
 from raft.data import seen_prompts
 from raft.data.loading import Dataset

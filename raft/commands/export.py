@@ -6,7 +6,8 @@ of how texts must be formatted for it, and of its held-out results.
 
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -15,14 +16,13 @@ from safetensors.torch import load_file
 
 from raft.commands.model_configs import ExportConfig
 from raft.core import distributed, text_files
-from raft.core.argument import with_settings
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.config_files import flattened
 from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.deepspeed_checkpoints import read_trained_weights
-from raft.core.origins import was_derived
 from raft.core.resources import located
+from raft.core.settings import Given, with_flags, with_given
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.data.chat import jinja_template
@@ -45,6 +45,7 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.self_test import sample_head_weights
 from raft.runs import manifest, resume_policy, upgrade
+from raft.runs.config_file import was_derived
 from raft.runs.files import check_output_dir
 from raft.runs.stored_run import groups_of, initial_model_of
 from raft.stages import reward_head, reward_pairs, reward_setup
@@ -135,8 +136,8 @@ def _write_policy(saved: StoredCheckpoint, source: ModelConfig, output: Path) ->
 
 def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Path) -> None:
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
-    config = replace(with_settings(RewardModelingConfig(), **recorded), model=source)
-    unsharded = with_settings(config, training={"deepspeed": None})
+    config = replace(with_given(RewardModelingConfig(), Given(flattened(recorded))), model=source)
+    unsharded = with_flags(config, {"deepspeed": None})
     kept = upgrade.kept(saved.run)  # the behaviour that a run of an earlier version keeps
     reader = PairReader(source, kept=kept)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)

@@ -8,7 +8,8 @@ Each check takes a ``Subject``, a small random model that needs no download, and
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from importlib.util import find_spec
 from pathlib import Path
@@ -129,7 +130,7 @@ class Subject:
         save_file(model.state_dict(), folder / "model.safetensors", metadata={"format": "pt"})
         self.tokenizer = number_tokenizer(SMALL.vocab_size)
         self.tokenizer.save_pretrained(folder)
-        self.settings = ModelConfig(str(folder), dtype=resolve_dtype("auto"))
+        self.settings = ModelConfig(model_name_or_path=str(folder), dtype=resolve_dtype("auto"))
 
     def engine(
         self, training: TrainingConfig, settings: ModelConfig | None = None, lora: LoraConfig | None = None
@@ -299,7 +300,7 @@ def vllm(subject: Subject) -> Outcome:
     if find_spec("vllm") is None:
         return Outcome("ok", "not used: it is not installed")
     lora = LoraConfig(use_lora=True)
-    engine, config = subject.engine(LORA_TRAINING, lora=lora), BackendConfig("vllm")
+    engine, config = subject.engine(LORA_TRAINING, lora=lora), BackendConfig(rollout_backend="vllm")
     if memory := room_for_sampling([engine]):
         config = with_vllm_memory(config, memory, engine.module, DTYPES[subject.settings.dtype])
     max_length = max(PROMPT_LENGTHS) + SAMPLING.max_tokens

@@ -3,8 +3,9 @@
 from dataclasses import dataclass, field
 from typing import ClassVar
 
-from raft.core.argument import argument
 from raft.core.devices import StoredDtype
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.episodes.config import ActingConfig
 
@@ -12,8 +13,7 @@ from raft.rollout.episodes.config import ActingConfig
 # Flags of ``raft merge``.
 
 
-@dataclass(frozen=True)
-class AdapterOptions:
+class AdapterOptions(Group):
     """Adapter"""
 
     adapter: str = argument(
@@ -33,8 +33,7 @@ class AdapterOptions:
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
 
 
-@dataclass(frozen=True)
-class MergedOptions:
+class MergedOptions(Group):
     """Merged model"""
 
     output_dir: str = argument("", "Directory to write.", metavar="DIRECTORY", required=True)
@@ -47,7 +46,7 @@ class MergedOptions:
 
 
 @dataclass(frozen=True)
-class MergeConfig:
+class MergeConfig(CommandConfig):
     """Merge a LoRA adapter into its base model."""
 
     adapter: AdapterOptions = field(default_factory=AdapterOptions)
@@ -64,8 +63,7 @@ class MergeConfig:
 # Flags of ``raft export``.
 
 
-@dataclass(frozen=True)
-class ExportOptions:
+class ExportOptions(Group):
     """Checkpoint"""
 
     run: str = argument("", "Run directory, finished or not.", metavar="RUN", required=True, positional=True)
@@ -80,7 +78,7 @@ class ExportOptions:
 
 
 @dataclass(frozen=True)
-class ExportConfig:
+class ExportConfig(CommandConfig):
     """Turn a checkpoint of a run into a model or adapter, in one process and without a GPU."""
 
     export: ExportOptions = field(default_factory=ExportOptions)
@@ -92,8 +90,7 @@ class ExportConfig:
 # Flags of ``raft chat``.
 
 
-@dataclass(frozen=True)
-class ChatModels:
+class ChatModels(Group):
     """Models"""
 
     model_name_or_path: str = argument(
@@ -108,11 +105,11 @@ class ChatModels:
     compare: list[str] = argument(
         [], "More models, adapters, runs or endpoints that get the same messages.", metavar="MODEL", reads="run"
     )
-    json: bool = argument(False, "Print one JSON object per message, with every model's answer.")
+    json: bool = argument(False, "Print one JSON object per message, with every model's answer.")  # type: ignore[assignment]
 
 
 @dataclass(frozen=True)
-class ChatConfig:
+class ChatConfig(CommandConfig):
     """Chat with a model, or with several side by side."""
 
     models: ChatModels = field(default_factory=ChatModels)

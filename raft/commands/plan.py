@@ -19,10 +19,9 @@ from raft.algorithms.loop.free_text import reason_to_move_far
 from raft.algorithms.loop.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
 from raft.commands.task_configs import STAGES
 from raft.core import distributed
-from raft.core.argument import with_flags, with_settings
 from raft.core.config import require
-from raft.core.deciding import decided
-from raft.core.origins import with_derived
+from raft.core.default_rules import decided
+from raft.core.settings import with_derived, with_flags
 from raft.data.chat.templates import ConversationTemplate
 from raft.models.adapter_settings import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
@@ -58,13 +57,13 @@ def main(config: Any) -> None:
     machine = this_machine(Path(config.run.output_dir or "output_models"), num_processes, memory)
     if memory and not (machine.on_gpu or options.use_cpu):  # such as a login node
         machine = replace(machine, on_gpu=True, libraries=0)
-        config = with_settings(config, model={"dtype": config.model.dtype.replace("auto", "bf16")})
+        config = with_flags(config, {"dtype": config.model.dtype.replace("auto", "bf16")})
     check_lora(config, next(name for name, stage in STAGES.items() if isinstance(config, stage)))
     redirected_notes = redirect_stdout(sys.stderr if options.json else sys.stdout)  # notes must not mix with the JSON
     with redirected_notes, distributed.alone(), remembering(), TemporaryDirectory() as folder:
         if options.model_shape:
             write_llama(options.model_shape, config.model, folder)
-            config = with_settings(config, model={"model_name_or_path": folder})
+            config = with_flags(config, {"model_name_or_path": folder})
         config = with_derived(config, model_name_or_path=(model := model_in(config.model.model_name_or_path)))
         if needs_merged_copy(model, config.lora):
             print(f"the run first merges {model} into a full model next to --output_dir, which this plan omits")

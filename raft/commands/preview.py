@@ -10,7 +10,8 @@ import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
 from pathlib import Path
@@ -24,9 +25,10 @@ from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.task_file import implied_settings, task_argument, usable_settings
 from raft.algorithms.ppo_config import PPO_RUNS
 from raft.core import text_files
-from raft.core.argument import argument
 from raft.core.config import ModelConfig, Template, require, template_settings_argument
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.core.terminal import note, visible
 from raft.data.chat.jinja_template import set_defaults
 from raft.data.chat.templates import ConversationTemplate
@@ -157,7 +159,9 @@ def encode_data(
             say(why_thinking_follows_data(settings))
             set_defaults(template.tokenizer, settings)
         model = ModelConfig(
-            options.model_name_or_path, template=options.template, trust_remote_code=options.trust_remote_code
+            model_name_or_path=options.model_name_or_path,
+            template=options.template,
+            trust_remote_code=options.trust_remote_code,
         )
         if special := special_in_messages(template.tokenizer, model, data.rows):
             template = ConversationTemplate(with_ordinary_tokens(template.tokenizer, model, special), options.template)
@@ -354,17 +358,16 @@ def painted(pieces: Sequence[Piece], *, uses_colour: bool) -> Text:
 
 Stage = Literal["sft", "reward", "dpo", "align", "ppo"]
 MAX_LENGTH: dict[str, int] = {
-    "sft": SupervisedDataConfig.max_length,
-    "reward": PreferenceConfig.max_length,
-    "dpo": PreferenceDataConfig.max_length,
-    "align": SamplingConfig.prompt_max_length,
-    "ppo": SamplingConfig.prompt_max_length,
+    "sft": SupervisedDataConfig.default("max_length"),
+    "reward": PreferenceConfig.default("max_length"),
+    "dpo": PreferenceDataConfig.default("max_length"),
+    "align": SamplingConfig.default("prompt_max_length"),
+    "ppo": SamplingConfig.default("prompt_max_length"),
 }
 """Default maximum tokens of each stage: per row, or per prompt for ``align``."""
 
 
-@dataclass(frozen=True)
-class PreviewOptions:
+class PreviewOptions(Group):
     """Preview"""
 
     stage: Stage = argument("sft", "Stage that would read the data.")
@@ -388,26 +391,20 @@ class PreviewOptions:
         + ", ".join(f"{length} ({stage})" for stage, length in MAX_LENGTH.items())
         + ".",
         aliases=("prompt_max_length",),
+        ge=2,
     )
     overlong: Overlong = argument("truncate", "Rows over max_length: truncate or drop, as in sft and reward.")
     num_rows: int | None = argument(None, "Read only the first N rows.")
-    num_shown: int = argument(3, "Rows whose text is printed; --json prints every row.")
-    json: bool = argument(False, "Print one JSON object per row, and the counts in the last line.")
+    num_shown: int = argument(3, "Rows whose text is printed; --json prints every row.", ge=0)
+    json: bool = argument(False, "Print one JSON object per row, and the counts in the last line.")  # type: ignore[assignment]
     trust_remote_code: bool = argument(False, "Run Python code that comes with the tokenizer. Read that code first.")
     chat_template_kwargs: str | None = template_settings_argument()
     task: list[str] = task_argument()
     train_on: TrainOn = argument("responses", "With --stage sft, the tokens that have a loss, as in raft sft.")
 
-    def __post_init__(self) -> None:
-        require(
-            self.max_length is None or self.max_length >= 2,
-            f"--max_length: got {self.max_length}, expected an integer >= 2.",
-        )
-        require(self.num_shown >= 0, f"--num_shown: got {self.num_shown}, expected an integer >= 0.")
-
 
 @dataclass(frozen=True)
-class PreviewConfig:
+class PreviewConfig(CommandConfig):
     """Show the rows that a stage would train on, before it does."""
 
     preview: PreviewOptions = field(default_factory=PreviewOptions)
@@ -419,12 +416,12 @@ class PreviewConfig:
         return self.preview.stage == "reward" or bool(self.preview.task)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
+    def used_in_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
         """Also accept a config file of ``raft align``, and then show its prompts."""
         return usable_settings(cls, settings, PPO_RUNS)
 
     @classmethod
-    def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
+    def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the settings that such a file implies, so that the rows are read as in training."""
         implied = implied_settings(cls, files, values, trains=values.get("stage") == "sft")
         return {"stage": values.get("stage", "align"), **implied} if implied else {}

@@ -29,8 +29,8 @@ from raft.commands.task_configs import MOST_PROMPTS, ProbeConfig
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
-from raft.core.origins import given_settings
 from raft.core.resources import named
+from raft.core.settings import given_settings
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
 from raft.data import seen_prompts
@@ -166,7 +166,7 @@ def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any
     """Return the ``raft align`` settings that the user gave. Omit defaults, which new flags may change."""
     given = given_settings(config)
     given = given.only(lambda flag: not given.is_inherited(flag))
-    settings = dict(given.without_default_run(AlignConfig))
+    settings = dict(given.without_default_run(AlignConfig.replaces_default_run))
     if names_task:  # raft sft has no default run and derives no reward, so the file must name the task
         task = {"dataset_path": named(config.raft.dataset_path), "reward": config.reward.reward}
         of_default_run = {flag: value for flag, value in given.items() if flag != "learning_rate"}

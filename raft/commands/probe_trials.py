@@ -25,10 +25,10 @@ from raft.algorithms.loop.unseen_prompts import seen_at_start, with_models_split
 from raft.algorithms.registry import algorithm_of
 from raft.commands.task_configs import MOST_PROMPTS, ProbeConfig
 from raft.core import distributed
-from raft.core.argument import with_settings
 from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.progress import tqdm
+from raft.core.settings import with_flags
 from raft.core.terminal import note, trial
 from raft.data import seen_prompts
 from raft.data.chat.tool_calls import schemas_of
@@ -256,7 +256,7 @@ def _load_prompts(
     data = task.split({"prompt"})
     held_out = seen_prompts.digests_of_rows(task.as_asked(data.held_out), task.reading.template)
     if sampler.template:
-        located = with_settings(config, model={"model_name_or_path": sampler.base_model})
+        located = with_flags(config, {"model_name_or_path": sampler.base_model})
         _, prompts, _, _ = settle_prompts(located, sampler.template, task, data, at_start, needs_new=False)
         sampler.check_prompts(prompts)
         return prompts, held_out

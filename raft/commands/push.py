@@ -12,11 +12,12 @@ from tempfile import TemporaryDirectory
 from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from raft.core import text_files
-from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of
+from raft.core.flags import Group, argument
 from raft.core.hub import is_connection_error
 from raft.core.model_identity import COPY_FILE, EXACT
+from raft.core.settings import CommandConfig
 from raft.core.terminal import note
 from raft.core.text_files import is_leftover
 from raft.data import seen_prompts
@@ -51,8 +52,7 @@ _PATH = re.compile(r"/[^\n]*/[^\n]*")  # an absolute path, such as /home/model
 _PATH_KEY = re.compile(r"_?name_or_path|\w+_file")  # the settings in which transformers stores paths
 
 
-@dataclass(frozen=True)
-class PushOptions:
+class PushOptions(Group):
     """Upload"""
 
     source: list[str] = argument(
@@ -68,13 +68,13 @@ class PushOptions:
     )
     private: bool = argument(True, "Upload only to a private repository. Pass false to publish the model.")
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         count = len(self.source)
         require(count in (0, 2), f"got {count} values, expected two: the run, and OWNER/NAME on the hub.")
 
 
 @dataclass(frozen=True)
-class PushConfig:
+class PushConfig(CommandConfig):
     """Upload a run's model with its card and curve to the Hugging Face hub.
 
     Log in first with `hf auth login`, or set HF_TOKEN. Samples and data are not uploaded. The command names any

@@ -20,9 +20,9 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from raft.algorithms.loop.config import DriftConfig
-from raft.core.argument import argument
-from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.core.terminal import visible
 from raft.runs.files import refuse_unwritable
 
@@ -33,8 +33,7 @@ MAX_CONNECTIONS = 32
 SECONDS_TO_ASK = 20.0  # timeout for a client to send its request
 
 
-@dataclass(frozen=True)
-class ReportOptions:
+class ReportOptions(Group):
     """Runs"""
 
     runs: list[str] = argument(
@@ -48,14 +47,11 @@ class ReportOptions:
     output_file: str | None = argument(
         None, "File to write. Default: report.html in the first run directory.", metavar="FILE"
     )
-    max_megabytes: float = argument(4.0, "Maximum page size in MB; sample texts are omitted beyond it.")
-
-    def __post_init__(self) -> None:
-        require(self.max_megabytes > 0, f"--max_megabytes: got {self.max_megabytes}, expected a number > 0.")
+    max_megabytes: float = argument(4.0, "Maximum page size in MB; sample texts are omitted beyond it.", gt=0)
 
 
 @dataclass(frozen=True)
-class ReportConfig:
+class ReportConfig(CommandConfig):
     """Write one HTML page about one or several runs: summary, alarms, curves, samples before and after training."""
 
     report: ReportOptions = field(default_factory=ReportOptions)
@@ -66,22 +62,18 @@ class ReportConfig:
     )
 
 
-@dataclass(frozen=True)
-class WatchOptions:
+class WatchOptions(Group):
     """Runs"""
 
     runs: list[str] = argument(
         [], "Run directories; several are compared, as by raft report.", metavar="RUN", required=True, commas=False,
         positional=True,
     )  # fmt: skip
-    port: int = argument(8265, "Port on this machine; 0: any free port.")
-
-    def __post_init__(self) -> None:
-        require(0 <= self.port < 65536, f"--port: got {self.port}, expected an integer from 0 to 65535.")
+    port: int = argument(8265, "Port on this machine; 0: any free port.", ge=0, le=65535)
 
 
 @dataclass(frozen=True)
-class WatchConfig:
+class WatchConfig(CommandConfig):
     """Show the page of raft report in a browser, and keep it current during the run.
 
     For a run on another machine, run this there through a tunnel: ssh -L 8265:localhost:8265 MACHINE raft watch RUN.
@@ -92,8 +84,7 @@ class WatchConfig:
     examples: ClassVar[tuple[str, ...]] = ("raft watch output_models/first_run",)
 
 
-@dataclass(frozen=True)
-class PlotOptions:
+class PlotOptions(Group):
     """Run"""
 
     run_dir: str = argument(
@@ -102,7 +93,7 @@ class PlotOptions:
 
 
 @dataclass(frozen=True)
-class PlotConfig:
+class PlotConfig(CommandConfig):
     """Redraw the curves of a run from its metrics.jsonl."""
 
     plot: PlotOptions = field(default_factory=PlotOptions)
@@ -110,22 +101,18 @@ class PlotConfig:
     examples: ClassVar[tuple[str, ...]] = ("raft plot output_models/first_run",)
 
 
-@dataclass(frozen=True)
-class DriftRunOptions:
+class DriftRunOptions(Group):
     """Run"""
 
     run_dir: str = argument(
         "", "Run directory of raft align; its drift.json files are replaced.", metavar="RUN", required=True,
         positional=True,
     )  # fmt: skip
-    iteration: int = argument(0, "Print the table of this iteration; 0: the last.")
-
-    def __post_init__(self) -> None:
-        require(self.iteration >= 0, f"--iteration: got {self.iteration}, expected an integer >= 0.")
+    iteration: int = argument(0, "Print the table of this iteration; 0: the last.", ge=0)
 
 
 @dataclass(frozen=True)
-class DriftToolConfig:
+class DriftToolConfig(CommandConfig):
     """Repeat a run's drift analysis, with the same or other thresholds."""
 
     run: DriftRunOptions = field(default_factory=DriftRunOptions)

@@ -6,8 +6,8 @@ from typing import Any, ClassVar
 
 from raft.algorithms.loop.task_file import settings_of_task
 from raft.algorithms.ppo_config import PPO_RUNS
-from raft.core.argument import argument
-from raft.core.config import HasInputs, Inputs, require
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.functional.perturbations import PROBES
 from raft.rewards.config import RemoteCodeConfig, RewardConfig
@@ -17,8 +17,7 @@ from raft.rewards.spec import TOKEN_VARIABLE
 # Flags of ``raft evaluate-reward``.
 
 
-@dataclass(frozen=True)
-class PairOptions:
+class PairOptions(Group):
     """Preference pairs"""
 
     dataset_path: str = data_argument("Preference pairs")
@@ -28,29 +27,22 @@ class PairOptions:
     num_rows: int | None = argument(None, "Use only the first N pairs, before the split.")
 
 
-@dataclass(frozen=True)
-class MeasureOptions:
+class MeasureOptions(Group):
     """Measurements"""
 
     num_probed_pairs: int | None = argument(
         None,
         f"Pairs, spread evenly over the data, whose chosen response is also scored in {len(PROBES)} perturbed versions "
         "(such as padded, truncated or empty). Default: all; 0 disables this.",
+        ge=0,
     )
-    num_buckets: int = argument(4, "Number of margin buckets for accuracy, of about equal size.")
+    num_buckets: int = argument(4, "Number of margin buckets for accuracy, of about equal size.", ge=1)
     length_tolerance: float = argument(
-        25.0, "Maximum length difference of length-matched pairs, in percent of the longer response."
+        25.0, "Maximum length difference of length-matched pairs, in percent of the longer response.", ge=0, lt=100
     )
 
-    def __post_init__(self) -> None:
-        probed, tolerance = self.num_probed_pairs, self.length_tolerance
-        require(probed is None or probed >= 0, f"--num_probed_pairs: got {probed}, expected an integer >= 0.")
-        require(self.num_buckets >= 1, f"--num_buckets: got {self.num_buckets}, expected an integer >= 1.")
-        require(0 <= tolerance < 100, f"--length_tolerance: got {tolerance}, expected a number in [0, 100).")
 
-
-@dataclass(frozen=True)
-class ReportOptions:
+class ReportOptions(Group):
     """Report"""
 
     output_dir: str | None = argument(
@@ -68,7 +60,7 @@ class ReportOptions:
 
 
 @dataclass(frozen=True)
-class EvaluateRewardConfig(HasInputs):
+class EvaluateRewardConfig(CommandConfig):
     """Evaluate a reward on preference pairs: accuracy, calibration, length bias, robustness."""
 
     pairs: PairOptions = field(default_factory=PairOptions)
@@ -79,7 +71,6 @@ class EvaluateRewardConfig(HasInputs):
     report: ReportOptions = field(default_factory=ReportOptions)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(reward=self.reward)
 
     examples: ClassVar[tuple[str, ...]] = (
@@ -94,23 +85,18 @@ class EvaluateRewardConfig(HasInputs):
 # Flags of ``raft serve-reward``.
 
 
-@dataclass(frozen=True)
-class ServeOptions:
+class ServeOptions(Group):
     """Server"""
 
     host: str = argument(
         "127.0.0.1", f"Address to listen on; {TOKEN_VARIABLE} must be set if other machines can reach it."
     )
-    port: int = argument(8000, "Port to listen on; 0: any free port.")
-    max_request_mb: float = argument(16.0, "Maximum request size in MB.")
-
-    def __post_init__(self) -> None:
-        require(0 <= self.port < 65536, f"--port: got {self.port}, expected an integer from 0 to 65535.")
-        require(self.max_request_mb > 0, f"--max_request_mb: got {self.max_request_mb}, expected a number > 0.")
+    port: int = argument(8000, "Port to listen on; 0: any free port.", ge=0, le=65535)
+    max_request_mb: float = argument(16.0, "Maximum request size in MB.", gt=0)
 
 
 @dataclass(frozen=True)
-class ServeRewardConfig(HasInputs):
+class ServeRewardConfig(CommandConfig):
     """Serve reward models, functions or rules over HTTP."""
 
     server: ServeOptions = field(default_factory=ServeOptions)
@@ -118,7 +104,6 @@ class ServeRewardConfig(HasInputs):
     code: RemoteCodeConfig = field(default_factory=RemoteCodeConfig)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(reward=self.reward)
 
     _is_server: ClassVar[bool] = True  # a restarted server resumes nothing, so it reuses no cached judge answers
@@ -132,8 +117,7 @@ class ServeRewardConfig(HasInputs):
 # Flags of ``raft score``.
 
 
-@dataclass(frozen=True)
-class FileOptions:
+class FileOptions(Group):
     """Files"""
 
     dataset_path: str = argument(
@@ -153,7 +137,7 @@ class FileOptions:
 
 
 @dataclass(frozen=True)
-class ScoreConfig(HasInputs):
+class ScoreConfig(CommandConfig):
     """Score texts, responses or preference pairs with a reward model."""
 
     files: FileOptions = field(default_factory=FileOptions)
@@ -162,12 +146,11 @@ class ScoreConfig(HasInputs):
     code: RemoteCodeConfig = field(default_factory=RemoteCodeConfig)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
+    def used_in_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
         """Also accept a config file of ``raft align``."""
         return settings_of_task(cls, settings, PPO_RUNS)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(reward=self.reward)
 
     examples: ClassVar[tuple[str, ...]] = (

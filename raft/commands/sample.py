@@ -12,7 +12,7 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
 from raft.core.model_identity import digest_of_origin
-from raft.core.origins import is_given
+from raft.core.settings import is_given
 from raft.core.terminal import warn_once
 from raft.data.loading import Dataset
 from raft.data.rows import format_counts

@@ -21,9 +21,10 @@ from raft.algorithms.loop.config_groups import num_kept
 from raft.commands.scored_rows import contradicted, samples_by_iteration, scored_samples, with_free_names
 from raft.commands.steps_config import SelectConfig
 from raft.core import text_files
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
+from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 from raft.data.messages import assistant
 from raft.data.rows import format_counts
 from raft.functional.selection import select, select_pairs
@@ -43,8 +44,7 @@ from raft.rollout.samples import Sample, rewards_of, turns_as_json
 from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
 
 
-@dataclass(frozen=True)
-class PairsOptions:
+class PairsOptions(Group):
     """Pairs"""
 
     run_dir: str = argument(
@@ -61,15 +61,12 @@ class PairsOptions:
         "best-worst",
         "Pair the best response to a prompt in an iteration with the worst one, or with a random one of lower reward.",
     )
-    seed: int = argument(0, "Seed of best-random.")
-    min_margin: float = argument(0.0, "Skip pairs whose rewards differ by less than this.")
-
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "seed", "min_margin")
+    seed: int = argument(0, "Seed of best-random.", ge=0)
+    min_margin: float = argument(0.0, "Skip pairs whose rewards differ by less than this.", ge=0)
 
 
 @dataclass(frozen=True)
-class PairsConfig:
+class PairsConfig(CommandConfig):
     """Write preference pairs from a run's samples or from scored responses, so that they can train other models."""
 
     pairs: PairsOptions = field(default_factory=PairsOptions)

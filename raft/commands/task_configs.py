@@ -1,11 +1,8 @@
-"""The flags of ``raft evaluate``, ``raft probe`` and ``raft plan``, which extend the flags of a training run.
-
-``raft.cli.arguments`` calls the hooks of these classes, such as ``completed``, ``of_file`` and ``defaults_for``.
-"""
+"""The flags of ``raft evaluate``, ``raft probe`` and ``raft plan``, which extend the flags of a training run."""
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, field, make_dataclass, replace
+from dataclasses import dataclass, field, make_dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -15,19 +12,20 @@ from raft.algorithms.loop.defaults import ANY_LENGTH, EVALUATE
 from raft.algorithms.loop.task_file import EVALUATED
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.commands.steps_config import SampledModel
-from raft.core.argument import argument
-from raft.core.config import Inputs, RunConfig, check_at_least, require
+from raft.core.config import RunConfig, require
 from raft.core.config_files import flags_of, flattened, load_yaml, own_settings
-from raft.core.deciding import Default, derive
+from raft.core.default_rules import Default, derive
 from raft.core.errors import UserError, did_you_mean
-from raft.core.origins import ORIGINS_KEY, Given, as_recorded, origin_of
+from raft.core.flags import Group, argument
 from raft.core.resources import located
+from raft.core.settings import CommandConfig, Given, Inputs, origin_of
 from raft.core.terminal import note, warn_once
 from raft.rewards.config import DEFAULT_MODEL, RewardConfig
 from raft.rewards.references import answer_column, flag_strings
 from raft.rollout.length_limits import LENGTH_LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import upgrade
+from raft.runs.config_file import ORIGINS_KEY, with_recorded_origins
 from raft.runs.stored_run import groups_of, initial_model_of, run_of, settings_of
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
@@ -58,8 +56,7 @@ def _flags_in(*groups: str) -> set[str]:
     return {name for group, name in flags_of(AlignConfig) if group in groups or not groups}
 
 
-@dataclass(frozen=True)
-class EvaluateOptions:
+class EvaluateOptions(Group):
     """Evaluation"""
 
     models: list[str] = argument(
@@ -72,25 +69,23 @@ class EvaluateOptions:
         commas=False,
     )
     with_initial: bool = argument(False, "Evaluate --model_name_or_path first. Default: if the only model is a run.")
-    num_rows: int | None = argument(None, "Read only the first N rows of dataset_path, before any split; none: all.")
-    json: bool = argument(False, "Print the results as one JSON object.")
+    num_rows: int | None = argument(
+        None, "Read only the first N rows of dataset_path, before any split; none: all.", ge=1
+    )
+    json: bool = argument(False, "Print the results as one JSON object.")  # type: ignore[assignment]
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "num_rows")
 
-
-@dataclass(frozen=True)
 class EvaluateSampling(SamplingConfig):
     """Sampling"""
 
     temperature: float = argument(
-        SamplingConfig.temperature,
+        SamplingConfig.default("temperature"),
         "Temperature of the samples for pass@k.",
+        ge=0,
     )
     may_be_greedy: ClassVar[bool] = True
 
 
-@dataclass(frozen=True)
 class EvaluateGuidance(GuidanceConfig):
     """A better prompt"""
 
@@ -102,7 +97,6 @@ class EvaluateGuidance(GuidanceConfig):
     )
 
 
-@dataclass(frozen=True)
 class EvaluateRun(RunConfig):
     """Output"""
 
@@ -150,8 +144,10 @@ class EvaluateConfig(AlignConfig):
         inputs = replace(super().inputs(), run=None, unread=unread)
         return replace(inputs, reward=None, unread=[*unread, *_REWARD_FLAGS]) if self._lacks_reward else inputs
 
-    @staticmethod
-    def completed(files: Sequence[str], flags: Mapping[str, Any]) -> tuple[Sequence[str], Mapping[str, Any]]:
+    @classmethod
+    def with_implied_arguments(
+        cls, files: Sequence[str], flags: Mapping[str, Any]
+    ) -> tuple[Sequence[str], Mapping[str, Any]]:
         """Add what a run among the models implies to the config files and flags.
 
         A single run is compared with its initial model. An SFT run is evaluated with the config files of its task.
@@ -178,7 +174,7 @@ class EvaluateConfig(AlignConfig):
         return task, {**_sft_run_overrides(run, task, flags), **flags}
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> dict[str, Any]:
+    def used_in_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
         used = {name: group for group, name in flags_of(cls) if group in _EVAL_GROUPS or name in _EVAL_FLAGS}
         all_flags = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
@@ -188,18 +184,18 @@ class EvaluateConfig(AlignConfig):
     def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Reduce a run's grouped settings to a flat dict of the settings that affect an evaluation."""
         names = {name for _, name in flags_of(cls)}
-        return {name: value for name, value in flattened(cls.of_file(settings, {})).items() if name in names}
+        return {name: value for name, value in flattened(cls.used_in_file(settings)).items() if name in names}
 
     defaults: ClassVar[tuple[Default, ...]] = EVALUATE
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to the settings of a run among the models. Without a run or a config file, evaluate all rows."""
         if run := _run_with_settings(given):
             defaults = Given(_settings_from_run(run, given), "run")
             defaults.add(_derived_limits([run / "config.yaml"]), "inherited")
         else:
-            defaults = Given(AlignConfig.defaults_for(given), "default")
+            defaults = Given(AlignConfig.dependent_defaults(given), "default")
             defaults.add(_chosen_by_run(given), "run")
             defaults.add(_derived_limits(given.get("config", ())), "inherited")
         defaults.add(derive(EVALUATE, given), "default")
@@ -210,9 +206,9 @@ class EvaluateConfig(AlignConfig):
         )
         return defaults
 
-    @staticmethod
-    def ignored_in_files(given: Mapping[str, Any]) -> set[str]:
-        """Also ignore the length limits that a run derived. ``defaults_for`` restores them as inherited defaults."""
+    @classmethod
+    def ignored_in_files(cls, given: Given) -> set[str]:
+        """Also ignore the length limits that a run derived. ``dependent_defaults`` restores them as inherited."""
         return {*AlignConfig.ignored_in_files(given), *_derived_limits(given.get("config", ()))}
 
     @classmethod
@@ -225,7 +221,7 @@ class EvaluateConfig(AlignConfig):
         *_TRAINING_FLAGS,
         *("eval_every_n_iterations", "judge_samples"),
     )
-    also: ClassVar[tuple[tuple[str, str], ...]] = ()
+    extra_help: ClassVar[tuple[tuple[str, str], ...]] = ()
     first_groups: ClassVar[tuple[str, ...]] = ("evaluate", "raft", "held_out", "reward")
     common: ClassVar[tuple[str, ...]] = (
         *("models", "json", "dataset_path", "eval_dataset_path", "num_eval_prompts", "reward", "judge", "group_by"),
@@ -272,12 +268,14 @@ def _chosen_by_run(given: Mapping[str, Any]) -> dict[str, Any]:
 
 def _derived_limits(files: Sequence[str | Path]) -> dict[str, Any]:
     """Return the length limits in these config files that a run derived, not the user. Later files win."""
-    defaults, values = {ORIGINS_KEY: "", **{name: getattr(SamplingConfig, name) for name in LENGTH_LIMITS}}, Given()
+    defaults, values = {ORIGINS_KEY: "", **{name: SamplingConfig.default(name) for name in LENGTH_LIMITS}}, Given()
     for file in files:
         settings = flattened(load_yaml(located(str(file), "--config")))
         if "max_new_tokens" in settings:  # an alias, which no run writes
             settings = {**settings, "output_max_length": settings["max_new_tokens"], ORIGINS_KEY: ""}
-        values.add(as_recorded({name: settings[name] for name in defaults if name in settings}, defaults, "file"))
+        values.add(
+            with_recorded_origins({name: settings[name] for name in defaults if name in settings}, defaults, "file")
+        )
     return {name: values[name] for name in LENGTH_LIMITS if values.is_inherited(name)}
 
 
@@ -289,12 +287,15 @@ def _warn_of_unused(flags: Mapping[str, Any]) -> None:
 
 def has_own_response_limit(config: EvaluateConfig, model: str) -> bool:
     """Whether ``output_max_length`` comes from a run, and ``model`` is that run or its initial model."""
-    if origin_of(config, "output_max_length") != "run":
+    if origin_of(config, "output_max_length") not in ("run", "inherited"):
         return False
     runs = filter(None, (run_of(model), run_started_from(model, config.models)))
     if any(settings_of(run).get("output_max_length") == config.sampling.output_max_length for run in runs):
         return True
-    return model == config.model.model_name_or_path and origin_of(config, "model_name_or_path") == "file"
+    return model == config.model.model_name_or_path and origin_of(config, "model_name_or_path") in (
+        "file",
+        "default_run",
+    )
 
 
 def _settings_from_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -345,7 +346,7 @@ def _sft_run_overrides(run: Path, task: Sequence[str], flags: Mapping[str, Any])
         renamed.setdefault(reference, reference)  # SFT has renamed this column, and the checker needs its own name too
     settings["columns"] = [f"{name}={column}" for name, column in renamed.items() if name != "response"]
     if flags.keys() & _REWARD_FLAGS:  # the task's weights and options belong to its own reward
-        settings |= {name: value for name, value in asdict(RewardConfig()).items() if name in task_settings}
+        settings |= {name: value for name, value in vars(RewardConfig()).items() if name in task_settings}
     if "prompt_max_length" not in task_settings:
         settings["prompt_max_length"] = ANY_LENGTH
     limit = upgrade.environment(run).get("shared_by_prompts", {}).get("max_new_tokens")
@@ -365,8 +366,7 @@ MOST_PROMPTS = 256  # limit for the main trial by default, and for the other tri
 MIN_PROMPTS = 16
 
 
-@dataclass(frozen=True)
-class ProbeOptions:
+class ProbeOptions(Group):
     """Probe"""
 
     probe_prompts: str | None = argument(
@@ -376,23 +376,22 @@ class ProbeOptions:
         metavar="N|all",
     )
     probe_samples: int | None = argument(
-        None, "Responses to each of them. Default: k, or up to 16 if that is more and enough prompts remain."
+        None, "Responses to each of them. Default: k, or up to 16 if that is more and enough prompts remain.", ge=1
     )
     probe_temperature: float | None = argument(
         None,
         "Temperature to compare with --temperature; 0: greedy. Default: a higher one if the responses repeat each "
         "other, else a lower one.",
+        ge=0,
     )
     probe_dir: str | None = argument(
         None,
         "Directory for the results. Default: --output_dir followed by _probe, or output_models/probe-DATE-TIME-ID.",
         metavar="DIRECTORY",
     )
-    json: bool = argument(False, "Print the results as one JSON object.")
+    json: bool = argument(False, "Print the results as one JSON object.")  # type: ignore[assignment]
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "probe_samples")
-        check_at_least(0, self, "probe_temperature")
+    def check(self) -> None:
         require(
             self.probe_prompts is None or bool(re.fullmatch(r"[1-9]\d{0,8}|all", self.probe_prompts)),
             f"--probe_prompts: got {self.probe_prompts}, expected N >= 1 or all.",
@@ -428,7 +427,7 @@ class ProbeConfig(AlignConfig):
         *_TRAINING_FLAGS,
         *("save_every_n_iterations", "save_every_minutes", "save_steps", "save_total_limit", "write_in_background"),
     )
-    also: ClassVar[tuple[tuple[str, str], ...]] = ()
+    extra_help: ClassVar[tuple[tuple[str, str], ...]] = ()
     first_groups: ClassVar[tuple[str, ...]] = ("probe", "model", "raft")
     common: ClassVar[tuple[str, ...]] = (
         *vars(ProbeOptions()),
@@ -447,28 +446,22 @@ class ProbeConfig(AlignConfig):
 STAGES = {"sft": SFTConfig, "reward": RewardModelingConfig, "dpo": DPOConfig, "align": AlignConfig, "ppo": PpoRunConfig}
 
 
-@dataclass(frozen=True)
-class PlanOptions:
+class PlanOptions(Group):
     """Plan"""
 
-    num_processes: int | None = argument(None, "Processes of the run. Default: those of the launcher, or one.")
+    num_processes: int | None = argument(None, "Processes of the run. Default: those of the launcher, or one.", ge=1)
     device_memory: float | None = argument(
-        None, "GiB of the GPU of one process. Default: this machine's GPU, or its host memory.", metavar="GIB"
+        None, "GiB of the GPU of one process. Default: this machine's GPU, or its host memory.", metavar="GIB", gt=0
     )
-    json: bool = argument(False, "Print one JSON object with sizes in bytes.")
+    json: bool = argument(False, "Print one JSON object with sizes in bytes.")  # type: ignore[assignment]
     model_shape: list[str] = argument(
         [], "Plan for a Llama with these sizes, such as hidden_size=2048 num_hidden_layers=22.", metavar="NAME=VALUE"
     )
     use_cpu: bool = argument(False, "On a machine without GPUs, --device_memory is host memory.")
 
-    def __post_init__(self) -> None:
-        processes, memory = self.num_processes, self.device_memory
-        require(processes is None or processes >= 1, f"--num_processes: got {processes}, expected an integer >= 1.")
-        require(memory is None or memory > 0, f"--device_memory: got {memory}, expected a number > 0.")
-
 
 @dataclass(frozen=True)
-class PlanConfig:
+class PlanConfig(CommandConfig):
     """Estimate the memory and disk space of a run before it starts.
 
     Takes the flags of the stage: raft plan align, ppo, sft, reward or dpo. raft align --dry_run is the same.
@@ -483,8 +476,8 @@ class PlanConfig:
         "raft plan align --num_processes 8 --device_memory 80 --deepspeed raft:zero2",
     )
 
-    @staticmethod
-    def choose(arguments: Sequence[str]) -> tuple[Any, list[str]]:
+    @classmethod
+    def choose(cls, arguments: Sequence[str]) -> tuple[Any, list[str]]:
         """The config class of the named stage, with these options, and the arguments after its name.
 
         Raises:
@@ -508,5 +501,5 @@ def with_options(config_class: Any) -> Any:
     options = [("plan", PlanOptions, field(default_factory=PlanOptions))]
     subclass: Any = make_dataclass(f"Plan{config_class.__name__}", options, bases=(config_class,), frozen=True)
     subclass.__doc__ = f"Plan before running. {config_class.__doc__}"
-    subclass.also, subclass.examples, subclass.common, subclass.inputs = (), (), (), inputs
+    subclass.extra_help, subclass.examples, subclass.common, subclass.inputs = (), (), (), inputs
     return subclass

@@ -1,15 +1,10 @@
-"""Flag groups shared by several commands, with helpers that validate flags and list inputs.
+"""The groups of flags that several commands share: model, LoRA, training, run directory and preference loss."""
 
-The docstring of a group is its title in ``--help``.
-"""
-
-from collections.abc import Sequence
-from dataclasses import KW_ONLY, dataclass
 from typing import Any, Literal, Protocol
 
-from raft.core.argument import argument
 from raft.core.devices import Dtype
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
 
 Template = Literal["auto", "chat", "human_assistant", "raw", "lmflow"]
 HeadInit = Literal["transformers", "zero", "small", "fitted"]
@@ -20,14 +15,6 @@ def require(condition: bool, message: str) -> None:
     """Raise UserError with ``message`` unless ``condition`` holds."""
     if not condition:
         raise UserError(message)
-
-
-def check_at_least(minimum: int, settings: Any, *names: str) -> None:
-    """Raise UserError if one of these flags is below ``minimum``; None is accepted."""
-    for name in names:
-        value = getattr(settings, name)
-        kind = "a number" if isinstance(value, float) else "an integer"
-        require(value is None or value >= minimum, f"--{name}: got {value}, expected {kind} >= {minimum}.")
 
 
 def template_settings_argument() -> Any:
@@ -43,8 +30,7 @@ def check_memory_argument() -> Any:
     return argument(True, "If training does not fit in memory, refuse to start.", on_resume="free")
 
 
-@dataclass(frozen=True)
-class ModelConfig:
+class ModelConfig(Group):
     """Model"""
 
     model_name_or_path: str = argument(
@@ -78,18 +64,19 @@ class ModelConfig:
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")
     chat_template_kwargs: str | None = template_settings_argument()
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         require(bool(self.model_name_or_path), "--model_name_or_path: got an empty string, expected a model.")
 
 
-@dataclass(frozen=True)
-class LoraConfig:
+class LoraConfig(Group):
     """LoRA"""
 
     use_lora: bool = argument(False, "Train low-rank adapters and freeze the base model.")
-    lora_r: int = argument(16, "Rank of the adapters.")
-    lora_alpha: float = argument(32.0, "Scale of the adapters: their output is multiplied by lora_alpha / lora_r.")
-    lora_dropout: float = argument(0.0, "Dropout on the input of the adapters during training.")
+    lora_r: int = argument(16, "Rank of the adapters.", ge=1)
+    lora_alpha: float = argument(
+        32.0, "Scale of the adapters: their output is multiplied by lora_alpha / lora_r.", gt=0
+    )
+    lora_dropout: float = argument(0.0, "Dropout on the input of the adapters during training.", ge=0, lt=1)
     lora_target_modules: list[str] = argument(
         ["all-linear"],
         "Names of the modules to adapt; all-linear: every linear layer except the output head; experts: those of a "
@@ -106,18 +93,12 @@ class LoraConfig:
         "default", "Initial adapters. pissa and olora take the main components out of the base model: raft sft, reward."
     )
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "lora_r")
+    def check(self) -> None:
         require(not (self.load_in_4bit and self.load_in_8bit), "--load_in_4bit cannot be combined with --load_in_8bit.")
         require(
             self.use_lora or not self.bits,
             f"--load_in_{self.bits}bit requires --use_lora: quantised weights cannot be trained.",
         )
-        require(
-            0 < self.lora_alpha < float("inf"),
-            f"--lora_alpha: got {self.lora_alpha:g}, expected a finite number > 0.",
-        )
-        require(0 <= self.lora_dropout < 1, f"--lora_dropout: got {self.lora_dropout}, expected a number in [0, 1).")
 
     @property
     def bits(self) -> int:
@@ -130,35 +111,36 @@ class LoraConfig:
         return self.init_lora_weights in ("pissa", "olora")
 
 
-@dataclass(frozen=True)
-class TrainingConfig:
+class TrainingConfig(Group):
     """Training"""
 
     per_device_train_batch_size: int = argument(
-        8, "Maximum sequences (pairs in raft reward) per micro-batch on each rank.", on_resume="step_size"
+        8, "Maximum sequences (pairs in raft reward) per micro-batch on each rank.", on_resume="rows_per_step", ge=1
     )
     gradient_accumulation_steps: int = argument(
-        1, "Micro-batches per optimizer step on each rank.", on_resume="step_size"
+        1, "Micro-batches per optimizer step on each rank.", on_resume="rows_per_step", ge=1
     )
-    num_train_epochs: int = argument(1, "Passes over the training data.", on_resume="next_iteration")
+    num_train_epochs: int = argument(1, "Passes over the training data.", on_resume="next_iteration", ge=1)
     max_steps: int = argument(-1, "Stop after N optimizer steps; -1: no limit.", on_resume="next_iteration")
-    learning_rate: float = argument(2e-5, "Peak learning rate of AdamW.")
+    learning_rate: float = argument(2e-5, "Peak learning rate of AdamW.", ge=0)
     lr_scheduler_type: Literal[
         "linear", "cosine", "cosine_with_restarts", "polynomial", "constant", "constant_with_warmup", "inverse_sqrt"
     ] = argument("linear", "Learning-rate schedule, by its name in transformers.")
-    warmup_ratio: float = argument(0.0, "Fraction of all optimizer steps used for linear warm-up.")
-    weight_decay: float = argument(0.0, "Decoupled weight decay of AdamW.")
-    adam_beta1: float = argument(0.9, "Decay of Adam's first moment.")
-    adam_beta2: float = argument(0.999, "Decay of Adam's second moment.")
-    adam_epsilon: float = argument(1e-8, "Added to the denominator of Adam.")
-    max_grad_norm: float = argument(1.0, "Clip the gradient norm to this value; 0 disables clipping.")
+    warmup_ratio: float = argument(0.0, "Fraction of all optimizer steps used for linear warm-up.", ge=0, le=1)
+    weight_decay: float = argument(0.0, "Decoupled weight decay of AdamW.", ge=0)
+    adam_beta1: float = argument(0.9, "Decay of Adam's first moment.", ge=0, lt=1)
+    adam_beta2: float = argument(0.999, "Decay of Adam's second moment.", ge=0, lt=1)
+    adam_epsilon: float = argument(1e-8, "Added to the denominator of Adam.", ge=0)
+    max_grad_norm: float = argument(1.0, "Clip the gradient norm to this value; 0 disables clipping.", ge=0)
     nonfinite_steps: Literal["stop", "skip"] = argument(
         "stop",
         "On a NaN or infinite loss or gradient: stop the run or skip the step. The rows are written to nonfinite/ "
         "either way.",
         on_resume="free",
     )
-    max_nonfinite_steps: int = argument(5, "With skip: stop after N consecutive non-finite steps.", on_resume="free")
+    max_nonfinite_steps: int = argument(
+        5, "With skip: stop after N consecutive non-finite steps.", on_resume="free", ge=1
+    )
     deepspeed: str | None = argument(
         None,
         "DeepSpeed JSON with ZeRO and offload settings, such as raft:zero2. none: the fastest that fits on the GPUs, "
@@ -166,10 +148,11 @@ class TrainingConfig:
         on_resume="free",
         reads="file",
     )
-    logging_steps: int = argument(1, "Log training metrics every N optimizer steps.", on_resume="free")
+    logging_steps: int = argument(1, "Log training metrics every N optimizer steps.", on_resume="free", ge=1)
     eval_steps: int = argument(
         0,
         "Evaluate every N optimizer steps, plus at start and end; 0: start and end only. Default: also between epochs.",
+        ge=0,
     )
     export_rounding: Literal["auto", "none"] = argument(
         "auto",
@@ -177,24 +160,16 @@ class TrainingConfig:
         "that bf16 can store, and keep the exact ones in final/exact. none: only the exact ones.",
         resolved_at_start=True,
     )
-    _: KW_ONLY
     micro_batch_tokens: int | None = argument(
         None,
         "Maximum tokens per micro-batch, in which a shared beginning counts once; a longer sequence gets one of its "
         "own. An optimizer step keeps its sequences. 0: no limit. none: as many as fit on the GPU; on CPUs, 512 or "
         "more for sft, reward and dpo, plus a long shared beginning.",
         on_resume="free",
+        ge=0,
     )
 
-    def __post_init__(self) -> None:
-        counts = ("per_device_train_batch_size", "gradient_accumulation_steps", "num_train_epochs")
-        check_at_least(1, self, *counts, "max_nonfinite_steps", "logging_steps")
-        check_at_least(0, self, "learning_rate", "weight_decay", "max_grad_norm", "adam_epsilon", "eval_steps")
-        check_at_least(0, self, "micro_batch_tokens")
-        require(0 <= self.warmup_ratio <= 1, f"--warmup_ratio: got {self.warmup_ratio}, expected a number in [0, 1].")
-        for name in ("adam_beta1", "adam_beta2"):
-            value = getattr(self, name)
-            require(0 <= value < 1, f"--{name}: got {value}, expected a number in [0, 1).")
+    def check(self) -> None:
         require(
             self.max_steps == -1 or self.max_steps >= 1,
             f"--max_steps: got {self.max_steps}, expected an integer >= 1, or -1 for all epochs.",
@@ -205,8 +180,7 @@ class TrainingConfig:
         return self.per_device_train_batch_size * self.gradient_accumulation_steps * num_processes
 
 
-@dataclass(frozen=True)
-class RunConfig:
+class RunConfig(Group):
     """Run"""
 
     output_dir: str | None = argument(
@@ -233,14 +207,13 @@ class RunConfig:
         "Trackers that receive every metric. TensorBoard files are always written to the run directory.",
         on_resume="free",
     )
-    seed: int = argument(0, "Seed of all randomness: data order, sampling, new weights.")
+    seed: int = argument(0, "Seed of all randomness: data order, sampling, new weights.", ge=0, le=2147483647)
     ddp_timeout: int = argument(
-        DDP_TIMEOUT, "Seconds that a rank waits for the others before the run fails.", on_resume="free"
+        DDP_TIMEOUT, "Seconds that a rank waits for the others before the run fails.", on_resume="free", ge=1
     )
     origins: str = argument(
         "", "Written into a run's config.yaml, to tell your settings from defaults. Never set it.", on_resume="free"
     )
-    _: KW_ONLY
     skip: list[Literal["best", "checks", "report", "embeddings"]] = argument(
         [],
         "Default work to omit. best: best/. checks: the tests of the model after sft, reward and dpo. report: pictures "
@@ -248,8 +221,7 @@ class RunConfig:
         on_resume="free",
     )
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "ddp_timeout")
+    def check(self) -> None:
         require(
             not (self.resume != "false" and self.overwrite_output_dir),
             "--resume cannot be combined with --overwrite_output_dir.",
@@ -258,7 +230,6 @@ class RunConfig:
             self.resume == "false" or self.output_dir is not None,
             "--resume requires --output_dir, the run to continue.",
         )
-        require(0 <= self.seed < 2**31, f"--seed: got {self.seed}, expected an integer in [0, 2147483647].")
 
 
 class StageConfig(Protocol):
@@ -274,8 +245,7 @@ class StageConfig(Protocol):
     def run(self) -> RunConfig: ...
 
 
-@dataclass(frozen=True)
-class SharedBaseConfig:
+class SharedBaseConfig(Group):
     """Shared base model"""
 
     share_base_model: bool | None = argument(
@@ -293,9 +263,6 @@ class SharedBaseConfig:
     check_memory: bool = check_memory_argument()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Flags of the losses on preference pairs.
-
 LossType = Literal["sigmoid", "robust", "hinge", "ipo", "simpo", "orpo"]
 DEFAULTS: dict[LossType, dict[str, float]] = {
     "sigmoid": {"beta": 0.1, "label_smoothing": 0.0},
@@ -308,34 +275,29 @@ DEFAULTS: dict[LossType, dict[str, float]] = {
 """Flags that each loss takes, and their defaults."""
 
 
-@dataclass(frozen=True)
-class PreferenceLossConfig:
+class PreferenceLossConfig(Group):
     """Preference loss"""
 
     loss_type: LossType = argument("sigmoid", "Loss on a pair; sigmoid is DPO. See docs/dpo.md.")
     beta: float | None = argument(
         None, "Strength of the KL constraint: higher values keep the policy closer to the reference. Default: 0.1, "
-        "with simpo 2."
+        "with simpo 2.", gt=0
     )  # fmt: skip
     label_smoothing: float | None = argument(
-        None, "Assumed fraction of wrong labels, below 0.5. Default: 0 with sigmoid, 0.1 with robust."
+        None, "Assumed fraction of wrong labels, below 0.5. Default: 0 with sigmoid, 0.1 with robust.", ge=0, lt=0.5
     )
     simpo_gamma: float | None = argument(None, "Target margin of simpo. Default: 1.")
     sft_coef: float = argument(
-        0.0, "Weight of the SFT loss on the chosen responses, which keeps their log-probabilities from falling."
+        0.0, "Weight of the SFT loss on the chosen responses, which keeps their log-probabilities from falling.", ge=0
     )
     reference_free: bool = argument(
         False, "Use no reference policy: the losses see log-probabilities instead of log-ratios."
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         for name in self._given.keys() - DEFAULTS[self.loss_type].keys():
             allowed = " or ".join(loss for loss, options in DEFAULTS.items() if name in options)
             require(False, f"--{name}: got a value with --loss_type {self.loss_type}, expected --loss_type {allowed}.")
-        require(self.options["beta"] > 0, f"--beta: got {self.beta}, expected a number > 0.")
-        smoothing = self.options.get("label_smoothing", 0.0)
-        require(0 <= smoothing < 0.5, f"--label_smoothing: got {smoothing}, expected a number >= 0 and < 0.5.")
-        require(self.sft_coef >= 0, f"--sft_coef: got {self.sft_coef}, expected a number >= 0.")
 
     @property
     def _given(self) -> dict[str, float]:
@@ -346,32 +308,3 @@ class PreferenceLossConfig:
     def options(self) -> dict[str, float]:
         """Values of the flags that the loss takes."""
         return DEFAULTS[self.loss_type] | self._given
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Inputs to check before a command starts, in addition to the paths of flags declared with ``argument(reads=...)``.
-
-
-@dataclass(frozen=True)
-class Inputs:
-    """The groups of flags that ``raft.cli.inputs`` checks before a command starts.
-
-    Attributes:
-        connects: whether remote scorers must be reachable before the command starts.
-        unread: flags whose paths the command will not open.
-    """
-
-    run: RunConfig | None = None
-    reward: Any = None
-    judges: Sequence[Any] = ()
-    discard: Any = None
-    connects: bool = True
-    unread: Sequence[str] = ()
-
-
-class HasInputs:
-    """The config of a command with a run directory, rewards or discard rules."""
-
-    def inputs(self) -> Inputs:
-        """Return the groups of flags to check."""
-        raise NotImplementedError

@@ -33,8 +33,8 @@ _PREFIXES = ("raft", "rule", "llm")  # as in raft:sums; never a path, even if a 
 def flags_of(config_class: Any) -> Iterator[tuple[str, str]]:
     """Yield the group and the name of every flag, and of its aliases."""
     for group in fields(config_class):
-        for flag in fields(group.default_factory()):  # type: ignore[operator]  # every group has a factory
-            yield from ((group.name, name) for name in (flag.name, *flag.metadata["aliases"]))
+        for flag in group.default_factory().flags().values():  # type: ignore[operator]  # every group has a factory
+            yield from ((group.name, name) for name in (flag.name, *flag.options.aliases))
 
 
 def flattened(settings: Mapping[str, Any]) -> dict[str, Any]:

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, Literal
 
-from raft.core.argument import argument
 from raft.core.config import require
 from raft.core.errors import UserError, brief, did_you_mean
+from raft.core.flags import Group, argument
 from raft.data.cells import cell_text
 from raft.data.messages import PROMPT_PLACEHOLDER, user
 from raft.data.nested_values import AS_JSON, MAX_NAMED, as_spelled_in, describe_missing, field_at, is_null, parse_nested
@@ -49,8 +49,7 @@ def check_encoding(name: str | None) -> None:
         raise UserError(f"--encoding: got {name}, expected an encoding such as gbk or windows-1252.") from None
 
 
-@dataclass(frozen=True)
-class ReadingConfig:
+class ReadingConfig(Group):
     """Reading data"""
 
     columns: list[str] = argument(
@@ -82,7 +81,7 @@ class ReadingConfig:
         metavar="DATABASE",
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         check_encoding(self.encoding)
         _ = self.template
         for text in self.columns:
@@ -186,7 +185,6 @@ class ReadingConfig:
             )
 
 
-@dataclass(frozen=True)
 class ReadingWithSystem(ReadingConfig):
     """Reading data"""
 

@@ -113,7 +113,7 @@ class DriftDetector:
             "num_responses": len(responses.texts),
             "num_responses_start": sum(len(start.texts) for start in self.starts),
             "num_tested": sum(finding.p is not None for finding in findings),
-            "settings": asdict(self.config),
+            "settings": dict(self.config),
             "alarms": [asdict(alarm) for alarm in alarms],
             "risen": [asdict(finding) for finding in risen[:NUM_RISEN]],
         }
@@ -125,7 +125,7 @@ class DriftDetector:
             for by_kind in (self._all_counts, self._selected_counts)
         ]
         return {
-            "settings": asdict(self.config),
+            "settings": dict(self.config),
             "numbers": [self.iteration, self.num_all, self.num_selected],
             "counts": counts,
             **({"ranked": self._other_rewards_excess} if any(self._other_rewards_excess.values()) else {}),
@@ -381,7 +381,7 @@ class RunDriftDetector:
         detector = DriftDetector(self.config, Responses.read(held_out_file) if held_out_file.exists() else None)
         state_file = run / self.directory.iteration(iteration - 1) / STATE
         state = text_files.read_json_object(state_file) if state_file.exists() else {}
-        if state.get("settings") == asdict(self.config):
+        if state.get("settings") == dict(self.config):
             detector.look(Responses.read(samples_file(run, 1)))
             detector.restore(state)
         return detector

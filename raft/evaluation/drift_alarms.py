@@ -11,7 +11,7 @@ import re
 import shlex
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import chain, islice
 from pathlib import Path
 from typing import Any
@@ -247,7 +247,8 @@ def _try_rule(
     flag: str, value: Any, affected: Sequence[int], now: Mapping[int, Candidate], start: Mapping[int, Candidate]
 ) -> dict[str, Any]:
     setting: Any = True if value is None else value
-    config = replace(DiscardConfig(), **{flag: [setting] if flag == "discard_regex" else setting})
+    values: dict[str, Any] = {flag: [setting] if flag == "discard_regex" else setting}
+    config = DiscardConfig(**values)
     discarded = {i: discard_reason(config, candidate) is not None for i, candidate in now.items()}
     caught = [discarded[i] for i in affected if i in discarded]
     num_at_start = sum(discard_reason(config, candidate) is not None for candidate in start.values())

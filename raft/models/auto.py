@@ -2,8 +2,7 @@
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
-from copy import deepcopy
-from dataclasses import replace
+from copy import deepcopy, replace
 from functools import partial
 from pathlib import Path
 from typing import Any

@@ -7,7 +7,7 @@ LoRA critic can share the policy's base model: its adapter is added next to the 
 import copy
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from typing import Any
 

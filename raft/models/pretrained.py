@@ -9,7 +9,7 @@ import re
 import sys
 import warnings
 from contextlib import suppress
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 

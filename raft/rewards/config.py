@@ -1,14 +1,12 @@
 """The reward flags of every command that scores. A *source* is one ``--reward``: a model, rule, function or judge."""
 
-from dataclasses import dataclass
 from typing import Any, Literal
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
-from raft.core.deciding import settings_of
+from raft.core.config import require
 from raft.core.devices import Dtype
-from raft.core.origins import is_given
+from raft.core.flags import Group, argument
 from raft.core.resources import located, named
+from raft.core.settings import flat_settings, is_given
 from raft.rewards.combination import Combination, parse_combination
 from raft.rewards.spec import RewardSpec, parse_specs
 
@@ -19,8 +17,7 @@ BATCH_SIZE, BATCH_SIZE_ON_GPU = 32, 256
 Normalization = Literal["none", "batch", "contract"]
 
 
-@dataclass(frozen=True)
-class RewardConfig:
+class RewardConfig(Group):
     """Reward"""
 
     reward_model_or_path: str = argument(
@@ -62,6 +59,7 @@ class RewardConfig:
         "model on GPU, or fewer so that every rank has a batch.",
         on_resume="next_iteration",
         resolved_at_start=True,
+        ge=1,
     )
     reward_dtype: Dtype = argument(
         "auto",
@@ -82,21 +80,18 @@ class RewardConfig:
         60.0,
         "Timeout of a request to a remote scorer, in seconds. A language model has 600, unless you set this.",
         on_resume="free",
+        gt=0,
     )
     reward_retries: int | None = argument(
         None,
         "Retries when a remote scorer or judge does not answer, with pauses that grow to 30 seconds. Default: keep "
         "trying for ten minutes; 3 retries if it has never answered.",
         on_resume="free",
+        ge=0,
     )
-    reward_requests: int = argument(4, "Concurrent requests to a remote scorer per rank.", on_resume="free")
+    reward_requests: int = argument(4, "Concurrent requests to a remote scorer per rank.", on_resume="free", ge=1)
 
-    def __post_init__(self) -> None:
-        for name in ("reward_batch_size", "reward_requests"):
-            value = getattr(self, name)
-            require(value is None or value >= 1, f"--{name}: got {value}, expected an integer >= 1.")
-        require(self.reward_timeout > 0, f"--reward_timeout: got {self.reward_timeout}, expected a number > 0.")
-        check_at_least(0, self, "reward_retries")
+    def check(self) -> None:
         require(
             not self.reward or self.reward_model_or_path == DEFAULT_MODEL,
             "--reward_model_or_path cannot be combined with --reward; write --reward "
@@ -126,7 +121,7 @@ class RewardConfig:
         """
         if self.reward or self.reward_model_or_path != DEFAULT_MODEL or is_given(self, "reward_model_or_path"):
             return
-        flags = settings_of(config)
+        flags = flat_settings(config)
         paths = [named(flags[name]) for name in ("dataset_path", "eval_dataset_path") if flags.get(name)]
         foreign = [path for path in paths if not {*path.split(",")} <= {*EXAMPLE_PROMPTS}]
         require(
@@ -155,8 +150,7 @@ class RewardConfig:
         return given if len(given) > 1 else given * len(self.specs())
 
 
-@dataclass(frozen=True)
-class RemoteCodeConfig:
+class RemoteCodeConfig(Group):
     """Code that comes with models"""
 
     trust_remote_code: bool = argument(False, "Run Python code that comes with the model. Read that code first.")

@@ -5,12 +5,10 @@ less if the response fails.
 """
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from functools import cache, cached_property
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
 from raft.rewards.builtin_rules import Rule, declared, load_rule, start_rule
 from raft.rewards.config import RewardConfig
 from raft.rewards.kinds import Kind, Loading, kind_of
@@ -24,8 +22,7 @@ WRONG = "wrong answer"
 NO_EOS = "no EOS"
 
 
-@dataclass(frozen=True)
-class DiscardConfig:
+class DiscardConfig(Group):
     """Discard rules (a discarded sample is recorded with its reason and never selected)"""
 
     discard_regex: list[str] = argument(
@@ -34,7 +31,9 @@ class DiscardConfig:
         commas=False,
         on_resume="next_iteration",
     )
-    discard_shorter_than: int = argument(0, "Discard responses with fewer characters.", on_resume="next_iteration")
+    discard_shorter_than: int = argument(
+        0, "Discard responses with fewer characters.", on_resume="next_iteration", ge=0
+    )
     discard_unfinished: bool | None = argument(
         None,
         "Discard responses that reached their maximum length without EOS. Default: true for raft and raft++, unless "
@@ -63,8 +62,7 @@ class DiscardConfig:
         on_resume="next_iteration",
     )
 
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "discard_shorter_than")
+    def check(self) -> None:
         for pattern in self.discard_regex:
             try:
                 Regex(pattern)

@@ -11,7 +11,8 @@ import math
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import cached_property, partial
 from numbers import Real
 from pathlib import Path
@@ -21,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings, check_reachable
-from raft.core.origins import Given
+from raft.core.settings import is_choice
 from raft.models.adapter_settings import is_adapter
 from raft.models.endpoints.hosted_services import TIMEOUT, DefaultTimeout
 from raft.models.pretrained import check_model_available, is_encoder, load_config
@@ -272,7 +273,7 @@ class JudgeKind(Kind):
         from raft.rewards.judges.rating_judges import LlmJudge, YesNoJudge
         from raft.rewards.judges.rubric_judge import RubricJudge
 
-        user_set_timeout = Given._of_group(loading.config).is_choice("reward_timeout")
+        user_set_timeout = is_choice(loading.config, "reward_timeout")
         remote = loading.remote
         if not user_set_timeout:  # a language model needs longer than a remote scorer
             remote = replace(DefaultTimeout(**vars(remote)), timeout=TIMEOUT)
@@ -313,7 +314,9 @@ class RemoteKind(Kind):
         address, flag = self.spec.target, self.spec.flag
         source: RemoteSource
         if name := self.spec.options.get("tokenizer"):
-            tokenizer = load_tokenizer(ModelConfig(name, trust_remote_code=loading.trust_remote_code), flag=flag)
+            tokenizer = load_tokenizer(
+                ModelConfig(model_name_or_path=name, trust_remote_code=loading.trust_remote_code), flag=flag
+            )
             source = LlamaFactorySource(address, loading.remote, ConversationTemplate(tokenizer), flag=flag)
         else:
             source = RemoteSource(address, loading.remote, flag=flag)

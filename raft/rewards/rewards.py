@@ -8,7 +8,8 @@ response, which source counts, as in ``harmless if harmful else helpful``: see `
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from statistics import multimode
 from typing import TYPE_CHECKING, NoReturn
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from typing import Any
 
 from raft.core.errors import UserError
-from raft.core.origins import is_given, values_of
+from raft.core.settings import origin_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import longest_and_sampled_rows
 from raft.data.rows import Row
@@ -27,9 +27,8 @@ def given_limits(config: Any) -> str:
 
 
 def is_chosen(config: Any, flag: str) -> bool:
-    """Whether the user has set a flag. A default inherited from a stored run does not count."""
-    groups = (group for group in vars(config).values() if flag in vars(group))
-    return is_given(config, flag) and not any(values_of(group).is_inherited(flag) for group in groups)
+    """Whether the user or a config file has set a limit. A default inherited from a stored run does not count."""
+    return origin_of(config, flag) not in ("default", "inherited")
 
 
 def prompt_limit(

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from raft.core.argument import to_dict
+from raft.core.settings import to_dict
 
 PUBLIC_SETTINGS = (
     "algorithm", "dtype", "use_lora", "lora_r", "lora_alpha", "load_in_4bit", "load_in_8bit", "learning_rate",

@@ -8,8 +8,7 @@ import json
 import math
 import re
 import tokenize
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import fields
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -19,8 +18,8 @@ import xxhash
 from raft.core import text_files
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
 from raft.core.resources import located
+from raft.core.settings import flags_in, is_given, with_derived
 from raft.runs import upgrade
 from raft.runs.run_directory import ENVIRONMENT
 
@@ -37,8 +36,9 @@ _CHOSEN_BY_THE_RUN = (
 def apply_recorded_settings[C](config: C, recorded: Mapping[str, Mapping[str, Any]]) -> C:
     """On resume, replace ``auto``, None and task-dependent defaults with the values saved by the original run."""
     chosen: dict[str, Any] = {}
-    for group, name, value, declared in _flags(config):
-        if declared["resolved_at_start"] and value in ("auto", None) and recorded:
+    for group, flag, value in flags_in(config):
+        name = flag.name
+        if flag.options.resolved_at_start and value in ("auto", None) and recorded:
             chosen[name] = _group(recorded, group).get(name, value)
         if recorded and name in _CHOSEN_BY_THE_RUN and not is_given(config, name):  # parsing ignores the saved run
             stored = _group(recorded, group).get(name, value)
@@ -64,16 +64,19 @@ def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, An
         UserError: naming the first changed flag that is fixed, with both values.
     """
     changed = []
-    for group, name, value, declared in _flags(config):
+    for group, flag, value in flags_in(config):
+        name = flag.name
         before = _group(recorded, group).get(name, value)
-        if declared["resolved_at_start"] and value == "auto":
+        if flag.options.resolved_at_start and value == "auto":
             continue  # it takes the recorded value
-        if _without_key_variable(located(before)) == _without_key_variable(located(value)) or declared["on_resume"] in (
+        if _without_key_variable(located(before)) == _without_key_variable(
+            located(value)
+        ) or flag.options.on_resume in (
             "free",
-            "step_size",
+            "rows_per_step",
         ):
             continue
-        if declared["on_resume"] == "fixed":
+        if flag.options.on_resume == "fixed":
             raise UserError(
                 f"--{name}: the original run used {_shown(before)}, got {_shown(value)}; this cannot change on resume. "
                 "See docs/reliability.md."
@@ -89,16 +92,9 @@ def _without_key_variable(value: Any) -> Any:
     return re.sub(r",key_variable=\w+", "", value) if isinstance(value, str) else value
 
 
-def _flags(config: Any) -> Iterator[tuple[str, str, Any, Mapping[str, Any]]]:
-    """Yield the group, name, value and declaration (see ``argument``) of every flag."""
-    for group in fields(config):
-        settings = getattr(config, group.name)
-        yield from ((group.name, flag.name, getattr(settings, flag.name), flag.metadata) for flag in fields(settings))
-
-
 def batch_size_flags(training: TrainingConfig) -> dict[str, int]:
     """Return the flags whose product, times the number of processes, is the number of rows per optimizer step."""
-    flags = (flag for flag in fields(training) if flag.metadata["on_resume"] == "step_size")
+    flags = (flag for flag in training.flags().values() if flag.options.on_resume == "rows_per_step")
     return {flag.name: getattr(training, flag.name) for flag in flags}
 
 

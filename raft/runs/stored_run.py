@@ -13,14 +13,13 @@ from typing import Any, Literal
 
 import xxhash
 
-from raft.core import origins
 from raft.core.config_files import KeyPath, flattened, load_yaml, load_yaml_with_lines, with_callers_paths
 from raft.core.errors import UserError
 from raft.core.model_identity import Reference, places_of, warn_of_change
 from raft.core.resources import located
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
-from raft.runs import upgrade
+from raft.runs import config_file, upgrade
 
 # ------------------------------------------------------------------ place
 
@@ -45,7 +44,7 @@ def run_of_config(file: Path) -> Path | None:
     """Return the run directory if ``file`` is its config.yaml, or an edited copy in the same folder; else None."""
     if not (file.is_file() and "raft" in environment_of(file.parent)):
         return None
-    return file.parent if file.name == "config.yaml" or origins.ORIGINS_KEY in flattened(load_yaml(file)) else None
+    return file.parent if file.name == "config.yaml" or config_file.ORIGINS_KEY in flattened(load_yaml(file)) else None
 
 
 def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, may_start: bool) -> str:

@@ -23,10 +23,10 @@ from typing import Any, Literal
 from raft.core import text_files
 from raft.core.config_files import flattened, load_yaml
 from raft.core.errors import UserError
-from raft.core.origins import ORIGINS_KEY, is_of_run, recorded_names, restamped
 from raft.core.resources import FILES, PREFIX, ROOT, located
 from raft.core.text_files import entries
 from raft.runs.card_file import has_checksum, without_names
+from raft.runs.config_file import ORIGINS_KEY, is_written_by_run, recorded_names, restamped
 from raft.runs.files import write_json, write_jsonl
 
 FORMAT = 12
@@ -87,7 +87,7 @@ def _format_of_settings(flat: Mapping[str, Any]) -> int:
     """Detect the format whose data rules these settings follow. Formats 3 to 11 state it as ``data_rules``."""
     if "data_rules" in flat:
         return flat["data_rules"] if flat["data_rules"] in range(1, FORMAT) else FORMAT - 1
-    if "export_rounding" in flat or not is_of_run(flat):
+    if "export_rounding" in flat or not is_written_by_run(flat):
         return FORMAT
     return 2 if "invalid_rows" in flat else 1
 
@@ -100,7 +100,7 @@ def _upgraded_values(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
         values["reference_columns"] = [name for name in columns if name not in _MARKED_COLUMNS]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
-    if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_of_run(flat):
+    if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_written_by_run(flat):
         recorded = recorded_names(flat)  # up to format 10, 0 was the default, and did not mean never
         if ("save_every_minutes" not in recorded) if recorded else version <= 10:
             values["save_every_minutes"] = None

@@ -20,16 +20,15 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.processes import check_processes
 from raft.algorithms.loop.time_limit import with_more_iterations
 from raft.core import devices, distributed, signals
-from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.config_files import flattened
-from raft.core.deciding import decided, is_open, settings_of, with_defaults
+from raft.core.default_rules import decided, with_defaults
 from raft.core.devices import resolve_dtype
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.origins import origin_of, with_derived
 from raft.core.requirements import install_command
 from raft.core.resources import located
+from raft.core.settings import Given, flat_settings, is_open, origin_of, to_dict, with_derived, with_flags, with_given
 from raft.core.terminal import warn_once
 from raft.data.chat import jinja_template
 from raft.engine.checkpoint import check_resumable
@@ -39,6 +38,7 @@ from raft.models.pretrained import check_not_adapter, silence_libraries
 from raft.rewards.references import all_reference_columns
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.runs import resume_policy, stored_run, upgrade
+from raft.runs.config_file import to_yaml
 from raft.runs.nodes import other_input, refuse_difference
 from raft.runs.public_settings import tracked_settings
 from raft.runs.run_directory import RunDirectory, new_run_path
@@ -75,7 +75,7 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
         print(f"run directory: {path}")
     run = _open_directory(path, config)
     # config.yaml and the model cards describe the run itself, so they do not record how it was restarted.
-    config = with_settings(config, run={"output_dir": path, "resume": "false", "changed_inputs": "refuse"})
+    config = with_flags(config, {"output_dir": path, "resume": "false", "changed_inputs": "refuse"})
     resolve_time(run)
     if run.resumes:
         refuse_other_command(run.path, command)
@@ -116,7 +116,9 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     recorded = {}
     if run.resumes:
         recorded = distributed.broadcast(as_written(run.path)[0])
-    config = with_defaults(config, flattened(recorded), references=all_reference_columns(settings_of(config)))
+    elif "learning_rate" not in config.training.model_fields_set:  # main() got a config object, and keeps its rate
+        config = with_given(config, Given({"learning_rate": config.training.learning_rate}, "inherited"))
+    config = with_defaults(config, flattened(recorded), references=all_reference_columns(flat_settings(config)))
     config = resume_policy.apply_recorded_settings(config, recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)
@@ -209,7 +211,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
         if is_like_raft(config.algorithm.algorithm):
-            if anchor := describe_anchor(settings_of(config), is_default=is_open(config, "kl_loss_coefficient")):
+            if anchor := describe_anchor(flat_settings(config), is_default=is_open(config, "kl_loss_coefficient")):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
                 yield (
@@ -318,7 +320,7 @@ def _renewed_digests(
         if current.get(flag := run.moved_inputs.get(old_flag, old_flag)) in (None, recorded[flag]):
             continue
         name, _, source = flag.removeprefix("--").partition(" ")
-        stored, value = located(stored_run.settings_of(run.path).get(name)), settings_of(config).get(name)
+        stored, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
         if source:  # one of several rewards
             stored, value = [old_flag.partition(" ")[2]], [source]
         if not stored_run.names_same_inputs(name, stored, value, run.path):

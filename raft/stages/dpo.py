@@ -14,7 +14,7 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.optional_work import extra, failing_together
-from raft.core.origins import given_settings
+from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.data import seen_prompts
 from raft.data.chat.markup import record_sampling
@@ -228,7 +228,7 @@ def kl_metrics(
     if not config.lora.use_lora and (distributed.is_main() or engine.zero_stage == 3):
         reference = load_frozen(config.model, config.training)
 
-    is_requested = given_settings(config).is_choice("kl_num_responses")
+    is_requested = is_choice(config, "kl_num_responses")
     compute_kl = partial(
         sampled_kl, max_tokens=max_tokens, seed=config.run.seed, batching=_row_batching(config, engine)
     )

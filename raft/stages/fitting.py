@@ -19,12 +19,10 @@ from transformers import AutoModelForCausalLM
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.sampler_setup import row_width
 from raft.core import distributed, text_files
-from raft.core.argument import with_flags
 from raft.core.config import StageConfig, require
-from raft.core.deciding import settings_of
 from raft.core.errors import UserError, reason_of
-from raft.core.origins import is_given, with_derived
 from raft.core.progress import tqdm
+from raft.core.settings import flat_settings, is_given, with_derived, with_flags
 from raft.core.terminal import note, warn_once
 from raft.data.rows import Row
 from raft.data.tokens.batching import SoftLimit
@@ -241,7 +239,7 @@ def with_possible_backend[OnPolicy: OnPolicyConfig](config: OnPolicy) -> OnPolic
     if backend.rollout_backend == "native":
         return config
     try:
-        refuse_for_vllm(settings_of(config))
+        refuse_for_vllm(flat_settings(config))
         require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
     except UserError:
         if backend.rollout_backend == "vllm":

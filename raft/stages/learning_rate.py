@@ -8,27 +8,26 @@ from raft.algorithms.loop.defaults import HIGHEST_RATE, rate_scale, why_usual
 from raft.algorithms.loop.step_size import highest_with_anchor
 from raft.core import distributed, text_files
 from raft.core.config import StageConfig
-from raft.core.deciding import RATE, Decision, Facts, decisions_for, derive, is_open, usual, with_decisions
-from raft.core.origins import given_settings, origin_of
+from raft.core.default_rules import Decision, Facts, decisions_for, derive, unconditional_defaults, with_decisions
+from raft.core.settings import is_open, origin_of
 from raft.models.weight_size import weight_size
 from raft.runs.run_directory import RunDirectory
 from raft.runs.upgrade import ENVIRONMENT
 
-_REPEATED_RUN_REASON = "as in the run that this one repeats"
+RATE = "learning_rate"
 
 
 def with_learning_rate[C: StageConfig](config: C, run: RunDirectory, **facts: int) -> C:
     """Resolve the learning rate, print it with its reason, and record the reason in ``run``. Call on all ranks."""
-    given = given_settings(config)
     if run.resumes:
         reason = _stored_reason(run) or "as at the run's first start"
     elif is_open(config, RATE):
         default = _default_rate(config, usual_rate(config), facts)
         config, reason = with_decisions(config, {RATE: default}), default.reason
-    elif RATE in given and not given.is_inherited(RATE):
+    elif origin_of(config, RATE) != "inherited":
         reason = "as given"
     else:
-        reason = _REPEATED_RUN_REASON if RATE in given else "as the config object shows"
+        reason = "as its config shows"
         if (rate := _default_rate(config, usual_rate(config), facts).value) != config.training.learning_rate:
             reason += f". The default for this model is {rate:g}"
     _announce(config, run, reason)
@@ -58,7 +57,7 @@ def say_highest_rate(config: AlignConfig, run: RunDirectory) -> None:
 def usual_rate(config: Any) -> float:
     """Return the rate of SFT, reward modelling, DPO or PPO before it is scaled to the magnitude of the weights."""
     rows = [row for row in config.defaults if row.flag == RATE]
-    return float((usual(rows) | derive(rows, vars(config.lora)))[RATE])
+    return float((unconditional_defaults(rows) | derive(rows, vars(config.lora)))[RATE])
 
 
 def _default_rate(config: StageConfig, base_rate: float, measured: dict[str, int]) -> Decision:

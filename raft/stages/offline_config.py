@@ -1,16 +1,13 @@
 """The flags that SFT, reward modelling and DPO share: their data set, time limit and early stopping."""
 
-import math
-from dataclasses import KW_ONLY, dataclass
 from typing import Literal
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least, check_memory_argument, require
+from raft.core.config import check_memory_argument
+from raft.core.flags import Group, argument
 from raft.data.reading import data_argument
 
 
-@dataclass(frozen=True)
-class DataConfig:
+class DataConfig(Group):
     """Data"""
 
     dataset_path: str = data_argument("Rows")
@@ -20,22 +17,19 @@ class DataConfig:
     validation_split_percentage: float = argument(
         0.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."
     )
-    num_rows: int | None = argument(None, "Use only the first N rows, before the split; none: all.")
+    num_rows: int | None = argument(None, "Use only the first N rows, before the split; none: all.", ge=1)
     save_steps: int = argument(
         0,
         "Write a checkpoint for --resume every N optimizer steps; 0: only on a signal. Default: by time.",
         on_resume="free",
+        ge=0,
     )
-    _: KW_ONLY
-    export_steps: int = argument(0, "Save a model in exports/ every N optimizer steps; 0: never.", on_resume="free")
+    export_steps: int = argument(
+        0, "Save a model in exports/ every N optimizer steps; 0: never.", on_resume="free", ge=0
+    )
     check_memory: bool = check_memory_argument()
 
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "save_steps", "export_steps")
-        check_at_least(1, self, "num_rows")
 
-
-@dataclass(frozen=True)
 class PairsConfig(DataConfig):
     """Preference data"""
 
@@ -54,8 +48,7 @@ class PairsConfig(DataConfig):
 # The time limit and early stopping. These flags mirror those of ``raft align``.
 
 
-@dataclass(frozen=True)
-class OfflineStoppingConfig:
+class OfflineStoppingConfig(Group):
     """Time and early stopping"""
 
     max_minutes: float | None = argument(
@@ -63,12 +56,14 @@ class OfflineStoppingConfig:
         "End within this time, with loading and evaluations, even if steps are left. The learning rate's schedule "
         "ends with it.",
         on_resume="next_iteration",
+        gt=0,
     )
     save_every_minutes: float | None = argument(
         None,
         "Write a checkpoint if the last one is this old; 0: never. Without this flag and --save_steps: every 5 to 30 "
         "minutes, by its size.",
         on_resume="free",
+        ge=0,
     )
     early_stopping: Literal["none", "level", "falling", "both"] = argument(
         "none",
@@ -77,19 +72,14 @@ class OfflineStoppingConfig:
         on_resume="free",
     )
     early_stopping_patience: int = argument(
-        3, "Evaluations without improvement after which the held-out loss has plateaued.", on_resume="free"
+        3, "Evaluations without improvement after which the held-out loss has plateaued.", on_resume="free", ge=1
     )
     early_stopping_min_gain: float = argument(
-        0.0, "An improvement is a held-out loss that is lower by more than this.", on_resume="free"
+        0.0, "An improvement is a held-out loss that is lower by more than this.", on_resume="free", ge=0
     )
     save_total_limit: int = argument(
-        1, "Checkpoints to keep; older ones are deleted. With more than 1, they outlast the run.", on_resume="free"
+        1,
+        "Checkpoints to keep; older ones are deleted. With more than 1, they outlast the run.",
+        on_resume="free",
+        ge=1,
     )
-
-    def __post_init__(self) -> None:
-        minutes = self.max_minutes
-        require(
-            minutes is None or 0 < minutes < math.inf, f"--max_minutes: got {minutes}, expected a finite number > 0."
-        )
-        check_at_least(0, self, "save_every_minutes", "early_stopping_min_gain")
-        check_at_least(1, self, "early_stopping_patience", "save_total_limit")

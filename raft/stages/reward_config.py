@@ -1,40 +1,30 @@
 """The flags of ``raft reward``."""
 
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
 from raft.algorithms.loop.defaults import REWARD
-from raft.core.argument import DRY_RUN, argument
-from raft.core.config import (
-    HasInputs,
-    HeadInit,
-    Inputs,
-    LoraConfig,
-    ModelConfig,
-    RunConfig,
-    TrainingConfig,
-    check_at_least,
-    require,
-)
-from raft.core.deciding import Default, usual
-from raft.core.origins import as_defaults
+from raft.core.config import HeadInit, LoraConfig, ModelConfig, RunConfig, TrainingConfig, require
+from raft.core.default_rules import Default, unconditional_defaults
+from raft.core.flags import argument
+from raft.core.settings import DRY_RUN, CommandConfig, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem
 from raft.data.tokens.conversations import Overlong
 from raft.stages.offline_config import OfflineStoppingConfig, PairsConfig
 
 
-@dataclass(frozen=True)
 class PreferenceConfig(PairsConfig):
     """Preference data"""
 
-    max_length: int = argument(512, "Maximum tokens of prompt and response together.")
+    max_length: int = argument(512, "Maximum tokens of prompt and response together.", ge=8)
     overlong: Overlong = argument(
         "truncate",
         "Pairs longer than max_length: truncate the start of the prompt (a reward model keeps its side), or drop.",
     )
-    margin_weight: float = argument(0.0, "Weight of the margin column in the loss, if the data has one.")
-    label_smoothing: float = argument(0.0, "Assumed fraction of wrong labels, in [0, 0.5).")
-    centering: float = argument(0.0, "Weight of the penalty (chosen + rejected)^2, which keeps scores near 0.")
+    margin_weight: float = argument(0.0, "Weight of the margin column in the loss, if the data has one.", ge=0)
+    label_smoothing: float = argument(0.0, "Assumed fraction of wrong labels, in [0, 0.5).", ge=0, lt=0.5)
+    centering: float = argument(0.0, "Weight of the penalty (chosen + rejected)^2, which keeps scores near 0.", ge=0)
     score_head_init: HeadInit = argument(
         "transformers",
         "Initialisation of a new score head. zero: all weights 0. small: normal with std 1 / (hidden size + 1). "
@@ -42,7 +32,7 @@ class PreferenceConfig(PairsConfig):
         "transformers: normal with std initializer_range. An existing head is kept.",
     )
     num_stored_examples: int = argument(
-        4, "Held-out pairs stored with the model, with their scores, for its self-test; 0: none."
+        4, "Held-out pairs stored with the model, with their scores, for its self-test; 0: none.", ge=0
     )
     spoiled_pairs: Literal["auto", "true", "false"] = argument(
         "auto",
@@ -50,15 +40,6 @@ class PreferenceConfig(PairsConfig):
         "and not for encoders.",
         resolved_at_start=True,
     )
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        require(
-            0 <= self.label_smoothing < 0.5,
-            f"--label_smoothing: got {self.label_smoothing}, expected a number in [0, 0.5).",
-        )
-        check_at_least(8, self, "max_length")
-        check_at_least(0, self, "margin_weight", "centering", "num_stored_examples")
 
     def within(self, context: int | None) -> PreferenceConfig:
         """Lower the default ``max_length`` to the model's ``context`` (None: unlimited).
@@ -69,34 +50,33 @@ class PreferenceConfig(PairsConfig):
         if context is None or self.max_length <= context:
             return self
         require(
-            self.max_length == PreferenceConfig.max_length,
+            self.max_length == PreferenceConfig.default("max_length"),
             f"--max_length: got {self.max_length}, expected an integer in [8, {context}] (the model's context).",
         )
         return replace(self, max_length=context)
 
 
 @dataclass(frozen=True)
-class RewardModelingConfig(HasInputs):
+class RewardModelingConfig(CommandConfig):
     """Train a reward model on preference pairs."""
 
     model: ModelConfig = field(default_factory=ModelConfig)
     data: PreferenceConfig = field(default_factory=PreferenceConfig)
     reading: ReadingConfig = field(default_factory=ReadingWithSystem)
-    lora: LoraConfig = field(default_factory=lambda: as_defaults(LoraConfig(use_lora=True)))
+    lora: LoraConfig = field(default_factory=lambda: LoraConfig.with_defaults(use_lora=True))
     training: TrainingConfig = field(
-        default_factory=lambda: as_defaults(
-            TrainingConfig(**usual(REWARD), lr_scheduler_type="cosine", warmup_ratio=0.03)
+        default_factory=lambda: TrainingConfig.with_defaults(
+            **unconditional_defaults(REWARD), lr_scheduler_type="cosine", warmup_ratio=0.03
         )
     )
     run: RunConfig = field(default_factory=RunConfig)
     stopping: OfflineStoppingConfig = field(default_factory=OfflineStoppingConfig)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(self.run)
 
     defaults: ClassVar[tuple[Default, ...]] = REWARD
-    also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     common: ClassVar[tuple[str, ...]] = (
         *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
         *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),

@@ -20,10 +20,11 @@ import torch
 
 from raft.core import distributed, hub
 from raft.core.config import ModelConfig
-from raft.core.deciding import choices_in, decided
+from raft.core.default_rules import decided
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.progress import tqdm
+from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.data.rows import Row
 from raft.data.tokens.batching import Batch
@@ -91,7 +92,7 @@ def main(config: RewardModelingConfig) -> Path:
     warn_of_unreadable(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
 
     # Build the contract before training, because some chat templates fail on it.
-    is_limit_chosen = "max_length" in choices_in(config)
+    is_limit_chosen = is_choice(config, "max_length")
     contract = new_contract(config, reader, classifier, run.kept.split, is_limit_chosen=is_limit_chosen)
     contract = reward_pairs.with_trained_probes(contract, spoiled_counts)
     separator = pair_separator_id(contract, classifier, tokenizer, where=MODEL_FLAG)

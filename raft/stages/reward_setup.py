@@ -12,12 +12,12 @@ from typing import Any
 
 import torch
 
-from raft.core.argument import to_dict
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
 from raft.core.model_identity import EXACT
 from raft.core.optional_work import failing_together
+from raft.core.settings import to_dict
 from raft.data import seen_prompts
 from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.build import loading_for

@@ -12,7 +12,7 @@ from typing import Any
 
 from raft.algorithms.loop.task_file import decoding_in, matches_references
 from raft.core import distributed
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.terminal import note
 from raft.data import seen_prompts
 from raft.data.chat.markup import record_sampling

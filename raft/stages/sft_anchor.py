@@ -18,8 +18,8 @@ import torch
 from raft.algorithms.raft import kl_loss, predictions, with_predictions
 from raft.core import distributed
 from raft.core.optional_work import extra, failing_together
-from raft.core.origins import given_settings
 from raft.core.progress import tqdm
+from raft.core.settings import is_choice
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.batching import Batching
@@ -69,7 +69,7 @@ class SftAnchor:
         self.engine, self.batching = engine, batching
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
         self.num_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
-        self.is_asked = given_settings(config).is_choice("kl_loss_coefficient")
+        self.is_asked = is_choice(config, "kl_loss_coefficient")
         self.forgetting: Forgetting | None = None  # None if measuring has failed
         with self._attempt():
             self.forgetting = Forgetting(engine.module, template, self._evaluate)

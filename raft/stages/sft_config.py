@@ -8,19 +8,10 @@ from typing import Any, ClassVar, Literal
 from raft.algorithms.loop.defaults import SFT
 from raft.algorithms.loop.task_file import implied_settings, task_argument, usable_settings
 from raft.algorithms.ppo_config import PPO_RUNS
-from raft.core.argument import DRY_RUN, argument
-from raft.core.config import (
-    HasInputs,
-    Inputs,
-    LoraConfig,
-    ModelConfig,
-    RunConfig,
-    TrainingConfig,
-    check_at_least,
-    require,
-)
-from raft.core.deciding import Default, derive
-from raft.core.origins import is_given
+from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, require
+from raft.core.default_rules import Default, derive
+from raft.core.flags import argument
+from raft.core.settings import DRY_RUN, CommandConfig, Inputs, is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.conversations import Overlong, TrainOn
 from raft.data.tokens.token_rows import loss_distribution_argument
@@ -29,12 +20,11 @@ from raft.stages.offline_config import DataConfig, OfflineStoppingConfig
 _ROPE_SCALING_PATTERN = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"
 
 
-@dataclass(frozen=True)
 class SupervisedDataConfig(DataConfig):
     """Data"""
 
     dataset_path: str = data_argument("Conversations or plain text")
-    max_length: int = argument(1024, "Maximum tokens per row.", aliases=("block_size",))
+    max_length: int = argument(1024, "Maximum tokens per row.", aliases=("block_size",), ge=2)
     overlong: Overlong = argument(
         "truncate",
         "Rows longer than max_length: truncate (conversations at the end; texts become several rows) or drop.",
@@ -57,6 +47,7 @@ class SupervisedDataConfig(DataConfig):
         0.0,
         "Weight of the anchor. Once the model begins to forget, that holds it to its first predictions on texts of its "
         "own; 0: plain SFT.",
+        ge=0,
     )
     rope_scaling: str | None = argument(
         None,
@@ -65,10 +56,8 @@ class SupervisedDataConfig(DataConfig):
         metavar="KIND",
     )
 
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_at_least(2, self, "max_length")
-        check_at_least(0, self, "kl_loss_coefficient")
+    def check(self) -> None:
+        super().check()
         require(
             self.rope_scaling is None or bool(re.fullmatch(_ROPE_SCALING_PATTERN, self.rope_scaling)),
             f"--rope_scaling: got {self.rope_scaling}, expected yarn, linear or dynamic, perhaps with a factor of at "
@@ -82,7 +71,7 @@ class SupervisedDataConfig(DataConfig):
 
 
 @dataclass(frozen=True)
-class SFTConfig(HasInputs):
+class SFTConfig(CommandConfig):
     """Supervised fine-tuning of a language model, full or LoRA."""
 
     model: ModelConfig = field(default_factory=ModelConfig)
@@ -94,27 +83,26 @@ class SFTConfig(HasInputs):
     stopping: OfflineStoppingConfig = field(default_factory=OfflineStoppingConfig)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(self.run)
 
     defaults: ClassVar[tuple[Default, ...]] = SFT
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the defaults that depend on other flags."""
         return derive(SFT, given)
 
     @classmethod
-    def of_file(cls, settings: Mapping[str, Any], flags: Mapping[str, Any]) -> Mapping[str, Any]:
+    def used_in_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
         """Accept a config file of ``raft align`` too, and keep the settings that SFT can use."""
         return usable_settings(cls, settings, PPO_RUNS, evaluates=True)
 
     @classmethod
-    def implied_by(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
+    def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Derive settings from a ``raft align`` file: train on its answers, hold out the same rows, and record it."""
         return implied_settings(cls, files, values, trains=True)
 
-    also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
     common: ClassVar[tuple[str, ...]] = (
         *("model_name_or_path", "dataset_path", "eval_dataset_path", "validation_split_percentage", "columns"),
         *("max_length", "use_lora", "num_train_epochs", "learning_rate", "per_device_train_batch_size"),

@@ -16,7 +16,7 @@ from raft.core import distributed
 from raft.core.environment import without_full_gc
 from raft.core.model_identity import digest_of_origin
 from raft.core.optional_work import extra
-from raft.core.origins import is_given
+from raft.core.settings import is_given
 from raft.core.terminal import note
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -139,7 +139,9 @@ def advise_holding_out(config: SFTConfig, data: Dataset) -> None:
     """Advise holding out rows, because later stages need prompts that SFT has not trained on for their evaluation."""
     if data.held_out or is_given(config, "validation_split_percentage") or data.rows[0].kind == "text":
         return
-    percentage = enough_to_hold_out(data.rows, PairsConfig.validation_split_percentage)  # the largest default split
+    percentage = enough_to_hold_out(
+        data.rows, PairsConfig.default("validation_split_percentage")
+    )  # the largest default split
     note(
         "no rows are held out, so raft reward, dpo or align on the same data would evaluate prompts that the model "
         f"has seen. If one of them follows, pass --validation_split_percentage {percentage:g} here, or give every "
@@ -155,7 +157,7 @@ def response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], cont
 
     wanted = math.ceil(1.25 * max(map(last_response_length, spread(train, 1000))))
     available = context - max((len(row.tokens) - last_response_length(row) for row in held_out), default=0)
-    return max(SamplingConfig.output_max_length, min(wanted, available))
+    return max(SamplingConfig.default("output_max_length"), min(wanted, available))
 
 
 # ----------------------------------------------------------------------------------------------------------------------

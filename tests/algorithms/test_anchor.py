@@ -1,6 +1,6 @@
 """The anchor holds a run near its start: its numbers, its equivalences, and the runs that get it."""
 
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from statistics import fmean
 

@@ -16,8 +16,8 @@ from raft.algorithms.loop.setup import load_run
 from raft.cli import main as cli
 from raft.cli.arguments import from_dict
 from raft.core import signals
-from raft.core.argument import argument
 from raft.core.config import TrainingConfig
+from raft.core.flags import Group, argument
 from raft.engine.build import build_policy
 from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
@@ -85,8 +85,7 @@ def test_a_registered_algorithm_runs_resumes_and_is_reported(
 # ---------------------------------------------------------------- two engines, and a config of its own
 
 
-@dataclass(frozen=True)
-class TwinOptions:
+class TwinOptions(Group):
     """Twin"""
 
     twin_seed: int = argument(0, "Seed of the twin's weights.")

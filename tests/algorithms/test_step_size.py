@@ -15,11 +15,11 @@ from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.step_size import Evidence, RateSearch
 from raft.cli import main as cli
 from raft.cli.arguments import parse
-from raft.core.argument import to_yaml
 from raft.core.errors import UserError
 from raft.data.tokens.token_rows import TokenRow
 from raft.evaluation.changes import causes_of_no_change
 from raft.models.forward import kl_since
+from raft.runs.config_file import to_yaml
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
 from tests.algorithms.test_step_size_at_scale import ENGINE

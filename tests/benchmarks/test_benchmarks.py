@@ -20,7 +20,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 from benchmarks import phases
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
 from benchmarks.speed import gpu, iteration
-from raft.core.argument import with_settings
+from raft.cli.arguments import from_dict
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
 from tests.shell import Result, Shell, furnish, with_flags
@@ -72,7 +72,7 @@ def test_without_trl_it_is_skipped_with_a_hint_how_to_install_it(
     monkeypatch.setattr(iteration.util, "find_spec", lambda name: None)
     monkeypatch.setattr(iteration, "measure_apart", lambda *arguments: measurement(2.0))
     measuring = {"peers": ["trl"], "results_dir": str(tmp_path), "label": "here"}
-    config = with_settings(iteration.BenchmarkConfig(), measuring=measuring)
+    config = from_dict(iteration.BenchmarkConfig, measuring)
     result: dict[str, Any] = iteration.main(config)
     assert list(result["peers"]) == ["raft"]
     assert "bash benchmarks/speed/peers.sh" in capsys.readouterr().out

@@ -14,7 +14,7 @@ from benchmarks.tasks.trial import ROOT
 from raft.algorithms.loop.config import AlignConfig
 from raft.cli.arguments import parse
 from raft.cli.main import main as raft
-from raft.core.origins import given_settings
+from raft.core.settings import given_settings
 from raft.runs.files import read_jsonl, write_jsonl
 
 SHORT = ["--output_max_length=2", "--raft_batch_size=4", "--num_samples_per_prompt=2", "--num_eval_prompts=2"]

@@ -9,14 +9,15 @@ from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
 from raft.cli.arguments import from_dict, help_text, parse
-from raft.core.argument import argument, to_dict, to_yaml
 from raft.core.config_files import load_yaml
 from raft.core.errors import UserError, did_you_mean
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig, to_dict
+from raft.runs.config_file import to_yaml
 from raft.stages.sft_config import SFTConfig
 
 
-@dataclass(frozen=True)
-class Model:
+class Model(Group):
     """Model and adapter.
 
     --help omits this paragraph.
@@ -28,8 +29,7 @@ class Model:
     modules: list[str] = argument(["q", "v"], "Modules to adapt.")
 
 
-@dataclass(frozen=True)
-class Training:
+class Training(Group):
     learning_rate: float = argument(1e-3, "Peak learning rate.")
     num_steps: int = argument(10, "Optimizer steps.")
     max_norm: float | None = argument(1.0, "Gradient norm.")
@@ -40,13 +40,13 @@ class Training:
     layers: list[int] | None = argument(None, "Layers to train.")
     patterns: list[str] = argument([], "Regular expressions.", commas=False)
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         if self.packing and self.num_steps == 13:
             raise UserError("--packing: not together with --num_steps 13")
 
 
 @dataclass(frozen=True)
-class Config:
+class Config(CommandConfig):
     """Supervised fine-tuning, full or LoRA."""
 
     examples: ClassVar[tuple[str, ...]] = ("raft sft --name gpt2 --num_steps 3",)
@@ -54,13 +54,12 @@ class Config:
     training: Training = field(default_factory=lambda: Training(learning_rate=2e-5))
 
 
-@dataclass(frozen=True)
-class Inputs:
+class Inputs(Group):
     path: str = argument("", "The file to read.", required=True)
 
 
 @dataclass(frozen=True)
-class NeedsInput:
+class NeedsInput(CommandConfig):
     inputs: Inputs = field(default_factory=Inputs)
 
 
@@ -142,13 +141,12 @@ def test_flags_of_another_group() -> None:
     assert run("--name", "none").model.name == "none"  # None only for optional flags
 
 
-@dataclass(frozen=True)
-class Trackers:
+class Trackers(Group):
     report_to: list[Literal["tensorboard", "wandb"]] = argument(["tensorboard"], "Trackers.")
 
 
 @dataclass(frozen=True)
-class Reporting:
+class Reporting(CommandConfig):
     run: Trackers = field(default_factory=Trackers)
 
 
@@ -504,28 +502,23 @@ def test_nearest(name: str, choices: list[str], hint: str) -> None:
     assert did_you_mean(name, choices) == hint
 
 
-@dataclass(frozen=True)
-class SameName:
+class SameName(Group):
     num_steps: int = argument(1, "The same name again.")
 
 
-@dataclass(frozen=True)
-class Negation:
+class Negation(Group):
     no_packing: bool = argument(False, "What --packing has already.")
 
 
-@dataclass(frozen=True)
-class Reserved:
+class Reserved(Group):
     config: str = argument("", "Taken by --config.")
 
 
-@dataclass
-class Undeclared:
+class Undeclared(Group):
     size: int = 3
 
 
-@dataclass(frozen=True)
-class Unsupported:
+class Unsupported(Group):
     table: dict[str, int] = argument(None, "No flag looks like this.")
 
 
@@ -536,13 +529,12 @@ class Unsupported:
         (Negation, "flag --no_packing is taken already"),
         (Reserved, "flag --config is taken already"),
         (Undeclared, r"Undeclared\.size is not declared with argument\(\)"),
-        (Unsupported, r"Unsupported\.table: type .* is not supported"),
-        (int, "needs a dataclass instance"),
+        (Unsupported, r"table: type .* is not supported"),
     ],
 )
 def test_invalid_config_classes(second: type, message: str) -> None:
     @dataclass(frozen=True)
-    class Broken:
+    class Broken(CommandConfig):
         training: Training = field(default_factory=Training)
         more: Any = field(default_factory=second)
 
@@ -553,27 +545,25 @@ def test_invalid_config_classes(second: type, message: str) -> None:
 # ---------------------------------------------------------------- positional values
 
 
-@dataclass(frozen=True)
-class Files:
+class Files(Group):
     files: list[str] = argument([], "Files to read.", metavar="FILE", required=True, commas=False, positional=True)
     depth: int = argument(1, "How deep.")
     hidden: bool = argument(False, "Read hidden files.")
 
 
 @dataclass(frozen=True)
-class FilesConfig:
+class FilesConfig(CommandConfig):
     """Reads files."""
 
     files: Files = field(default_factory=Files)
 
 
-@dataclass(frozen=True)
-class OneFile:
+class OneFile(Group):
     file: str = argument("", "File to read.", metavar="FILE", required=True, positional=True)
 
 
 @dataclass(frozen=True)
-class OneFileConfig:
+class OneFileConfig(CommandConfig):
     """Reads a file."""
 
     one: OneFile = field(default_factory=OneFile)

@@ -11,8 +11,8 @@ from raft.cli.arguments import parse
 from raft.commands.probe import write_settings
 from raft.commands.steps_config import SampleConfig
 from raft.commands.task_configs import ProbeConfig
-from raft.core.argument import to_dict
 from raft.core.config_files import flattened
+from raft.core.settings import to_dict
 from raft.rewards.config import RewardConfig
 
 RECIPE, OTHER = (32, 4, 1, 4), (16, 8, 2, 8)

@@ -12,19 +12,19 @@ import pytest
 
 import raft
 from raft.cli.main import ALGORITHMS, COMMANDS, Command, main
-from raft.core.argument import argument
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
+from raft.core.settings import CommandConfig
 
 
-@dataclass(frozen=True)
-class Settings:
+class Settings(Group):
     """Settings"""
 
     outcome: str = argument("fine", "What the command does.")
 
 
 @dataclass(frozen=True)
-class DemoConfig:
+class DemoConfig(CommandConfig):
     """A command for these tests."""
 
     settings: Settings = field(default_factory=Settings)

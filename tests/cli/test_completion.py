@@ -64,7 +64,7 @@ def test_help_shows_the_common_flags_first(capsys: pytest.CaptureFixture[str]) -
 
 @pytest.mark.parametrize("name", ["align", "ppo"])
 def test_common_flags_exist(name: str) -> None:
-    from raft.cli.flags import schema_of
+    from raft.cli.schema import schema_of
 
     config_class = COMMANDS[name].load([])[0]
     assert set(config_class.common) <= set(schema_of(config_class).flags)

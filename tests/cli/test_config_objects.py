@@ -1,5 +1,6 @@
 """A config object means what the same keywords mean. A stage's ``main`` differs only in its learning rate."""
 
+import copy
 import re
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -12,9 +13,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 import raft
 from benchmarks.same_run import differences
 from raft.algorithms.loop.config import AlignConfig
-from raft.core.argument import with_flags
 from raft.core.config import TrainingConfig
 from raft.core.config_files import flattened
+from raft.core.errors import UserError
+from raft.core.settings import with_flags
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import align, reward_modeling, sft
 from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
@@ -97,14 +99,12 @@ def test_only_main_keeps_the_rate_that_an_object_shows(tiny_model):
 
 
 def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
-    @dataclass(frozen=True)
     class Longer(TrainingConfig):
         num_train_epochs: int = 3
 
     @dataclass(frozen=True)
     class Mine(SFTConfig):
         training: Longer = field(default_factory=Longer)
-        remark: str = "not a flag"
 
     write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
     flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
@@ -112,14 +112,12 @@ def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
     assert settings_of(raft.sft(Mine(), **flags | {"output_dir": "mine"}).path)["num_train_epochs"] == 3
 
 
-def test_a_subclass_may_repeat_the_value_that_the_class_shows(tiny_model):
-    @dataclass(frozen=True)
-    class Once(TrainingConfig):
-        num_train_epochs: int = 1
-
-    write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
-    flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
-    assert settings_of(raft.sft(SFTConfig(training=Once()), **flags).path)["num_train_epochs"] == 1
+def test_a_group_names_a_wrong_flag_or_value_when_it_is_built():
+    with pytest.raises(UserError, match=r"--num_train_epochs: got 0, expected an integer >= 1"):
+        TrainingConfig(num_train_epochs=0)
+    with pytest.raises(UserError, match=r'"learning_rat".*"learning_rate"'):
+        copy.replace(TrainingConfig(), learning_rat=1e-4)
+    assert copy.replace(TrainingConfig(), learning_rate="1e-4").learning_rate == 1e-4
 
 
 def test_main_of_raft_has_the_recipe_and_a_resumed_run_keeps_what_it_had(tiny_model):

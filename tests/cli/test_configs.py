@@ -1,12 +1,13 @@
 """The configuration files that come with the scripts are valid; those for PPO are also run."""
 
 import re
-from dataclasses import FrozenInstanceError, fields
+from dataclasses import FrozenInstanceError
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import ValidationError
 
 from raft.algorithms.loop.config import AlignConfig
 from raft.cli import main as cli
@@ -69,9 +70,9 @@ def test_configs_of_three_stages_are_valid(directory: str) -> None:
 @pytest.mark.parametrize("command", COMMANDS.values(), ids=lambda command: command.name)
 def test_configs_are_immutable(command: Command) -> None:
     config = config_class(command)()
-    for part in (config, *(getattr(config, group.name) for group in fields(config))):
-        with pytest.raises(FrozenInstanceError):
-            setattr(part, fields(part)[0].name, None)
+    for part in (config, *vars(config).values()):
+        with pytest.raises((FrozenInstanceError, ValidationError), match=r"cannot assign|frozen"):
+            setattr(part, next(iter(vars(part))), None)
 
 
 def test_the_papers_settings() -> None:

@@ -1,7 +1,7 @@
 """The settings that apply if neither prompts nor a reward are given."""
 
 import sys
-from dataclasses import replace
+from copy import replace
 
 import pytest
 
@@ -10,8 +10,8 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli.arguments import from_dict, parse
-from raft.core.argument import to_dict
 from raft.core.errors import UserError
+from raft.core.settings import to_dict
 
 REWARDS = ["raft.rewards.arithmetic:correct"]
 

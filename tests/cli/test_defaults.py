@@ -6,10 +6,10 @@ from pathlib import Path
 
 from raft.cli.arguments import parse
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import schema_of
 from raft.cli.help import help_text
-from raft.core.argument import to_dict
+from raft.cli.schema import schema_of
 from raft.core.config_files import flattened
+from raft.core.settings import to_dict
 
 SNAPSHOT = Path(__file__).with_name("defaults.txt")
 DATA = "--dataset_path rows.jsonl"

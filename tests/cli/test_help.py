@@ -7,10 +7,10 @@ import pytest
 
 from raft.cli.arguments import parse
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import schema_of
 from raft.cli.help import flag_sections, help_text
-from raft.core.argument import to_dict
+from raft.cli.schema import schema_of
 from raft.core.config_files import flattened
+from raft.core.settings import to_dict
 
 DOCS = Path(__file__).parents[2] / "docs"
 ADVICE = {  # the page and the heading whose table says which flags to set

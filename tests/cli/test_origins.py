@@ -1,9 +1,9 @@
 """A setting knows where it came from, and a given value is obeyed even if it equals the default."""
 
 import copy
-import inspect
 import pickle
-from dataclasses import asdict, dataclass, fields, replace
+from copy import replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -16,14 +16,14 @@ from raft.algorithms.loop.config import AlignConfig, AlignTrainingConfig
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli import api
 from raft.cli.arguments import parse
-from raft.cli.flags import schema_of
+from raft.cli.schema import schema_of
 from raft.commands.compare_config import CompareConfig
 from raft.commands.probe import write_settings
 from raft.commands.task_configs import EvaluateConfig, ProbeConfig
-from raft.core.argument import to_dict, to_yaml, with_flags, with_settings
 from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.config_files import flattened, load_yaml
-from raft.core.origins import given_settings, is_given, origin_of, with_derived
+from raft.core.settings import given_settings, is_given, origin_of, to_dict, with_derived, with_flags
+from raft.runs.config_file import to_yaml
 from raft.stages.dpo_config import DPOConfig
 from raft.stages.reward_config import RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
@@ -117,7 +117,7 @@ CONTEXTS = [  # flags that change the defaults of others
 def settable_defaults(command, way):
     defaults = {}
     for flag in schema_of(CLASSES[command]).flags.values():
-        has_no_words = flag.default == "" or (flag.default == [] and not flag.options["commas"])
+        has_no_words = flag.default == "" or (flag.default == [] and not flag.options.commas)
         if way in (by_command_line, by_probe) and has_no_words:
             continue
         if way is by_probe and flag.name in ("resume", "overwrite_output_dir"):  # its file never replaces a run
@@ -211,7 +211,7 @@ def test_a_teacher_obeys_a_chosen_timeout(flags, timeout):
 def test_each_layer_has_its_origin():
     Path("own.yaml").write_text("seed: 0\ntop_k: 0")
     config = parsed("--config own.yaml --top_k 0 --use_lora")
-    expected = {"top_k": "user", "seed": "file", "temperature": "file", "learning_rate": "default", "top_p": "default"}
+    expected = {"top_k": "user", "seed": "file", "temperature": "default_run", "learning_rate": "default"}
     assert {name: origin_of(config, name) for name in expected} == expected
     assert origin_of(config.sampling, "top_k") == "user"
     with pytest.raises(KeyError, match="no flag seed"):
@@ -221,15 +221,15 @@ def test_each_layer_has_its_origin():
 def test_a_stored_run_is_the_origin_of_what_is_not_given_again():
     store_run(CHECKER)
     for config in (parsed("--resume --output_dir run --seed 0"), parsed("run --seed 0", EvaluateConfig)):
-        assert [origin_of(config, name) for name in ("seed", "output_max_length")] == ["user", "run"]
+        assert [origin_of(config, name) for name in ("seed", "output_max_length")] == ["user", "inherited"]
 
 
 def test_only_the_arguments_of_constructors_and_replace_are_the_users():
     def given_in(group):
-        return {flag.name for flag in fields(group) if is_given(group, flag.name)}
+        return {name for name in vars(group) if is_given(group, name)}
 
     assert given_in(LoraConfig(False, lora_alpha=32.0)) == {"use_lora", "lora_alpha"}
-    for flag in fields(LoraConfig):
+    for flag in LoraConfig.flags().values():
         group = LoraConfig(lora_r=16)
         assert given_in(replace(group, **{flag.name: getattr(group, flag.name)})) == {"lora_r", flag.name}
         assert given_in(group) == {"lora_r"}
@@ -241,7 +241,6 @@ def test_only_the_arguments_of_constructors_and_replace_are_the_users():
         copy.deepcopy,
         lambda config: replace(config, training=copy.copy(config.training)),
         lambda config: pickle.loads(pickle.dumps(config)),
-        lambda config: with_settings(config, training={"max_steps": 2}),
         lambda config: with_flags(config, {"max_steps": 2}),
         lambda config: with_derived(config, learning_rate=1.0, weight_decay=1.0),
         called,
@@ -250,7 +249,7 @@ def test_only_the_arguments_of_constructors_and_replace_are_the_users():
 def test_origins_survive_copies(change):
     config = change(parsed("--use_lora --weight_decay 0"))
     names = ("weight_decay", "num_train_epochs", "learning_rate", "warmup_ratio")
-    assert [origin_of(config, name) for name in names] == ["user", "file", "default", "default"]
+    assert [origin_of(config, name) for name in names] == ["user", "default_run", "default", "default"]
 
 
 @pytest.mark.parametrize(
@@ -273,18 +272,17 @@ def test_the_defaults_of_a_command_are_not_given(config_class):
 
 def test_origins_are_invisible():
     plain, stated = LoraConfig(), LoraConfig(lora_r=16)
-    assert (plain, repr(plain), asdict(plain), vars(plain)) == (stated, repr(stated), asdict(stated), vars(stated))
-    assert [*inspect.signature(LoraConfig).parameters] == [*vars(stated)] == [flag.name for flag in fields(stated)]
+    assert (plain, repr(plain), vars(plain)) == (stated, repr(stated), vars(stated))
 
 
 @dataclass(frozen=True)
 class RateOverrulesWarmup(AlignConfig):
-    @staticmethod
-    def ignored_in_files(given):
+    @classmethod
+    def ignored_in_files(cls, given):
         return {"warmup_ratio"} if given.origin("learning_rate") == "user" else set()
 
-    @staticmethod
-    def defaults_for(given):
+    @classmethod
+    def dependent_defaults(cls, given):
         return {"warmup_ratio": 0.0 if given.origin("learning_rate") != "default" else 0.5}
 
 

@@ -4,7 +4,7 @@ import importlib
 import json
 import os
 import shutil
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 
 import pytest
@@ -14,7 +14,8 @@ import raft
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
 from raft.core.config_files import flattened
-from raft.core.origins import _checksum, origin_of
+from raft.core.settings import choices_in, origin_of, with_flags
+from raft.runs.config_file import _checksum
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import dpo
 from tests.processes import ROOT
@@ -192,7 +193,7 @@ def test_another_reward_gets_todays_recipe():
 def test_a_change_that_the_rate_does_not_depend_on_keeps_it(flags):
     assert main(["sft", *flags_of("sft")]) == 0
     config = parsed("sft", "run/config.yaml", flags)
-    assert origin_of(config, "learning_rate") == origin_of(config, "num_train_epochs") == "run"
+    assert origin_of(config, "learning_rate") == origin_of(config, "num_train_epochs") == "inherited"
 
 
 def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
@@ -201,7 +202,7 @@ def test_another_model_gets_its_own_rate_and_the_run_says_which_it_took(capsys):
     text = file.read_text().replace("learning_rate: 0.002", "learning_rate: 0.0002")
     file.write_text(text.replace(_checksum(2e-3), _checksum(2e-4)))
     assert repeat("sft", file, "--seed", "1", run="kept")["learning_rate"] == 2e-4
-    assert "0.0002, as in the run that this one repeats. The default for this model is 0.002" in capsys.readouterr().out
+    assert "0.0002, as its config shows. The default for this model is 0.002" in capsys.readouterr().out
     shutil.copytree(RELEASES / "d378c353/narrow", "other")
     assert repeat("sft", file, "--model_name_or_path", "other")["learning_rate"] != 2e-4
     assert "changed model_name_or_path, the run chooses again: max_length (was 512), lea" in capsys.readouterr().err
@@ -223,7 +224,8 @@ def test_data_counts_as_changed_by_its_contents():
 @pytest.mark.parametrize("stage", FUNCTIONS)
 def test_main_trains_at_the_rate_that_its_config_shows_and_so_does_a_repeat(stage):
     module = importlib.import_module(f"raft.stages.{stage.replace('reward', 'reward_modeling')}")
-    config = parse(COMMANDS[stage].load(())[0], flags_of(stage), prog=stage)
+    config_class = COMMANDS[stage].load(())[0]
+    config = with_flags(config_class(), choices_in(parse(config_class, flags_of(stage), prog=stage)))
     module.main(config)
     ran = settings("run/config.yaml")
     assert ran["learning_rate"] == config.training.learning_rate or stage == "ppo"  # which shows none

@@ -12,10 +12,10 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.cli.arguments import from_dict, parse
 from raft.cli.commands import COMMANDS
 from raft.cli.main import main
-from raft.core.argument import to_dict, to_yaml
 from raft.core.config_files import flattened
 from raft.core.errors import UserError
-from raft.core.origins import is_given, with_derived
+from raft.core.settings import is_given, to_dict, with_derived
+from raft.runs.config_file import to_yaml
 from raft.runs.files import write_jsonl
 from tests.cli.test_defaults import CASES
 

@@ -5,10 +5,8 @@ import os
 import re
 import shutil
 import threading
-from dataclasses import fields, is_dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import get_type_hints
 
 import pytest
 import torch
@@ -16,8 +14,8 @@ from safetensors.torch import load_file, save_file
 
 from raft.algorithms.loop import processes
 from raft.cli.commands import COMMANDS
-from raft.core.config import HasInputs
 from raft.core.errors import UserError
+from raft.core.settings import CommandConfig
 from tests.conftest import run_ranks, skip_curves
 
 RANKS = """
@@ -221,14 +219,14 @@ def test_every_flag_that_names_a_file_says_how_it_is_compared() -> None:
     known = {*processes.BY_FLAG, *processes.OF_SOURCES, *processes.OF_RANK_0}
     for command in (command for command in COMMANDS.values() if command.joins):
         config_class, _ = command.load(())
-        groups = filter(is_dataclass, get_type_hints(config_class).values())
-        flags = [flag for group in groups for flag in fields(group) if "str" in repr(flag.type)]
-        assert issubclass(config_class, HasInputs) or "reward" not in {flag.name for flag in flags}, command.name
+        groups = vars(config_class()).values()
+        flags = [flag for group in groups for flag in group.flags().values() if flag.kind is str]
+        assert config_class.inputs is not CommandConfig.inputs or "reward" not in {flag.name for flag in flags}, (
+            command.name
+        )
         for flag in flags:
-            is_path = re.search(
-                r"_(path|file|dir) |FILE|DIRECTORY|CODE|SPEC", f"{flag.name} {flag.metadata['metavar']}"
-            )
-            assert not is_path or flag.metadata["reads"] or flag.name in known, flag.name
+            is_path = re.search(r"_(path|file|dir) |FILE|DIRECTORY|CODE|SPEC", f"{flag.name} {flag.options.metavar}")
+            assert not is_path or flag.options.reads or flag.name in known, flag.name
 
 
 def test_an_adapter_is_compared_with_its_base_wherever_that_is(tmp_path: Path, tiny_model: str) -> None:

@@ -239,7 +239,7 @@ def test_the_stored_settings_are_those_of_the_same_flags(line):
     from raft.cli.arguments import parse
     from raft.commands.probe import write_settings
     from raft.commands.task_configs import ProbeConfig
-    from raft.core.argument import to_dict
+    from raft.core.settings import to_dict
 
     write_settings(Path("align.yaml"), parse(ProbeConfig, shlex.split(line), prog=""))
     expected = parse(AlignConfig, shlex.split(line), prog="")

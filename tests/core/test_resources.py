@@ -8,9 +8,10 @@ import pytest
 from raft.algorithms.loop.config import AlignConfig
 from raft.cli.arguments import from_dict, help_text, parse
 from raft.core import resources
-from raft.core.argument import to_dict, to_yaml
 from raft.core.errors import UserError
 from raft.core.resources import located, named
+from raft.core.settings import to_dict
+from raft.runs.config_file import to_yaml
 from raft.runs.resume_policy import check_settings_unchanged
 from tests.conftest import ROOT
 

@@ -1,7 +1,7 @@
 """The critic: a reward model read at every position."""
 
 from contextlib import nullcontext
-from dataclasses import replace
+from copy import replace
 from pathlib import Path
 from typing import Any
 

@@ -19,9 +19,9 @@ from transformers import (
 
 from raft.cli import main as cli
 from raft.cli.arguments import from_dict
-from raft.core.argument import to_dict
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
+from raft.core.settings import to_dict
 from raft.models.adapter_settings import is_adapter
 from raft.models.auto import load_causal_lm, load_classifier
 from raft.models.loading import cast, fingerprint

@@ -7,7 +7,8 @@ from itertools import product
 
 from raft.algorithms.loop.algorithm_config import NEEDS
 from raft.cli.commands import COMMANDS
-from raft.cli.flags import Flag, schema_of
+from raft.cli.schema import schema_of
+from raft.core.flags import Flag
 from tests.pairs.covering import Pair, Row, Setting, Space
 
 TRAINERS = ("sft", "reward", "dpo", "align", "ppo")
@@ -244,7 +245,7 @@ def flags_of(trainer: str) -> dict[str, Flag]:
 
 def is_excluded(flag: Flag) -> bool:
     """Whether a flag changes neither the model, nor the data, nor the loss, or cannot run here."""
-    return flag.options["on_resume"] == "free" or flag.name in " ".join(EXCLUDED.values()).split()
+    return flag.options.on_resume == "free" or flag.name in " ".join(EXCLUDED.values()).split()
 
 
 @cache

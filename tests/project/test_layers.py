@@ -140,8 +140,8 @@ def imported_names(file):
 
 
 CHANGE_SETTINGS = {
-    "the table of defaults": "core.deciding",
-    "reading flags, files and stored runs": "core.origins cli.arguments runs.resume_policy",
+    "the table of defaults": "core.default_rules",
+    "reading flags, files and stored runs": "cli.arguments runs.resume_policy commands.export",
     "what a stored run or model fixes": "algorithms.loop.time_limit algorithms.loop.unseen_prompts",
     "speed and memory": "stages.common stages.fitting algorithms.loop.sampler_setup",
     "the path of the model": "cli.initial_model cli.model_copies commands.plan",
@@ -150,11 +150,9 @@ CHANGE_SETTINGS = {
 
 
 def test_only_the_table_decides_a_default():
-    changing = {name for name, file in MODULES.items() if {"with_derived", "with_origins"} & {*imported_names(file)}}
+    changing = {name for name, file in MODULES.items() if {"with_derived", "with_given"} & {*imported_names(file)}}
     allowed = {f"raft.{name}" for names in CHANGE_SETTINGS.values() for name in names.split()}
-    assert changing | {"raft.core.origins"} == allowed, (
-        "add a row to raft/algorithms/loop/defaults.py, and call decided"
-    )
+    assert changing == allowed, "add a row to raft/algorithms/loop/defaults.py, and call decided"
 
 
 def test_some_stage_measures_each_fact_of_the_table():

@@ -8,8 +8,8 @@ import pytest
 
 from raft.cli.arguments import from_dict, parse
 from raft.commands.reward_configs import ScoreConfig
-from raft.core.argument import to_dict
 from raft.core.errors import UserError
+from raft.core.settings import to_dict
 from raft.rewards.combination import parse_combination
 from raft.rewards.config import RewardConfig
 from raft.rewards.rewards import NamedSource, Normalization, Rewards, Scored

@@ -2,7 +2,6 @@
 
 import json
 import re
-from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
@@ -11,9 +10,10 @@ import pytest
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli.arguments import from_dict, parse
-from raft.core.argument import to_dict, to_yaml
 from raft.core.config import TrainingConfig
 from raft.core.errors import UserError
+from raft.core.settings import flags_in, to_dict
+from raft.runs.config_file import to_yaml
 from raft.runs.resume_policy import (
     apply_recorded_settings,
     check_settings_unchanged,
@@ -90,14 +90,13 @@ def test_the_recorded_reward_batch_size_is_reused() -> None:
 
 
 def test_docs_list_the_flags_that_may_change() -> None:
-    declared: dict[str, set[str]] = {"free": set(), "step_size": set(), "next_iteration": set(), "fixed": set()}
+    declared: dict[str, set[str]] = {"free": set(), "rows_per_step": set(), "next_iteration": set(), "fixed": set()}
     for one in (AlignConfig(), SFTConfig(), RewardModelingConfig(), DPOConfig(), PpoRunConfig()):
-        for group in fields(one):
-            for flag in fields(getattr(one, group.name)):
-                declared[flag.metadata["on_resume"]].add(flag.name)
+        for _, flag, _ in flags_in(one):
+            declared[flag.options.on_resume].add(flag.name)
     page = RELIABILITY.read_text(encoding="utf-8")
     section = page.partition("## Settings that may change on resume")[2].partition("\n## ")[0]
-    policies = {"free:": "free", "free if": "step_size", "from the": "next_iteration"}
+    policies = {"free:": "free", "free if": "rows_per_step", "from the": "next_iteration"}
     rows = re.findall(r"^\| (`--.*`) \| (free:|free if|from the)", section, re.MULTILINE)
     documented = {policy: set() for policy in policies.values()}
     for flags, words in rows:

@@ -114,7 +114,7 @@ def prepare_first_case() -> None:
 
     from raft.algorithms.loop.config import AlignConfig
     from raft.algorithms.ppo_config import PpoRunConfig
-    from raft.cli.flags import schema_of
+    from raft.cli.schema import schema_of
     from raft.evaluation import curves
     from raft.functional import preference_loss
     from raft.runs.nodes import _digest_of_code

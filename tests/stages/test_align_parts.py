@@ -10,7 +10,7 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.data import load_prompts
 from raft.algorithms.loop.progress import Progress
 from raft.cli.arguments import parse
-from raft.core.argument import with_settings
+from raft.core.settings import with_flags
 from raft.data.chat.templates import ConversationTemplate
 
 
@@ -42,7 +42,7 @@ def test_incompletely_rendered_prompts_are_counted(
         f"3 training prompts from {path}, 3 held-out; 2 dropped (longer than 40 tokens)",
         "2 prompts: system message dropped by the chat template",
     ]
-    config = with_settings(config, held_out={"eval_dataset_path": None, "validation_split_percentage": 50})
+    config = with_flags(config, {"eval_dataset_path": None, "validation_split_percentage": 50})
     load_prompts(config, ConversationTemplate(tokenizer))
     assert capsys.readouterr().out.splitlines() == [
         f"1 training prompts from {path}, 2 held-out; 1 dropped (longer than 40 tokens)",

@@ -10,7 +10,7 @@ from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.free_text import reason_to_move_far
 from raft.cli import main as cli
 from raft.cli.arguments import parse
-from raft.core.deciding import Facts, decisions_for, with_decisions
+from raft.core.default_rules import Facts, decisions_for, with_decisions
 from raft.rollout.prompts import Prompt
 from raft.runs.files import write_jsonl
 from tests.algorithms.test_policy_gradient import rows_of, undrawn  # noqa: F401

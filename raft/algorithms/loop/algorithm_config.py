@@ -5,20 +5,19 @@ The requirements (:class:`Needs`) decide which of these flags an algorithm accep
 
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass, field, fields, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from raft.core.argument import argument
-from raft.core.config import PreferenceLossConfig, check_at_least, require
+from raft.core.config import PreferenceLossConfig, require
 from raft.core.errors import UserError
-from raft.core.origins import drop_derived, is_given
+from raft.core.flags import Group, argument
 
 UNTIL_CORRECT = "until_correct"
 SWITCH_FLAGS = ("switch_when", "switch_learning_rate", "switch_temperature")
 
 
-@dataclass(frozen=True)
-class AlgorithmConfig:
+class AlgorithmConfig(Group):
     """Algorithm (except for those of the KL, the other flags of this group are for policy gradients)"""
 
     algorithm: str = argument(
@@ -29,35 +28,39 @@ class AlgorithmConfig:
         metavar="NAME",
     )
     updates_per_iteration: int | None = argument(
-        None, "Optimizer steps per pass over an iteration's samples. Default: 4."
+        None, "Optimizer steps per pass over an iteration's samples. Default: 4.", ge=1
     )
     loss_aggregation: Literal["token", "sequence", "constant"] | None = argument(
         None,
         "token: mean over the tokens of a step. sequence: mean of the means per response. constant: sum per response "
         "over output_max_length. Default: constant for dr-grpo, sequence for the others.",
     )
-    clip_low: float = argument(0.2, "Clip the probability ratio at 1 - clip_low.")
-    clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high; 0.28 keeps more entropy.")
+    clip_low: float = argument(0.2, "Clip the probability ratio at 1 - clip_low.", gt=0, le=1)
+    clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high; 0.28 keeps more entropy.", gt=0)
     kl_loss_coefficient: float = argument(
         0.0,
         "Add this times the KL to the reference policy to the loss. It is RAFT's anchor, and 0 gives the paper's loss. "
         "If you set it, it is constant unless you also set --kl_budget. Policy gradients use the k3 estimator.",
+        ge=0,
     )
-    entropy_coefficient: float = argument(0.0, "Subtract this times the entropy of the policy from the loss.")
+    entropy_coefficient: float = argument(0.0, "Subtract this times the entropy of the policy from the loss.", ge=0)
     switch_when: str | None = argument(
         None,
         "With --algorithm raft,SECOND or raft++,SECOND: switch after N iterations, or when entropy has stopped falling "
         "or the number of newly solved prompts has stopped rising for two iterations (entropy:3 for three).",
         metavar="N|entropy|solved",
     )
-    switch_learning_rate: float | None = argument(None, "Peak learning rate after the switch; none: --learning_rate.")
-    switch_temperature: float | None = argument(None, "Temperature after the switch; none: --temperature.")
+    switch_learning_rate: float | None = argument(
+        None, "Peak learning rate after the switch; none: --learning_rate.", ge=0
+    )
+    switch_temperature: float | None = argument(None, "Temperature after the switch; none: --temperature.", gt=0)
     kl_budget: float = argument(
         0.0,
         "How far RAFT may move the model from its start, in nats per response. If the initial model's responses "
         "average over 100 tokens, it is per 100 of those tokens. Beyond it, the weight of --kl_loss_coefficient rises "
         "steeply. 0: a constant weight.",
         on_resume="next_iteration",
+        ge=0,
     )
 
     @property
@@ -68,24 +71,12 @@ class AlgorithmConfig:
             raise UserError(f"--switch_when: got {self.switch_when or 'none'}, expected N >= 1, entropy or solved.")
         return match[2] or "iterations", int(match[1] or match[3] or 2)
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "updates_per_iteration")
-        check_at_least(0, self, "kl_loss_coefficient", "entropy_coefficient", "kl_budget")
-        if self.kl_budget and not is_like_raft(self.algorithm):
-            drop_derived(self, "kl_loss_coefficient", "kl_budget")
-        elif is_given(self, "kl_loss_coefficient"):
-            drop_derived(self, "kl_budget")
+    def check(self) -> None:
         require(
             is_like_raft(self.algorithm) or not self.kl_budget,
             f"--kl_budget: got {self.kl_budget:g} with --algorithm {self.algorithm}, expected raft.",
         )
-        require(0 < self.clip_low <= 1, f"--clip_low: got {self.clip_low}, expected a number in (0, 1].")
-        require(self.clip_high > 0, f"--clip_high: got {self.clip_high}, expected a number > 0.")
-        check_at_least(0, self, "switch_learning_rate")
-        temperature, needs = self.switch_temperature, needs_of(self.algorithm)
-        require(
-            temperature is None or temperature > 0, f"--switch_temperature: got {temperature}, expected a number > 0."
-        )
+        needs = needs_of(self.algorithm)
         if len(needs) > 1 or any(getattr(self, name) is not None for name in SWITCH_FLAGS):
             is_valid = [phase.selects for phase in needs] == [True, False] and self.switch_rule
             require(
@@ -104,10 +95,9 @@ class AlgorithmConfig:
     def alone(self, name: str) -> AlgorithmConfig:
         """Return the flags for the algorithm ``name``, which is one of the two in a switch."""
         unset: dict[str, Any] = dict.fromkeys(SWITCH_FLAGS)
-        return replace(self, algorithm=name, **unset) if needs_of(name)[0].ratios else AlgorithmConfig(name)
+        return replace(self, algorithm=name, **unset) if needs_of(name)[0].ratios else AlgorithmConfig(algorithm=name)
 
 
-@dataclass(frozen=True)
 class OnlineDpoConfig(PreferenceLossConfig):
     """Online DPO"""
 
@@ -115,11 +105,8 @@ class OnlineDpoConfig(PreferenceLossConfig):
         1,
         "Use the policy at the start of every N-th iteration as the reference policy. 1: the policy that sampled the "
         "responses. 0: always the initial model.",
+        ge=0,
     )
-
-    def __post_init__(self) -> None:
-        super().__post_init__()
-        check_at_least(0, self, "update_reference_every_n_iterations")
 
 
 HINTS = {
@@ -128,13 +115,13 @@ HINTS = {
 }
 
 
-def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str, ...] = ()) -> None:
+def check_unchanged(flags: Group, algorithm: str, *, expected: str, but: tuple[str, ...] = ()) -> None:
     """Raise UserError if a flag of a group that ``algorithm`` ignores is set. Flags in ``but`` are exempt.
 
     Args:
         expected: the algorithms that use the group, for the error message.
     """
-    for flag in fields(flags):
+    for flag in flags.flags().values():
         value = getattr(flags, flag.name)
         require(
             value in (flag.default, []) or flag.name in but,
@@ -142,8 +129,7 @@ def check_unchanged(flags: Any, algorithm: str, *, expected: str, but: tuple[str
         )
 
 
-@dataclass(frozen=True)
-class RoundsConfig:
+class RoundsConfig(Group):
     """Sampling rounds"""
 
     sampling_strategy: Literal["fixed", "until_correct", "dynamic", "adaptive"] = argument(
@@ -157,10 +143,13 @@ class RoundsConfig:
         "Budget of adaptive sampling: responses to a prompt. Dynamic sampling spends up to this times the number of "
         "prompts in an iteration. Default: 4 times num_samples_per_prompt. With until_correct, unsolved prompts get up "
         "to this many, from the responses that solved ones have saved.",
+        ge=1,
     )
     target_quantile: float = argument(
         0.75,
         "Adaptive sampling: the reward to exceed, as a quantile of the rewards in the iteration's first round.",
+        ge=0,
+        lt=1,
     )
 
     @property
@@ -168,10 +157,8 @@ class RoundsConfig:
         """Whether an iteration may sample more responses than with fixed sampling."""
         return self.sampling_strategy in ("dynamic", "adaptive")
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "max_samples_per_prompt")
+    def check(self) -> None:
         quantile = self.target_quantile
-        require(0 <= quantile < 1, f"--target_quantile: got {quantile}, expected a number in [0, 1).")
         strategy, budget = self.sampling_strategy, self.max_samples_per_prompt
         require(
             strategy != "fixed" or budget is None,
@@ -179,13 +166,12 @@ class RoundsConfig:
             "with it.",
         )
         require(
-            strategy == "adaptive" or quantile == RoundsConfig.target_quantile,
+            strategy == "adaptive" or quantile == RoundsConfig.default("target_quantile"),
             f"--target_quantile: got {quantile}, expected --sampling_strategy adaptive with it.",
         )
 
 
-@dataclass(frozen=True)
-class ReplayConfig:
+class ReplayConfig(Group):
     """Supervised replay (PTX)"""
 
     replay_dataset_path: str | None = argument(
@@ -199,6 +185,7 @@ class ReplayConfig:
         0.1,
         "Weight of their loss, a mean per token, relative to the policy's. Watch train/replay_grad_fraction.",
         aliases=("ptx_coef",),
+        gt=0,
     )
     replay_mix: Literal["add", "convex"] = argument(
         "add",
@@ -207,9 +194,8 @@ class ReplayConfig:
         aliases=("ptx_mix",),
     )
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
         coefficient, is_convex = self.replay_coef, self.replay_mix == "convex"
-        require(coefficient > 0, f"--replay_coef: got {coefficient:g}, expected a number > 0.")
         require(
             coefficient < 1 or not is_convex,
             f"--replay_coef: got {coefficient:g}, expected a number < 1 with --replay_mix convex.",

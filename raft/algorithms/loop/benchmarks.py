@@ -18,9 +18,9 @@ from raft.algorithms.loop.unseen_prompts import only_unseen
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of
-from raft.core.origins import is_given
 from raft.core.requirements import install_libraries
 from raft.core.resources import located
+from raft.core.settings import is_given
 from raft.core.terminal import note, warn_once
 from raft.data.cells import Readers, Role
 from raft.data.chat.templates import ConversationTemplate

@@ -18,7 +18,7 @@ from raft.algorithms.loop.unsolved_record import reason_of
 from raft.core.config import require
 from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings
-from raft.core.origins import given_settings
+from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.data.chat.sampled_responses import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
@@ -215,11 +215,10 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
 
 def _user_set_timeout(config: OnPolicyConfig) -> bool:
     """Whether the user set ``--reward_timeout``. For a config.yaml without ``origins``, compare with the default."""
-    given = given_settings(config)
     # Users rarely set both of these flags, so this indicates a saved config, in which every value counts as chosen.
-    if all(map(given.is_choice, ("reward_requests", "adam_epsilon"))):
-        return config.reward.reward_timeout != RewardConfig.reward_timeout
-    return given.is_choice("reward_timeout")
+    if is_choice(config, "reward_requests") and is_choice(config, "adam_epsilon"):
+        return config.reward.reward_timeout != RewardConfig.default("reward_timeout")
+    return is_choice(config, "reward_timeout")
 
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -2,7 +2,8 @@
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field, replace
+from copy import replace
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
 from raft.algorithms.loop.algorithm_config import (
@@ -28,20 +29,17 @@ from raft.algorithms.loop.config_groups import (
 )
 from raft.algorithms.loop.defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
 from raft.algorithms.loop.stopping import StoppingConfig
-from raft.core.argument import DRY_RUN, argument
 from raft.core.config import (
-    HasInputs,
-    Inputs,
     LoraConfig,
     ModelConfig,
     RunConfig,
     SharedBaseConfig,
     TrainingConfig,
-    check_at_least,
     require,
 )
-from raft.core.deciding import Default, derive, usual
-from raft.core.origins import Given, as_defaults, drop_derived
+from raft.core.default_rules import Default, derive, unconditional_defaults
+from raft.core.flags import Group, argument
+from raft.core.settings import DRY_RUN, CommandConfig, Given, Inputs
 from raft.data.reading import ReadingConfig
 from raft.data.tokens.token_rows import SampledWith, loss_distribution_argument
 from raft.rewards.config import RewardConfig
@@ -51,8 +49,7 @@ from raft.rollout.episodes.config import ActingConfig
 from raft.rollout.generation import SamplingParams
 
 
-@dataclass(frozen=True)
-class RaftConfig:
+class RaftConfig(Group):
     """RAFT"""
 
     dataset_path: str = argument(
@@ -65,11 +62,13 @@ class RaftConfig:
         6,
         "Iterations of sampling, ranking and fine-tuning.",
         on_resume="next_iteration",
+        ge=1,
     )
     raft_batch_size: int = argument(
         16,
         "b: of b*k responses sampled per iteration, b are kept and trained on. Algorithms that train on all of them "
         "sample k for each of b prompts.",
+        ge=1,
     )
     collection_strategy: Literal["top", "local", "random"] = argument(
         "local",
@@ -79,7 +78,7 @@ class RaftConfig:
     top_reward_percentage: float | None = argument(
         None, "Fraction of samples kept, 1/k: 0.125 keeps one in eight. Use this or --num_samples_per_prompt."
     )
-    num_samples_per_prompt: int | None = argument(None, "k, responses sampled per kept response.")
+    num_samples_per_prompt: int | None = argument(None, "k, responses sampled per kept response.", ge=1)
     deduplicate_responses: bool = argument(
         False,
         "Select each response text at most once per iteration; other prompts keep their next best response. Only for "
@@ -89,27 +88,31 @@ class RaftConfig:
         0.0,
         "KL penalty beta: rank by reward - beta * log(policy / reference). Above 0, every device needs the reference "
         "policy.",
+        ge=0,
     )
     missing_eos_penalty: float = argument(
         0.0,
         "Subtract this from the reward of a response that reached the maximum length, in training only. inf: it "
         "counts as the worst response to its prompt, unless the model ends hardly any, as base models do.",
         metavar="X|inf",
+        ge=0,
     )
     save_every_n_iterations: int | None = argument(
         None,
         "Write a checkpoint for --resume every N iterations; 0: only by --save_every_minutes. Default: by time.",
         on_resume="free",
+        ge=0,
     )
     save_steps: int = argument(
         0,
         "Also checkpoint within an iteration, every N optimizer steps. See also --save_every_minutes.",
         on_resume="free",
+        ge=0,
     )
-    save_total_limit: int = argument(1, "Checkpoints to keep; older ones are deleted.", on_resume="free")
+    save_total_limit: int = argument(1, "Checkpoints to keep; older ones are deleted.", on_resume="free", ge=1)
     keep_per_prompt: str = keep_argument()
     export_every_n_iterations: int = argument(
-        0, "Evaluate the policy and save it as a model in exports/ every N iterations; 0: never."
+        0, "Evaluate the policy and save it as a model in exports/ every N iterations; 0: never.", ge=0
     )
 
     @property
@@ -122,6 +125,7 @@ class RaftConfig:
         "Write a checkpoint after an iteration if the last one is this old; 0: never. Without this flag and "
         "--save_every_n_iterations: about one minute per GiB of a checkpoint, at most 30.",
         on_resume="free",
+        ge=0,
     )
     write_in_background: bool | None = argument(
         None,
@@ -141,22 +145,14 @@ class RaftConfig:
         "which otherwise ends after a few iterations. The learning rate's schedule ends with it. A run takes at least "
         "one iteration.",
         on_resume="next_iteration",
+        gt=0,
     )
     loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
 
-    def __post_init__(self) -> None:
-        minutes = self.max_minutes
-        require(
-            minutes is None or 0 < minutes < math.inf, f"--max_minutes: got {minutes}, expected a finite number > 0."
-        )
+    def check(self) -> None:
         num_kept(self.keep_per_prompt, self.collection_strategy)
-        check_at_least(0, self, "export_every_n_iterations")
-        check_at_least(1, self, "num_raft_iteration", "raft_batch_size", "save_total_limit", "num_samples_per_prompt")
-        check_at_least(0, self, "save_every_minutes")
-        check_at_least(0, self, "save_steps", "kl_coefficient", "missing_eos_penalty", "save_every_n_iterations")
         if self.top_reward_percentage is None:
             return
-        drop_derived(self, "num_samples_per_prompt")
         fraction, k = self.top_reward_percentage, self.num_samples_per_prompt
         require(
             0 < fraction <= 1 and abs(1 / fraction - round(1 / fraction)) < 0.05,
@@ -191,8 +187,7 @@ class RaftConfig:
         return 1 if self.collection_strategy == "top" else self.k
 
 
-@dataclass(frozen=True)
-class SamplingConfig:
+class SamplingConfig(Group):
     """Sampling"""
 
     system: str | None = argument(
@@ -200,23 +195,24 @@ class SamplingConfig:
         "System message of all conversations that have none: prompts, held-out prompts and replayed rows. none: that "
         "of the template.",
     )
-    temperature: float = argument(1.0, "Sampling temperature (lambda in the paper).")
+    temperature: float = argument(1.0, "Sampling temperature (lambda in the paper).", ge=0)
     top_p: float = argument(
-        1.0, "Nucleus sampling: keep the smallest token set with this probability mass; 1 disables top-p."
+        1.0, "Nucleus sampling: keep the smallest token set with this probability mass; 1 disables top-p.", gt=0, le=1
     )
-    top_k: int = argument(0, "Sample from the top_k most likely tokens; 0 disables top-k.")
+    top_k: int = argument(0, "Sample from the top_k most likely tokens; 0 disables top-k.", ge=0)
     output_min_length: int = argument(1, "Minimum response length in tokens; EOS is masked until then.")
     output_max_length: int = argument(
         64,
         "Maximum response length in tokens, EOS included. Set it for a model that thinks, and with tools.",
         aliases=("max_new_tokens",),
+        ge=1,
     )
     output_max_length_from: int | None = argument(
         None,
         "Draw the maximum length of each training response from [output_max_length_from, output_max_length], as "
         "TRL's LengthSampler does; none: output_max_length for all.",
     )
-    prompt_max_length: int = argument(256, "Drop prompts with more tokens; the count is printed.")
+    prompt_max_length: int = argument(256, "Drop prompts with more tokens; the count is printed.", ge=1)
     stop: list[str] = argument(
         [], "Stop strings that end a response, such as ###Human. Default: those of the model's training.", commas=False
     )
@@ -225,22 +221,16 @@ class SamplingConfig:
         "Responses generated per batch on each rank. Default: up to 256 on a CPU; on a GPU, up to 1,024, as many as "
         "its free memory holds.",
         resolved_at_start=True,
+        ge=1,
     )
     may_be_greedy: ClassVar[bool] = False
 
-    def __post_init__(self) -> None:
-        require(
-            self.temperature >= 0 or not self.may_be_greedy,
-            f"--temperature: got {self.temperature}, expected a number >= 0.",
-        )
+    def check(self) -> None:
         require(
             self.temperature > 0 or self.may_be_greedy,
             f"--temperature: got {self.temperature}, expected a number > 0 (greedy samples are identical and cannot be "
             "ranked).",
         )
-        require(0 < self.top_p <= 1, f"--top_p: got {self.top_p}, expected a number in (0, 1].")
-        check_at_least(0, self, "top_k")
-        check_at_least(1, self, "output_max_length", "prompt_max_length", "inference_batch_size_per_device")
         require(
             0 <= self.output_min_length <= self.output_max_length,
             f"--output_min_length: got {self.output_min_length}, expected an integer in [0, {self.output_max_length}] "
@@ -280,14 +270,14 @@ class SamplingConfig:
         )
 
 
-@dataclass(frozen=True)
-class MeasuringConfig:
+class MeasuringConfig(Group):
     """Policy metrics"""
 
     kl_num_responses: int = argument(
         8,
         "Responses per iteration and evaluation used to measure entropy and KL to the reference policy; 0 disables "
         "both (and, without LoRA, saves one model copy on rank 0).",
+        ge=0,
     )
     perplexity_dataset_path: str | None = argument(
         None,
@@ -295,32 +285,30 @@ class MeasuringConfig:
         "responses in the held-out rows, if any.",
         reads="data",
     )
-    perplexity_num_texts: int = argument(32, "Use the first N of them; 0 disables perplexity.")
-
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "kl_num_responses", "perplexity_num_texts")
+    perplexity_num_texts: int = argument(32, "Use the first N of them; 0 disables perplexity.", ge=0)
 
 
-@dataclass(frozen=True)
-class DriftConfig:
+class DriftConfig(Group):
     """Drift watch (warns of features that spread in the responses because selection favours them)"""
 
     drift_ratio: float = argument(
-        1.5, "Alarm if a feature is at least this many times as frequent as at the start.", on_resume="free"
+        1.5, "Alarm if a feature is at least this many times as frequent as at the start.", on_resume="free", ge=1
     )
     drift_share: float = argument(
-        0.03, "Alarm only if the feature occurs in at least this fraction of the responses.", on_resume="free"
+        0.03,
+        "Alarm only if the feature occurs in at least this fraction of the responses.",
+        on_resume="free",
+        gt=0,
+        lt=1,
     )
-    drift_prompts: int = argument(4, "Alarm only if the feature occurs for at least N prompts.", on_resume="free")
+    drift_prompts: int = argument(4, "Alarm only if the feature occurs for at least N prompts.", on_resume="free", ge=1)
     drift_false_alarms: float = argument(
-        0.05, "Probability of any false alarm in a run without drift; 0 disables the drift watch.", on_resume="free"
+        0.05,
+        "Probability of any false alarm in a run without drift; 0 disables the drift watch.",
+        on_resume="free",
+        ge=0,
+        lt=1,
     )
-
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "drift_ratio", "drift_prompts")
-        share, level = self.drift_share, self.drift_false_alarms
-        require(0 < share < 1, f"--drift_share: got {share}, expected a number in (0, 1).")
-        require(0 <= level < 1, f"--drift_false_alarms: got {level}, expected a number in [0, 1).")
 
 
 ONLY_FOR_RAFT = {
@@ -341,7 +329,7 @@ COMMON_FLAGS = (
 
 
 @dataclass(frozen=True)
-class OnPolicyConfig(HasInputs):
+class OnPolicyConfig(CommandConfig):
     """The groups of every on-policy run; an algorithm with flags of its own adds groups in a subclass."""
 
     model: ModelConfig = field(default_factory=ModelConfig)
@@ -364,7 +352,6 @@ class OnPolicyConfig(HasInputs):
     acting: ActingConfig = field(default_factory=ActingConfig, kw_only=True)
 
     def inputs(self) -> Inputs:
-        """See :class:`HasInputs`."""
         return Inputs(self.run, self.reward, self.held_out.judges(), self.discard)
 
     def __post_init__(self) -> None:
@@ -416,18 +403,17 @@ class OnPolicyConfig(HasInputs):
 
     defaults: ClassVar[tuple[Default, ...]] = ON_POLICY
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the defaults that depend on other flags."""
         return derive(ON_POLICY, given)
 
-    @staticmethod
-    def ignored_in_files(given: Mapping[str, Any]) -> set[str]:
+    @classmethod
+    def ignored_in_files(cls, given: Given) -> set[str]:
         """Settings of ``--config`` files that other flags overrule: a reward model replaces that of raft:default."""
-        values = Given(given)
-        return {"reward"} if values.is_choice("reward_model_or_path") and not values.is_choice("reward") else set()
+        return {"reward"} if given.is_choice("reward_model_or_path") and not given.is_choice("reward") else set()
 
-    default_run: ClassVar[str] = "raft:default"
+    default_run: ClassVar[str | None] = "raft:default"
     """Settings of a run without ``replaces_default_run``."""
     replaces_default_run: ClassVar[tuple[str, ...]] = OF_A_TASK
 
@@ -436,24 +422,23 @@ class OnPolicyConfig(HasInputs):
         """Name the settings of ``default_run`` that conflict with the command or the ``given`` flags."""
         return ONLY_FOR_RAFT | {"raft_batch_size", "num_samples_per_prompt"}
 
-    also: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
+    extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
 
 
-@dataclass(frozen=True)
 class OnPolicyTrainingConfig(TrainingConfig):
     """Training"""
 
-    num_train_epochs: int = argument(1, "Passes over the responses that an iteration trains on.")
+    num_train_epochs: int = argument(1, "Passes over the responses that an iteration trains on.", ge=1)
 
 
-@dataclass(frozen=True)
 class AlignTrainingConfig(OnPolicyTrainingConfig):
     """Training"""
 
     learning_rate: float = argument(
-        usual(ALIGN)["learning_rate"],
+        unconditional_defaults(ALIGN)["learning_rate"],
         "Peak learning rate of AdamW. Leave it unset for RAFT, which then finds a rate for the model: see "
         "--target_step.",
+        ge=0,
     )
 
 
@@ -465,7 +450,9 @@ class AlignConfig(OnPolicyConfig):
     size, the responses per prompt and the temperature.
     """
 
-    training: AlignTrainingConfig = field(default_factory=lambda: as_defaults(AlignTrainingConfig(**usual(ALIGN))))
+    training: AlignTrainingConfig = field(
+        default_factory=lambda: AlignTrainingConfig.with_defaults(**unconditional_defaults(ALIGN))
+    )
     algorithm: AlgorithmConfig = field(default_factory=AlgorithmConfig)
     dpo: OnlineDpoConfig = field(default_factory=OnlineDpoConfig)
     guidance: GuidanceConfig = field(default_factory=GuidanceConfig)
@@ -499,7 +486,9 @@ class AlignConfig(OnPolicyConfig):
         flags = self.algorithm
         first, second = map(flags.alone, flags.algorithm.split(","))
         rate = self.training.learning_rate if flags.switch_learning_rate is None else flags.switch_learning_rate
-        rounds = RoundsConfig("fixed") if self.rounds.sampling_strategy == UNTIL_CORRECT else self.rounds
+        rounds = (
+            RoundsConfig(sampling_strategy="fixed") if self.rounds.sampling_strategy == UNTIL_CORRECT else self.rounds
+        )
         second_config = replace(
             self,
             algorithm=second,
@@ -532,13 +521,13 @@ class AlignConfig(OnPolicyConfig):
 
     defaults: ClassVar[tuple[Default, ...]] = ALIGN
 
-    @staticmethod
-    def defaults_for(given: Mapping[str, Any]) -> dict[str, Any]:
+    @classmethod
+    def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the defaults that depend on other flags."""
         return of_align(given)
 
-    @staticmethod
-    def ignored_in_files(given: Mapping[str, Any]) -> set[str]:
+    @classmethod
+    def ignored_in_files(cls, given: Given) -> set[str]:
         """Settings of ``--config`` files that other flags overrule."""
         return OnPolicyConfig.ignored_in_files(given) | overruled_in_files(given)
 

@@ -2,15 +2,13 @@
 
 import math
 import re
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 from raft.algorithms.loop.algorithm_config import starts_like_raft
 from raft.algorithms.loop.defaults import FIRST_RATE, HIGHEST_RATE, TARGET_STEP
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
-from raft.core.origins import Origin, is_given, origin_of
+from raft.core.config import require
+from raft.core.flags import Group, Origin, argument
+from raft.core.settings import Given, is_given
 from raft.rewards.combination import SUM, Combination, parse_judge_gate
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.samplers.kinds import HELP
@@ -18,8 +16,7 @@ from raft.rollout.samplers.kinds import HELP
 MAX_HELD_OUT = 512
 
 
-@dataclass(frozen=True)
-class HeldOutConfig:
+class HeldOutConfig(Group):
     """Held-out evaluation"""
 
     eval_dataset_path: str | None = argument(
@@ -30,11 +27,16 @@ class HeldOutConfig:
     validation_split_percentage: float = argument(
         5.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."
     )
-    num_eval_prompts: int | None = argument(MAX_HELD_OUT, "Use only N held-out prompts, from all over them; none: all.")
-    eval_every_n_iterations: int = argument(
-        2, "Evaluate every N iterations, plus at start and end; 0: start and end only.", on_resume="next_iteration"
+    num_eval_prompts: int | None = argument(
+        MAX_HELD_OUT, "Use only N held-out prompts, from all over them; none: all.", ge=1
     )
-    eval_temperature: float = argument(0.5, "Temperature of held-out responses; 0: greedy.")
+    eval_every_n_iterations: int = argument(
+        2,
+        "Evaluate every N iterations, plus at start and end; 0: start and end only.",
+        on_resume="next_iteration",
+        ge=0,
+    )
+    eval_temperature: float = argument(0.5, "Temperature of held-out responses; 0: greedy.", ge=0)
     judge: list[str] = argument(
         [],
         "Held-out judges: reward sources, in the syntax of --reward, that only watch. If the reward rises while their "
@@ -59,15 +61,14 @@ class HeldOutConfig:
         1,
         "From 2: also sample this many responses to each held-out prompt at --temperature, for pass@k. The checkers "
         "say what is correct; without any, a reward of at least --discard_below, else 1, or 0 if all are rules.",
+        ge=1,
     )
     benchmark: list[str] = argument(
         [], "Measure at every evaluation: tasks of lm-eval, or files of questions with a column answer.", metavar="TASK"
     )
-    benchmark_rows: int = argument(200, "Use the first N questions of each benchmark.")
+    benchmark_rows: int = argument(200, "Use the first N questions of each benchmark.", ge=1)
 
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "eval_temperature", "eval_every_n_iterations")
-        check_at_least(1, self, "num_eval_prompts", "eval_samples_per_prompt", "benchmark_rows")
+    def check(self) -> None:
         require(
             self.eval_dataset_path is not None or self.validation_split_percentage > 0,
             "--validation_split_percentage: got 0, expected a number > 0 without --eval_dataset_path.",
@@ -124,8 +125,7 @@ def num_kept(text: str, strategy: str) -> int:
     return ALL if text == "all" else int(text)
 
 
-@dataclass(frozen=True)
-class GuidanceConfig:
+class GuidanceConfig(Group):
     """Help while sampling (in neither training rows nor held-out prompts)"""
 
     sampling_system: str | None = argument(None, "Text added to the system message while sampling.")
@@ -134,8 +134,7 @@ class GuidanceConfig:
     )
 
 
-@dataclass(frozen=True)
-class PoolConfig:
+class PoolConfig(Group):
     """Further samples to select from and train on"""
 
     candidates: list[str] = argument(
@@ -145,9 +144,9 @@ class PoolConfig:
         metavar="SOURCE",
         commas=False,
     )
-    candidates_per_prompt: int = argument(1, "Responses to each prompt from each such model or endpoint.")
+    candidates_per_prompt: int = argument(1, "Responses to each prompt from each such model or endpoint.", ge=1)
     teacher_thoughts: bool | None = thoughts_argument()
-    pool_iterations: int = argument(1, "Fine-tune on the selected samples of the last N iterations, each once.")
+    pool_iterations: int = argument(1, "Fine-tune on the selected samples of the last N iterations, each once.", ge=1)
     restart_from_initial: bool = argument(
         False,
         "Reset weights and optimizer before each iteration's training, as ReST-EM does. The default schedule is "
@@ -161,16 +160,12 @@ class PoolConfig:
         resolved_at_start=True,
     )
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "candidates_per_prompt", "pool_iterations")
-
 
 # ----------------------------------------------------------------------------------------------------------------------
 # ``--target_step``, and how it interacts with ``--learning_rate``: see ``raft.algorithms.loop.step_size``.
 
 
-@dataclass(frozen=True)
-class StepSizeConfig:
+class StepSizeConfig(Group):
     """Step size"""
 
     target_step: float = argument(
@@ -179,33 +174,29 @@ class StepSizeConfig:
         "Start again with 2 if the model gets worse, and with 8 if it learns too slowly. 0: a fixed rate. "
         "--learning_rate alone also fixes the rate, and with this flag it sets the first rate.",
         on_resume="next_iteration",
+        ge=0,
     )
 
-    def __post_init__(self) -> None:
-        require(
-            0 <= self.target_step < math.inf, f"--target_step: got {self.target_step}, expected a finite number >= 0."
-        )
 
-
-def overruled_in_files(given: Mapping[str, Any]) -> set[str]:
+def overruled_in_files(given: Given) -> set[str]:
     """Name the step-size settings of a config file to ignore if the user changes the rate, algorithm or LoRA.
 
     A run's config.yaml without ``origins`` does not say whether its ``target_step`` and ``learning_rate`` were
     defaults.
     """
-    if origin_of(given, "target_step") != "file":
+    if given.origin("target_step") != "file":
         return set()
-    if origin_of(given, "learning_rate") == "user":
+    if given.origin("learning_rate") == "user":
         return {"target_step"}
     is_raft = starts_like_raft(given.get("algorithm", "raft"))
     # A run's config.yaml lists every flag, including these two, which users rarely set.
-    is_saved_config = all(origin_of(given, name) == "file" for name in ("adam_epsilon", "changed_inputs"))
+    is_saved_config = all(given.origin(name) == "file" for name in ("adam_epsilon", "changed_inputs"))
     is_default_rate = (
         is_saved_config and given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()
     )
-    if origin_of(given, "algorithm") == "user" and not is_raft:
+    if given.origin("algorithm") == "user" and not is_raft:
         return {"target_step", "learning_rate"} if given["target_step"] else set()
-    training_differs = not is_raft or origin_of(given, "use_lora") == "user"
+    training_differs = not is_raft or given.origin("use_lora") == "user"
     return {"target_step", "learning_rate"} if is_default_rate and training_differs else set()
 
 
@@ -224,7 +215,7 @@ def describe_step_size(
         for rate in FIRST_RATE.values()
         for scale in (1, target_step / TARGET_STEP)
     )
-    is_edited = origin == "file" and not is_default_rate  # a run's config.yaml has both settings
+    is_edited = origin in ("file", "default_run") and not is_default_rate  # a run's config.yaml has both settings
     if origin_of_target != "user" and (origin == "user" or is_edited):
         rate = f"--learning_rate {first_rate:g}"
         return f"warning: with {target}, {rate} is only the first rate. For a fixed rate, pass --target_step 0"

@@ -20,8 +20,8 @@ from raft.algorithms.loop.unseen_prompts import (
 )
 from raft.core import distributed, text_files
 from raft.core.errors import UserError, brief, did_you_mean
-from raft.core.origins import is_given
 from raft.core.resources import PREFIX, named
+from raft.core.settings import is_given
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset, load_rows
 from raft.data.rows import Row, format_counts

@@ -1,10 +1,10 @@
 """The table of flag defaults for every trainer and for evaluation, with their reasons. Does not import torch.
 
-A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``raft.core.deciding`` applies
+A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``raft.core.default_rules`` applies
 the rows. ``--help`` and docs/defaults.md are generated from them too: run scripts/write_defaults.py after a change.
 The table is at the end of this file, after the conditions, values and messages that its rows use.
 
-A ``Derived`` is a condition or a value that is computed from the flags. ``flags.maps[0]`` holds the flags that the user
+A ``Derived`` is a condition or a value that is computed from the flags. ``flags.given`` holds the flags that the user
 has set, and ``flags.facts`` holds measurements of the data and the model. The *anchor* is a KL term in the loss, and a
 *checker* is a reward that verifies correctness.
 """
@@ -24,7 +24,7 @@ from raft.algorithms.loop.anchoring import (
     objection,
 )
 from raft.core.config import LoraConfig, TrainingConfig
-from raft.core.deciding import Default, Derived, Facts, Flags, derive, usual
+from raft.core.default_rules import Default, Derived, Facts, Flags, derive, unconditional_defaults
 from raft.core.resources import GYM, held_out_of
 from raft.rewards.references import has_checker
 from raft.rollout.episodes.config import ENVIRONMENT_REWARD, OWN_PROMPTS
@@ -43,13 +43,16 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
 
     A step of Adam changes the merged weights in proportion to alpha, whatever the rank. rsLoRA adds sqrt(rank).
     """
-    alpha, rank = flags.get("lora_alpha", LoraConfig.lora_alpha), flags.get("lora_r", LoraConfig.lora_r)
+    alpha, rank = (
+        flags.get("lora_alpha", LoraConfig.default("lora_alpha")),
+        flags.get("lora_r", LoraConfig.default("lora_r")),
+    )
     if not flags.get("use_lora"):
         return 1.0
     is_valid = 0 < alpha < math.inf and rank > 0
     if not is_valid:  # LoraConfig reports it
         return 1.0
-    scale = float(LoraConfig.lora_alpha / alpha)
+    scale = float(LoraConfig.default("lora_alpha") / alpha)
     return scale / math.sqrt(rank) if flags.get("use_rslora") else scale
 
 
@@ -73,7 +76,7 @@ def why_scaled(flags: Flags, rate: float) -> str:
 
 def why_usual(facts: Facts, *, use_lora: bool) -> str:
     """Give the reason for a rate that no row has scaled."""
-    if not facts.is_taken("weight_size"):
+    if not facts.is_measured("weight_size"):
         return _describe_usual_rate(use_lora)
     if (size := facts["weight_size"]) is None:
         return f"{_describe_usual_rate(use_lora)}, because the model's files do not show how large its weights are"
@@ -126,12 +129,12 @@ def dependent_on(changed: set[str], rows: Sequence[Default], flags: Flags) -> se
 
 def _given(flag: str) -> Derived:
     """Build the condition that the user has set ``flag`` to a true value."""
-    return Derived(f"--{flag}", flag, lambda flags: flags.maps[0].get(flag))
+    return Derived(f"--{flag}", flag, lambda flags: flags.given.get(flag))
 
 
 def _without(flag: str) -> Derived:
     """Build the condition that the user has not set ``flag``."""
-    return Derived(f"no --{flag}", flag, lambda flags: flags.maps[0].get(flag) is None)
+    return Derived(f"no --{flag}", flag, lambda flags: flags.given.get(flag) is None)
 
 
 def _algorithms(flags: Mapping[str, Any]) -> list[str]:
@@ -143,7 +146,7 @@ def _is_like_raft(flags: Flags) -> bool:
 
 
 def _searches_rate(flags: Flags) -> bool:
-    given = flags.maps[0]
+    given = flags.given
     if not starts_like_raft(_algorithms(flags)[0]) or "learning_rate" in given:
         return False
     is_default_run = given.keys().isdisjoint({*OF_A_TASK, "model_name_or_path", "use_lora", "target_step"})
@@ -153,12 +156,12 @@ def _searches_rate(flags: Flags) -> bool:
 
 
 def _has_raft_recipe(flags: Flags) -> bool:
-    is_default_run = flags.maps[0].keys().isdisjoint(OF_A_TASK)  # raft:default has settings of its own
+    is_default_run = flags.given.keys().isdisjoint(OF_A_TASK)  # raft:default has settings of its own
     return _is_like_raft(flags) and not is_default_run
 
 
 def _is_anchored(flags: Flags) -> bool:
-    given = flags.maps[0]
+    given = flags.given
     if not _has_raft_recipe(flags):
         return False
     is_asked = given.get("kl_budget") or given.get("kl_loss_coefficient")
@@ -190,7 +193,7 @@ def _evaluates_too_often(flags: Flags) -> bool:
 
 
 def _tuned_flags(flags: Flags) -> list[str]:
-    return [name for name in RATE_AND_STEP_FLAGS if name in flags.maps[0]]
+    return [name for name in RATE_AND_STEP_FLAGS if name in flags.given]
 
 
 def _has_few_labels(flags: Flags) -> bool:
@@ -319,11 +322,11 @@ def first_raft_rate(flags: Mapping[str, Any]) -> float:
 
 def _second_rate(flags: Flags) -> float:
     second_flags = {"algorithm": _algorithms(flags)[1], "use_lora": flags.get("use_lora"), "target_step": 0}
-    return float((usual(ALIGN) | of_align(second_flags))["learning_rate"])
+    return float((unconditional_defaults(ALIGN) | of_align(second_flags))["learning_rate"])
 
 
 def _evaluated_file(flags: Flags) -> Any:
-    return flags.maps[0].get("eval_dataset_path") or flags.maps[0].get("dataset_path")
+    return flags.given.get("eval_dataset_path") or flags.given.get("dataset_path")
 
 
 def _eval_interval(flags: Flags, training_per_held_out: int) -> int:
@@ -342,7 +345,7 @@ def _steps_per_epoch(flags: Flags, batch_size: int) -> int:
 def _batch_size_for_labels(flags: Flags) -> int:
     """Return ``SMALL_BATCH``, unless the run has a ``--task`` or repeats an earlier run's batch size."""
     name = "per_device_train_batch_size"
-    is_kept = flags["task"] or (name in flags.fixed and name not in flags.maps[0])
+    is_kept = flags["task"] or (name in flags.fixed and name not in flags.given)
     return int(flags[name]) if is_kept else SMALL_BATCH
 
 
@@ -365,7 +368,7 @@ _SECOND_ALGORITHM_RATE = Derived("the second algorithm's default", "use_lora", _
 _SFT_LORA_RATE = Derived(
     "2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps",
     _LORA_FLAGS,
-    lambda flags: max(2e-4 * min(1.0, rate_scale(flags)), TrainingConfig.learning_rate),
+    lambda flags: max(2e-4 * min(1.0, rate_scale(flags)), TrainingConfig.default("learning_rate")),
 )
 _WHOLE_FILE = Derived(
     "all your data, unless you set --validation_split_percentage",
@@ -555,7 +558,7 @@ PPO_RATES = (
     Default("critic_learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
 )
 SFT = (
-    Default("learning_rate", (), TrainingConfig.learning_rate, _UNTUNED),
+    Default("learning_rate", (), TrainingConfig.default("learning_rate"), _UNTUNED),
     Default("learning_rate", (SMALL_ADAPTER,), _SFT_LORA_RATE, _TRAINERS),
     Default("learning_rate", (LARGE_WEIGHTS,), _SCALED_RATE, _TRAINERS, why_scaled),
     Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _TRAINERS, why_scaled),

@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import suppress
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
 from functools import partial
 from itertools import islice
@@ -25,12 +25,12 @@ from raft.algorithms.loop.benchmarks import is_task, name_of
 from raft.algorithms.loop.candidates import name_and_target
 from raft.algorithms.loop.task import Task
 from raft.core import distributed, hub, text_files
-from raft.core.config import DDP_TIMEOUT, HasInputs, Inputs, RunConfig
+from raft.core.config import DDP_TIMEOUT, RunConfig
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError, describe_rank
 from raft.core.model_identity import PIECE, digest_of_weights
-from raft.core.origins import is_given
 from raft.core.resources import located, named
+from raft.core.settings import Inputs, is_given
 from raft.core.terminal import visible, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
@@ -290,7 +290,7 @@ def check_processes(command: str, config: Any) -> None:
     if distributed.world_size() == 1 or config is _checked:
         return
     flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-    inputs = config.inputs() if isinstance(config, HasInputs) else Inputs()
+    inputs = config.inputs()
     _meet(None, flags.get("ddp_timeout", DDP_TIMEOUT))
     nodes.refuse_difference({"command": command}, _command_mismatch)
     if inputs.run:
@@ -336,8 +336,8 @@ def _describe(config: Any, inputs: Inputs) -> tuple[dict[str, Any], dict[str, _I
     settings: dict[str, Any] = {}
     named_inputs = [*_sources(config, inputs)]
     for group in vars(config).values():
-        for flag in fields(group):
-            value, describe = getattr(group, flag.name), BY_KIND.get(flag.metadata["reads"]) or BY_FLAG.get(flag.name)
+        for flag in group.flags().values():
+            value, describe = getattr(group, flag.name), BY_KIND.get(flag.options.reads) or BY_FLAG.get(flag.name)
             if flag.name in (*OF_SOURCES, *OF_RANK_0, *OF_EACH_NODE, *inputs.unread):
                 continue
             if describe is None:

@@ -22,7 +22,7 @@ from raft.core.internals.of_deepspeed import full_shape
 from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes, wrapped_parameters
 from raft.core.internals.of_torch import layers_to_pack
 from raft.core.memory import device_memory, memory_in_use
-from raft.core.origins import with_derived
+from raft.core.settings import with_derived
 from raft.core.terminal import warn_once
 from raft.engine.build import (
     num_embeddings,

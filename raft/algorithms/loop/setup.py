@@ -2,7 +2,8 @@
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from typing import Any
 
 from raft.algorithms.loop.algorithm import Configured, Phase, Phases, Plan, Switch, parts_of
@@ -27,7 +28,7 @@ from raft.algorithms.loop.task_setup import TaskInputs, settle_task
 from raft.algorithms.loop.trainer import Schedule, Trainer
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.devices import resolve_dtype
 from raft.core.environment import without_full_gc
 from raft.core.errors import UserError

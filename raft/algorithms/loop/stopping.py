@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
+from raft.core.flags import Group, argument
 from raft.functional.stopping import (
     HeldOutResult,
     Limits,
@@ -17,21 +16,23 @@ from raft.functional.stopping import (
 )
 
 
-@dataclass(frozen=True)
-class StoppingConfig:
+class StoppingConfig(Group):
     """Model selection and early stopping"""
 
     # The limits of best/ cannot change on resume: new limits might choose a policy whose weights no longer exist.
     best_min_distinct_2: float | None = argument(
         None,
         "best/ must keep at least this fraction of the initial held-out distinct-2, such as 0.8; none: no limit.",
+        ge=0,
+        le=1,
     )
     best_max_kl: float | None = argument(
-        None, "Maximum held-out KL of best/ to the reference policy, in nats per token; none: no limit."
+        None, "Maximum held-out KL of best/ to the reference policy, in nats per token; none: no limit.", ge=0
     )
     best_max_length_ratio: float | None = argument(
         None,
         "Maximum mean held-out response length of best/, relative to that before training; none: no limit.",
+        ge=1,
     )
     early_stopping: Literal["none", "level", "falling", "both"] = argument(
         "none",
@@ -40,20 +41,11 @@ class StoppingConfig:
         on_resume="free",
     )
     early_stopping_patience: int = argument(
-        3, "Evaluations without improvement after which the held-out reward has plateaued.", on_resume="free"
+        3, "Evaluations without improvement after which the held-out reward has plateaued.", on_resume="free", ge=1
     )
     early_stopping_min_gain: float = argument(
-        0.0, "An improvement is a held-out reward that is higher by more than this.", on_resume="free"
+        0.0, "An improvement is a held-out reward that is higher by more than this.", on_resume="free", ge=0
     )
-
-    def __post_init__(self) -> None:
-        distinct = self.best_min_distinct_2
-        require(
-            distinct is None or 0 <= distinct <= 1,
-            f"--best_min_distinct_2: got {distinct}, expected a number in [0, 1].",
-        )
-        check_at_least(0, self, "best_max_kl", "early_stopping_min_gain")
-        check_at_least(1, self, "best_max_length_ratio", "early_stopping_patience")
 
     @property
     def limits(self) -> Limits:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from raft.algorithms.loop.config_groups import HeldOutConfig
 from raft.algorithms.loop.task_file import settings_in
 from raft.core.config import require
-from raft.core.origins import is_given
+from raft.core.settings import is_given
 from raft.core.terminal import warn_once
 from raft.data.cells import Readers, Role
 from raft.data.chat.markup import SYSTEM

@@ -16,9 +16,9 @@ from raft.algorithms.loop.sampler_setup import samples_by_layer_now
 from raft.algorithms.loop.task import Task
 from raft.core import distributed
 from raft.core.config import StageConfig
-from raft.core.deciding import decided, is_open
+from raft.core.default_rules import decided
 from raft.core.errors import UserError
-from raft.core.origins import with_derived
+from raft.core.settings import is_open, with_derived
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset

@@ -10,9 +10,9 @@ from typing import Any
 from raft.algorithms.loop.config import AlignConfig, RaftConfig, SamplingConfig
 from raft.algorithms.loop.config_groups import HeldOutConfig
 from raft.algorithms.loop.defaults import of_raft
-from raft.core.argument import argument
 from raft.core.config_files import flags_of, flattened, load_yaml, own_settings
 from raft.core.errors import UserError, brief
+from raft.core.flags import argument
 from raft.core.resources import held_out_of, located
 from raft.core.terminal import note, warn_once
 from raft.rewards.references import answer_column, checks_results, flag_strings, reference_columns

@@ -19,7 +19,7 @@ from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import SeenInRun, seen_at_start, unknown_training, with_models_split
 from raft.core import distributed
 from raft.core.config import require
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
 from raft.core.resources import located

@@ -7,7 +7,7 @@ from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
 from raft.core import distributed, text_files
 from raft.core.distributed import from_rank_0
-from raft.core.origins import is_given, with_derived
+from raft.core.settings import is_given, with_derived
 from raft.engine.keeper import Keeper
 from raft.runs.run_directory import RunDirectory
 

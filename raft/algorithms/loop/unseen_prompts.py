@@ -2,7 +2,7 @@
 
 import shlex
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
@@ -12,8 +12,8 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.task import Task
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.origins import Given, with_origins
 from raft.core.resources import named
+from raft.core.settings import Given, with_given
 from raft.core.terminal import note
 from raft.data import seen_prompts
 from raft.data.loading import load_rows
@@ -67,7 +67,7 @@ def with_models_split[C: OnPolicyConfig](config: C, seen: Mapping[str, Digests])
         "If this data is new to it, you can raise --validation_split_percentage"
     )
     split = Given({"validation_split_percentage": _MIN_SPLIT_PERCENTAGE}, "inherited")  # fixed, but not a choice
-    return replace(config, held_out=with_origins(config.held_out, split))
+    return with_given(config, split)
 
 
 def unknown_training(name: str, seen: Digests, task: Task) -> str:

@@ -14,8 +14,8 @@ from typing import Any, Literal, cast
 
 import numpy as np
 
-from raft.core.argument import argument
 from raft.core.errors import UserError, brief
+from raft.core.flags import argument
 from raft.data.rows import Row
 
 SAMPLED_WITH_KEY = "sampled_with"  # in a row of samples.jsonl

@@ -11,11 +11,11 @@ from typing import Any
 
 from raft.algorithms.loop.algorithm_config import is_like_raft, needs_of
 from raft.algorithms.loop.anchoring import KL_BUDGET, KL_COEFFICIENT
-from raft.core.origins import was_derived
 from raft.core.terminal import without_passwords
 from raft.evaluation.metrics_log import number, read_metrics
 from raft.evaluation.verdict.measures import MAX_REPEATED, REPEATED_N
 from raft.evaluation.verdict.onpolicy import Verdict
+from raft.runs.config_file import was_derived
 
 Command = tuple[str, list[object]]
 """A command's purpose, and its arguments after ``raft``."""

@@ -5,7 +5,8 @@ The *contract* (``reward_model.json``) records how inputs are formatted, so that
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace

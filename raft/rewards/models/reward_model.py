@@ -5,7 +5,7 @@ The model's *contract* (``reward_model.json``) says how inputs are formatted and
 
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any

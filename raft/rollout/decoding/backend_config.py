@@ -2,12 +2,11 @@
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any, Literal
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
+from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
 
 MANAGED_OPTIONS = {
     "model", "tokenizer", "trust_remote_code", "dtype", "seed", "load_format", "generation_config", "hf_overrides",
@@ -36,8 +35,7 @@ def refuse_for_vllm(settings: Mapping[str, Any]) -> None:
             )
 
 
-@dataclass(frozen=True)
-class BackendConfig:
+class BackendConfig(Group):
     """Rollout backend"""
 
     rollout_backend: Literal["auto", "native", "vllm"] = argument(
@@ -58,12 +56,15 @@ class BackendConfig:
         "Fraction of GPU memory that vLLM uses during sampling, weights included; training gets it back. "
         "Default: what is free, up to 80% of the GPU in use.",
         on_resume="free",
+        gt=0,
+        le=1,
     )
     vllm_tensor_parallel_size: int = argument(
         1,
         "Ranks that share one vLLM, each with a part of every layer, for policies that do not fit on one device. Must "
         "divide the number of ranks.",
         on_resume="free",
+        ge=1,
     )
     vllm_options: list[str] = argument(
         [],
@@ -75,6 +76,7 @@ class BackendConfig:
         2.0,
         "PPO and policy gradients weight each token by its probability in training over that in vLLM, up to this "
         "value; 0: no correction.",
+        ge=0,
     )
     merge_for_sampling: Literal["auto", "true", "false", "experts"] = argument(
         "auto",
@@ -90,20 +92,14 @@ class BackendConfig:
         "Needs bf16, and host memory for the base.",
     )
 
-    def __post_init__(self) -> None:
-        check_at_least(0, self, "vllm_importance_sampling_cap")
-        fraction, uses_vllm = self.vllm_gpu_memory_utilization, self.rollout_backend == "vllm"
-        require(
-            fraction is None or 0 < fraction <= 1,
-            f"--vllm_gpu_memory_utilization: got {fraction}, expected a number in (0, 1].",
-        )
+    def check(self) -> None:
+        _fraction, uses_vllm = self.vllm_gpu_memory_utilization, self.rollout_backend == "vllm"
         require(
             not uses_vllm or self.sampling_weights != "layers",
             "--sampling_weights: got layers with --rollout_backend vllm, which divides large models by "
             "--vllm_tensor_parallel_size.",
         )
         size = self.vllm_tensor_parallel_size
-        require(size >= 1, f"--vllm_tensor_parallel_size: got {size}, expected an integer >= 1.")
         is_explicit = self.rollout_backend != "auto"  # native ignores the vLLM flags, so one flag switches off vLLM
         require(is_explicit or size == 1, "--vllm_tensor_parallel_size requires --rollout_backend vllm.")
         require(is_explicit or not self.vllm_options, "--vllm_options requires --rollout_backend vllm.")

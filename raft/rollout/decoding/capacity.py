@@ -4,7 +4,8 @@ A run measures the memory in use, and ``raft plan`` estimates it. Both then appl
 place of one response in the decoding batch.
 """
 
-from dataclasses import dataclass, replace
+from copy import replace
+from dataclasses import dataclass
 from math import ceil
 from typing import Any
 

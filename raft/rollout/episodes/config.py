@@ -4,12 +4,11 @@ import inspect
 import os
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 from typing import Any
 
-from raft.core.argument import argument
-from raft.core.config import check_at_least, require
+from raft.core.config import require
 from raft.core.errors import UserError
+from raft.core.flags import Group, argument
 from raft.core.resources import PREFIX
 from raft.data.reading import ForEnvironments, ReadingConfig
 from raft.rewards.builtin_rules import from_options
@@ -26,8 +25,7 @@ MAX_CHARACTERS = 2000  # of a program's printed output, since the model has to r
 _BETWEEN_TOOLS = re.compile(r",(?!\w+=)")  # a comma, unless an option follows it, as in tool:python,sandbox=monty
 
 
-@dataclass(frozen=True)
-class ActingConfig:
+class ActingConfig(Group):
     """Tools and environments (your own code, which runs with your rights: docs/tools.md)"""
 
     tools: list[str] = argument(
@@ -49,12 +47,10 @@ class ActingConfig:
         "FILE.py:FUNCTION(messages, **row) that returns the next user message after a turn without calls, or None.",
         metavar="CODE",
     )
-    max_turns: int = argument(4, "Maximum turns of the model in an episode.")
-    tool_timeout: float = argument(30.0, "Seconds after which a call's result is an error.", on_resume="free")
+    max_turns: int = argument(4, "Maximum turns of the model in an episode.", ge=1)
+    tool_timeout: float = argument(30.0, "Seconds after which a call's result is an error.", on_resume="free", gt=0)
 
-    def __post_init__(self) -> None:
-        check_at_least(1, self, "max_turns")
-        require(self.tool_timeout > 0, f"--tool_timeout: got {self.tool_timeout}, expected a number > 0.")
+    def check(self) -> None:
         is_named = len(self.environment) < 2 or all("=" in text for text in self.environment)
         require(is_named, "--environment: got several without names, expected NAME=FILE.py:CLASS for each.")
 

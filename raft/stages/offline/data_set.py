@@ -14,7 +14,7 @@ from raft.algorithms.loop.task_defaults import context_length_of
 from raft.algorithms.loop.unseen_prompts import describe_left_out, refuse_all_seen, seen_by_model, unknown_training
 from raft.core import distributed
 from raft.core.config import require
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.distributed import from_rank_0
 from raft.core.terminal import note, warn_once
 from raft.data import seen_prompts

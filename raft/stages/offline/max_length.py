@@ -6,9 +6,9 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import distributed
-from raft.core.argument import with_flags
-from raft.core.deciding import decided
+from raft.core.default_rules import decided
 from raft.core.errors import UserError
+from raft.core.settings import with_flags
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
 from raft.data.rows import Row

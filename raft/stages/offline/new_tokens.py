@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Any
 
 from raft.core import text_files
-from raft.core.argument import with_flags
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import full_shape
+from raft.core.settings import with_flags
 from raft.core.terminal import note, warn_once
 from raft.data.chat.markup import task_tokens
 from raft.data.chat.templates import ConversationTemplate

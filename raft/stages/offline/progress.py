@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from raft.core.config import require
-from raft.core.origins import given_settings
+from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.engine.engine import Engine
 from raft.engine.loop import rows_per_step
@@ -111,13 +111,13 @@ class Interval:
             UserError: if ``--early_stopping`` is set, but the run would never evaluate.
         """
         training, flags = config.training, stopping_flags(config)
-        stops_early, given = flags.early_stopping != "none", given_settings(config)
+        stops_early = flags.early_stopping != "none"
         remedy = "set --validation_split_percentage or --eval_dataset_path"
         require(num_held_out > 0 or not stops_early, f"--early_stopping needs held-out rows, but found none: {remedy}.")
         for name in ("early_stopping_patience", "early_stopping_min_gain"):
-            if given.is_choice(name) and not given.is_choice("early_stopping"):
+            if is_choice(config, name) and not is_choice(config, "early_stopping"):
                 warn_once(f"--{name} has no effect without --early_stopping level")
-        if training.eval_steps or given.is_choice("eval_steps"):
+        if training.eval_steps or is_choice(config, "eval_steps"):
             require(training.eval_steps > 0 or not stops_early, "--early_stopping requires --eval_steps > 0.")
             return cls(training.eval_steps, is_given=True)
         if stops_early:

@@ -7,7 +7,7 @@ from typing import Any
 from raft.algorithms.loop.checkpoints import minutes_between_checkpoints
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.rounds import max_samples
-from raft.core.origins import given_settings
+from raft.core.settings import is_choice
 from raft.engine.retention import checkpoint_size
 from raft.stages.planning.parts import Model
 
@@ -89,7 +89,7 @@ def checkpoint_bytes(model: Model) -> int:
 def has_default_checkpoints(config: Any) -> bool:
     """Whether the run writes default checkpoints: no flag sets an interval. Custom configs may lack ``stopping``."""
     minutes = getattr(getattr(config, "stopping", None), "save_every_minutes", None)
-    return minutes is None and not config.data.save_steps and not given_settings(config).is_choice("save_steps")
+    return minutes is None and not config.data.save_steps and not is_choice(config, "save_steps")
 
 
 def may_keep_best(config: Any) -> bool:
@@ -98,4 +98,4 @@ def may_keep_best(config: Any) -> bool:
         return False
     if config.training.eval_steps or config.data.export_steps:
         return True
-    return not given_settings(config).is_choice("eval_steps")
+    return not is_choice(config, "eval_steps")

@@ -10,11 +10,11 @@ from typing import Any
 import torch
 from transformers import AutoModel
 
-from raft.core.argument import with_flags
 from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.of_peft import routed_experts
 from raft.core.internals.of_transformers import attention_name, without_downloaded_kernels
+from raft.core.settings import with_flags
 from raft.core.terminal import warn_once
 from raft.data.tokens.batching import Batch
 from raft.engine.settings import most_micro_batches

@@ -5,7 +5,7 @@ Flags and data are read as in the run, but no weights are loaded. If a stage gai
 
 import heapq
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
+from copy import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -432,7 +432,9 @@ def _reward_models(config: OnPolicyConfig, policy: Model) -> list[Model]:
     judges = [replace(spec, name=f"judge {spec.name}") for spec in config.held_out.judges()]
     for spec in (*reward.specs(), *judges):
         if spec.kind == "model":
-            settings = ModelConfig(spec.target, dtype=dtype, trust_remote_code=config.model.trust_remote_code)
+            settings = ModelConfig(
+                model_name_or_path=spec.target, dtype=dtype, trust_remote_code=config.model.trust_remote_code
+            )
             base = spec.options.get("base", reward.reward_base_model)
             module = score_model(settings, base=base, flag=spec.flag)
             role = f"reward {spec.name.removeprefix('reward_')}"  # a single one is named reward_model
