@@ -78,15 +78,8 @@ class Readers:
 NO_READERS = Readers()
 
 EXCEL_LIMIT = 32_767  # characters in a cell
-NEVER_TEXT_COLUMNS = (
-    *DIALOGUE_COLUMNS,
-    "history",
-    "margin",
-    "response_tokens",
-    "chosen_tokens",
-    "rejected_tokens",
-    "loss_mask",
-)
+_TOKEN_COLUMNS = ("response_tokens", "chosen_tokens", "rejected_tokens", "loss_mask")
+NEVER_TEXT_COLUMNS = (*DIALOGUE_COLUMNS, *_TOKEN_COLUMNS, "history", "margin")  # a string in these is always parsed
 _ANY_PAIR_COLUMNS = (*PAIR_REPLY_COLUMNS, "preferred_output", "non_preferred_output")
 _ROLE_BY_NAME = {
     **dict.fromkeys((*NEVER_TEXT_COLUMNS, *CHOICE_COLUMNS, "tools", "functions", "turns"), Role.STRUCTURE),
@@ -96,7 +89,7 @@ _ROLE_BY_NAME = {
     "margin": Role.NUMBER,
 }
 _SAMPLE_COLUMNS = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")  # columns of stored samples
-_ANY_ROLE = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
+_ANY_SPEAKER = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
 _CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
 ROLE_KEY = re.compile(r"""['"](role|from)\\?['"]""")  # in the text of messages, perhaps with escaped quotes
 _WHOLE_FLOAT = re.compile(r"-?\d+\.0")
@@ -457,7 +450,7 @@ def messages_in(cell: Any) -> list[Any]:
     value = parse_nested(cell)
     turns = [*map(parse_nested, value)] if isinstance(value, list) else [value]  # Json features: one string per item
     are_messages = all(
-        isinstance(turn, dict) and turn.keys() & _CONTENT_KEYS and speaker(turn) in _ANY_ROLE for turn in turns
+        isinstance(turn, dict) and turn.keys() & _CONTENT_KEYS and speaker(turn) in _ANY_SPEAKER for turn in turns
     )
     return turns if are_messages else []
 

@@ -49,6 +49,7 @@ from raft.data.rows import (
     FORMATS,
     PAIR_PROMPT_COLUMNS,
     PROMPT_COLUMNS,
+    REPLY_COLUMNS,
     ColumnFormat,
     Columns,
     Row,
@@ -62,8 +63,6 @@ from raft.data.tokens.prefix_tree import common_prefix_length
 LMFLOW_TYPES = ("text_only", "text2text", "conversation", "paired_conversation", "paired_text_to_text")
 
 _PAIR_TOKENS = ("chosen_tokens", "rejected_tokens")
-# Reference answers, which reward functions receive unchanged when a conversation is used as a prompt.
-_REFERENCE_COLUMNS = {"answer", "output", "completion", "response"}
 # Columns that the parser consumes, so that ``Row.extra`` omits them.
 _MODIFIERS = {"system", "system_prompt", "margin", "response_tokens", *_PAIR_TOKENS, *UNSUPPORTED_COLUMNS}
 # Words in the names of columns that describe a pair, as opposed to its prompt.
@@ -79,6 +78,7 @@ _SIDE = re.compile(r"(response|answer|completion|output|conversation)_?([abc]|\d
 # The columns label and preference are not among these, because their 1 means either side, depending on the data set.
 _WINNER_COLUMNS = ("winner", "better_response_id", "better_response", "preferred", "preferred_response")
 _WINNER_FLAGS = ("winner_model_a", "winner_model_b")  # Chatbot Arena has a flag for each side
+# A blank vote or a tie, such as "tie_(bothbad)".
 _NO_WINNER = re.compile(r"(tie(_?\(.*\))?|tied|draw|equal|same|both(_?(bad|good))?|neither|none|nan)?")
 
 SKIPPED_EMPTY_PROMPT = "empty prompt"
@@ -191,7 +191,7 @@ def _describe_keys(keys_and_nulls: tuple[tuple[str, bool], ...], likely_prompt: 
     return f"found a row with the keys {listing or '(none)'}{hint}, expected {expected}"
 
 
-def _parse_text(columns: dict[str, Any], source: str) -> Row:
+def _parse_text(columns: Columns, source: str) -> Row:
     """Parse a text column: a document, or a dialogue with markup."""
     text = require_string(columns.pop("text"), source, "text")
     check_encodable(columns, source)
@@ -205,7 +205,7 @@ def _parse_text(columns: dict[str, Any], source: str) -> Row:
     return Row(source, text=text, extra=columns, columns=("text",))
 
 
-def _parse_reply_or_prompt(layout: ColumnFormat, columns: dict[str, Any], source: str) -> Row:
+def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) -> Row:
     """Parse a whole conversation, or a prompt with at most one reply column."""
     check_text_only(columns, source)
     messages = _parse_prompt_column(layout, columns, source)
@@ -269,7 +269,7 @@ def _conversation(
     return Row(source, messages=tuple(messages), response_tokens=tokens, extra=extra, no_loss=no_loss)
 
 
-def _parse_preference(layout: ColumnFormat, columns: dict[str, Any], source: str) -> Row:
+def _parse_preference(layout: ColumnFormat, columns: Columns, source: str) -> Row:
     check_text_only(columns, source)
     better, worse = (columns[name] for name in layout.replies)
     if layout.prompt is None and isinstance(better, str) and isinstance(worse, str):
@@ -296,7 +296,7 @@ def _parse_preference(layout: ColumnFormat, columns: dict[str, Any], source: str
     )  # fmt: skip
 
 
-def _check_no_unknown_prompt(columns: dict[str, Any], replies: Sequence[str], source: str) -> None:
+def _check_no_unknown_prompt(columns: Columns, replies: Sequence[str], source: str) -> None:
     """Raise UserError for a prompt in an unknown column, instead of using the replies' common words as the prompt."""
     for name, value in columns.items():
         is_text = (isinstance(value, str) and value.strip()) or (isinstance(value, list) and _is_messages(value))
@@ -312,7 +312,7 @@ def _is_messages(value: list[Any]) -> bool:
     return bool(value) and all(isinstance(item, dict) and ("content" in item or "value" in item) for item in value)
 
 
-def _parse_prompt_column(layout: ColumnFormat, columns: dict[str, Any], source: str) -> list[Message]:
+def _parse_prompt_column(layout: ColumnFormat, columns: Columns, source: str) -> list[Message]:
     name = layout.prompt
     assert name is not None
     value = columns[name]
@@ -334,7 +334,7 @@ def _is_exchange(value: Any) -> bool:
     return isinstance(value, list) and len(value) == 2 and all(isinstance(text, str) for text in value)
 
 
-def _parse_history(columns: dict[str, Any], source: str) -> list[Message]:
+def _parse_history(columns: Columns, source: str) -> list[Message]:
     """Parse the earlier turns of a dialogue: [question, answer] pairs."""
     history = columns.get("history", [])
     if not isinstance(history, list):
@@ -348,7 +348,7 @@ def _parse_history(columns: dict[str, Any], source: str) -> list[Message]:
     return messages
 
 
-def _parse_instruction(columns: dict[str, Any], source: str) -> list[Message]:
+def _parse_instruction(columns: Columns, source: str) -> list[Message]:
     """Parse Alpaca columns: turns from ``history``, then instruction and input (Dolly: context) on separate lines.
 
     If the row has both, a context that is not a string becomes an extra column. A different string is an error,
@@ -366,22 +366,22 @@ def _parse_instruction(columns: dict[str, Any], source: str) -> list[Message]:
     return [*messages, user("\n".join(part for part in parts if part.strip()))]
 
 
-def _is_markup(layout: ColumnFormat, columns: dict[str, Any]) -> bool:
+def _is_markup(layout: ColumnFormat, columns: Columns) -> bool:
     """Whether the prompt is a dialogue with markup. The reply then starts with a space that must be stripped."""
     prompt = columns.get(layout.prompt) if layout.prompt else None
     return isinstance(prompt, str) and parse_markup(prompt) is not None
 
 
-def _with_system_column(messages: list[Message], columns: dict[str, Any], source: str) -> list[Message]:
+def _with_system_column(messages: list[Message], columns: Columns, source: str) -> list[Message]:
     """Attach the columns that apply to a whole conversation: system message, tools and chat template settings."""
     name = "system" if "system" in columns else "system_prompt"
     messages = with_tool_column(with_system(messages, columns.get(name), source, name), columns, source)
     return with_settings_column(messages, columns, source)
 
 
-def _extra_columns(layout: ColumnFormat, columns: dict[str, Any], source: str) -> dict[str, Any]:
+def _extra_columns(layout: ColumnFormat, columns: Columns, source: str) -> Columns:
     """Return the columns for ``Row.extra``: all that parsing has not consumed, and the reference answer."""
-    used = (set(layout.columns) - _REFERENCE_COLUMNS) | _MODIFIERS
+    used = (set(layout.columns) - set(REPLY_COLUMNS)) | _MODIFIERS
     if layout.prompt == "instruction":
         used |= {name for name in _INSTRUCTION_PARTS if name != "context" or isinstance(columns.get(name), str)}
     return check_encodable({key: value for key, value in columns.items() if key not in used}, source)
@@ -401,7 +401,7 @@ def _parse_margin(value: object, source: str) -> float | None:
     return margin
 
 
-def _token_ids(columns: dict[str, Any], name: str, source: str) -> tuple[int, ...] | None:
+def _token_ids(columns: Columns, name: str, source: str) -> tuple[int, ...] | None:
     value = columns.get(name)
     if value is None:
         return None
@@ -507,7 +507,7 @@ class VoteColumns:
         """Whether the prompt and both sides are lists with a text per turn."""
         return all(_interleaved(row.get("prompt"), row[side]) for side in self.sides)
 
-    def as_pair(self, row: Mapping[str, Any], winner: int, source: str) -> dict[str, Any]:
+    def as_pair(self, row: Mapping[str, Any], winner: int, source: str) -> Columns:
         """Replace the columns of the vote by ``chosen`` and ``rejected``."""
         others = {name: value for name, value in row.items() if name not in (*self.sides, *self.verdicts)}
         pair = {"chosen": row[self.sides[winner]], "rejected": row[self.sides[1 - winner]]}

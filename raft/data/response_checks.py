@@ -69,7 +69,7 @@ def _flag_to_skip_by(column: str) -> str:
     return f"--columns {quote(f'desirable={column}')}"
 
 
-def warn_of_thumbs(rows: Sequence[Row], report: Callable[[str], object]) -> None:
+def warn_of_thumbs(rows: Sequence[Row], report: Report) -> None:
     """Warn of thumbs down, but keep their rows: a thumb may be the class to predict, or rate an earlier response."""
     rated = [row for row in rows if _feedback_columns(row) and row.kind == "conversation" and not _is_labelled(row)]
     for column in dict.fromkeys(name for row in rated for name in _feedback_columns(row)):

@@ -344,6 +344,7 @@ def _with_decoded_arguments(message: Message) -> Message:
 
 
 def _decoded_twice(call: Call) -> Call:
+    """Parse arguments that are still a string, because the file encoded them as JSON twice."""
     with suppress(ValueError, RecursionError):
         if isinstance(call.arguments, str) and isinstance(inner := as_arguments(json.loads(call.arguments)), dict):
             return Call(call.name, inner)

@@ -524,6 +524,7 @@ def fills(rows: Sequence[Any], batching: Batching, limit: int) -> bool:
 
 
 def _as_batch(rows: Sequence[Any], batching: Batching) -> Neighbours:
+    """Arrange rows as one batch, to count its tokens."""
     return Neighbours([rows[i] for i in batching.arranged(rows, range(len(rows)))], batching)
 
 

@@ -52,32 +52,15 @@ WITH_MARKUP = ("all", "by_format")
 Overlong = Literal["drop", "truncate"]
 _EMPTY_THOUGHTS = re.compile(rf"\A\s*{THINK}\s*{END_THINK}\s*")
 
-
 # Reasons and remarks by which rows are counted.
 TOO_LONG = "dropped: too long"
-
-
 TRUNCATED = "truncated"
-
-
 NO_RESPONSE = "dropped: no response within the length limit"
-
-
 CUT_OFF = "dropped: a sample that was cut off, which would be trained with an EOS"
-
-
 _MALFORMED = f"dropped: {MALFORMED}"
-
-
 _REJECTED = "dropped: the chat template rejects it"
-
-
 _SEVERAL_CALLS = "dropped: a turn with several calls, of which the chat template writes only the first"
-
-
 OPEN_THOUGHTS = "dropped: an answer that does not close its thoughts"
-
-
 FOREIGN_TOKENS = "token IDs of another tokenizer, or an edited response: encoded the text instead"
 THINKING_OFF = "no thoughts: trained with thinking turned off"
 STRIPPED = "earlier answer not trained on: it has no thoughts, but a later answer has"
