@@ -31,8 +31,8 @@ from benchmarks.tasks.trial import EIGHT_RESPONSES, raft
 from raft.core.errors import UserError
 from raft.data.files.raw_rows import iter_values
 from raft.data.messages import parse_markup
-from raft.evaluation.blind import count_verdicts, write_sheet
-from raft.evaluation.verdict.measures import repeats_itself
+from raft.evaluation.side_by_side import count_verdicts, write_sheet
+from raft.evaluation.verdict.degeneration import repeats_itself
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 

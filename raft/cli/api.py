@@ -363,7 +363,7 @@ class Run:
         from raft.core.config import ModelConfig
         from raft.core.devices import resolve_dtype
         from raft.engine.export import set_generation_eos
-        from raft.evaluation.verdict.text import refuse_worse
+        from raft.evaluation.verdict.finished_run import refuse_worse
         from raft.models.auto import has_saved_score_head, load_in_dtype, move_to_devices
         from raft.models.pretrained import model_in
         from raft.models.saved_task import ModelTask

@@ -81,7 +81,7 @@ def _refuse_worse_models(config: Any, inputs: Inputs) -> None:
         return
     for name, text in _string_settings(config):
         if name in _RUN_FLAGS and os.path.isfile(Path(text, "summary.json")):
-            from raft.evaluation.verdict.text import refuse_worse
+            from raft.evaluation.verdict.finished_run import refuse_worse
 
             refuse_worse(text, f"--{name}")
 

@@ -2,7 +2,7 @@
 
 Every model answers each prompt once, with the seeds of a run's held-out evaluation. With the same flags, a run's first
 and last policy therefore reproduce the responses in its ``held_out/``. A run followed only by endpoints is a special
-case, which checks the served model: see ``compare_served``.
+case, which checks the served model: see :func:`_compare_served`.
 """
 
 import html
@@ -11,7 +11,7 @@ import sys
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stderr
-from dataclasses import asdict, replace
+from dataclasses import replace
 from io import StringIO
 from itertools import chain
 from pathlib import Path
@@ -35,18 +35,24 @@ from raft.core.terminal import note, visible, warn_once, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.data.chat.jinja_template import SETTINGS_KEY
-from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of, with_tools
 from raft.data.files.in_memory import PREFIX as IN_MEMORY
 from raft.data.rows import Row
-from raft.evaluation.blind import check_models, count_verdicts, draw, write_sheet
-from raft.evaluation.changes import change_in, paired
-from raft.evaluation.comparison import Comparison, Response, as_html, as_json, as_markdown, summary_as_text
-from raft.evaluation.serving import Kept, ServerCheck, ending_findings, gain_kept, leave_defaults_to_server
-from raft.evaluation.verdict.costs import Balance
-from raft.evaluation.verdict.sources import Sources
-from raft.functional.statistics import describe_interval
+from raft.evaluation.changes import Pair, paired
+from raft.evaluation.document import for_terminal
+from raft.evaluation.serving import ServerCheck, gain_kept, leave_defaults_to_server
+from raft.evaluation.side_by_side import (
+    SideBySide,
+    as_html,
+    as_json,
+    as_markdown,
+    check_models,
+    count_verdicts,
+    draw,
+    write_sheet,
+)
+from raft.evaluation.verdict.comparison import Sources
 from raft.models.config_json import num_token_ids
 from raft.models.pretrained import silence_libraries
 from raft.rewards.rewards import Rewards, load_rewards
@@ -67,12 +73,13 @@ from raft.rollout.samplers.saved_model import (
     refuse_unknown_tokens,
     sampler_names,
 )
-from raft.rollout.samples import Sample, observation_key, read_samples
+from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import refuse_input, refuse_unwritable, write_text
 from raft.runs.stored_run import run_of
 
 FLAG = "--models"
-WRITERS: dict[str, Callable[[Comparison], str]] = dict(zip(SUFFIXES, (as_markdown, as_html, as_json), strict=True))
+_BEFORE, _TRAINED = "before training", "after training"  # the names of a served run's stored responses
+WRITERS: dict[str, Callable[[SideBySide], str]] = dict(zip(SUFFIXES, (as_markdown, as_html, as_json), strict=True))
 
 
 def main(config: CompareConfig) -> None:
@@ -90,33 +97,22 @@ def main(config: CompareConfig) -> None:
         refuse_input(Path(file), "--output_file", options.dataset_path)
     run = config.served_run()
     _note_other_task(config)
-    samples, served = compare_served(config, run) if run else (answer(config), {})
-    first = next(iter(samples.values()))
-    if any(
-        sample.prompt.messages != baseline.prompt.messages
-        for answers in samples.values()
-        for sample, baseline in zip(answers, first, strict=True)
-    ):
+    samples, served = _compare_served(config, run) if run else (_answer(config), {})
+    if _have_different_prompts(samples):
         problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
         require(not options.blind, f"{problem}.")
         warn_once(f"{problem}; until then, only the means can be compared")
     if options.blind:
-        write_blind(config, samples)
+        _write_blind(config, samples)
     elif distributed.is_main():
-        responses = {
-            name: [as_response(sample, baseline.prompt) for sample, baseline in zip(answers, first, strict=True)]
-            for name, answers in samples.items()
-        }
-        prompts = [sample.prompt for sample in first]
-        ids, messages = [prompt.prompt_id for prompt in prompts], [prompt.messages for prompt in prompts]
-        units = [*map(observation_key, first)]
         sources = Sources.of_command(vars(config.reward)) if config.scores else Sources()
-        paired_with_first = {
-            name: [*zip(first, answers, strict=True)] for name, answers in samples.items() if answers is not first
-        }
-        changes = {name: Balance(pairs, sources).as_entry() for name, pairs in paired_with_first.items()}
-        write(Comparison(ids, messages, responses, settings(config), served, units, changes), options.output_file)
+        _write(SideBySide(samples, _shown_settings(config), sources, served), options.output_file)
         _note_other_task(config)  # repeated after the tables, where the user will see it
+
+
+def _have_different_prompts(samples: Mapping[str, Sequence[Sample]]) -> bool:
+    first, *others = ([sample.prompt.messages for sample in answers] for answers in samples.values())
+    return any(prompts != first for prompts in others)
 
 
 def _note_other_task(config: CompareConfig) -> None:
@@ -139,19 +135,13 @@ def _is_done_without_sampling(config: CompareConfig) -> bool:
         print(count_verdicts(sheet, options.group_by))
         return True
     refuse_unwritable(sheet, "--blind", is_file=True)
-    if len(options.models) == 1:
-        write_blind(config, before_and_after(Path(options.models[0]), options.num_rows, config.answers.seed))
-    return len(options.models) == 1
+    if len(options.models) > 1:
+        return False
+    _write_blind(config, _before_and_after(Path(options.models[0]), options.num_rows, config.answers.seed))
+    return True
 
 
-def as_response(sample: Sample, shown: Prompt) -> Response:
-    """Convert a sample for the tables. If its prompt differs from the ``shown`` prompt, prepend its last message."""
-    task = "" if sample.prompt.messages == shown.messages else f"user: {sample.prompt.messages[-1]['content']}\n"
-    length = len(sample.response_tokens) or None
-    return Response(task + sample.shown, length, sample.finish_reason, sample.scores, sample.reward, sample.correct)
-
-
-def answer(config: CompareConfig) -> dict[str, list[Sample]]:
+def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
     """Return one answer of every sampler to each prompt, by its name; scored, if there is a reward."""
     options, sampling, agent = config.compare, sampling_of(config.answers), load_agent(config.acting)
     sources = find_sources([(FLAG, text) for text in options.models if names_model(text)])
@@ -161,20 +151,17 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
     seen = {source.name: seen_prompts.seen_by(source.path, source.base) for source in sources}
     rows = task.as_asked(_rows_to_answer(config, task, seen_prompts.union(*seen.values())))
     limits = [sampler.context - sampling.max_tokens for sampler in loaded]
-    prompts = dict(
-        zip(
-            samplers, encode(rows, config.answers.system, [sampler.template for sampler in loaded], limits), strict=True
-        )
-    )
+    encoded = _encode(rows, config.answers.system, [sampler.template for sampler in loaded], limits)
+    prompts = dict(zip(samplers, encoded, strict=True))
     for source in sources:
-        check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
+        _check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
         if count := len(rows) - len(only_unseen(rows, task.reading.template, seen[source.name])):
             note(f"{count} of the {len(rows)} prompts were in the training rows of {source.name}")
         elif seen_prompts.UNRECORDED in seen[source.name]:
             warn_once(f"{source.name} stems from training that left no record, and may have seen these prompts")
     should_score = not options.blind and options.score is not False
     # Functions may need the environments while they exist; other rewards load when the models' memory is free.
-    rewards = agent.connect(load_scorers(config)) if should_score and agent and agent.factories else None
+    rewards = agent.connect(_load_scorers(config)) if should_score and agent and agent.factories else None
     samples, scorer, settings = {}, scorer_of(), EvaluationSettings(sampling, config.answers.seed)
     for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
         run = run_started_from(text, options.models)
@@ -187,10 +174,10 @@ def answer(config: CompareConfig) -> dict[str, list[Sample]]:
             answered = sample_responses()
         scorer.progress.iteration += 1
         if not sampler.warns_of_missing_answers:
-            require_all(name, answered, prompts[name])
+            _require_all(name, answered, prompts[name])
         samples[name] = first_sample_per_prompt(answered, prompts[name])
     if should_score:
-        score(config, [sample for sample in chain(*samples.values()) if not sample.discarded], rewards)
+        _score(config, [sample for sample in chain(*samples.values()) if not sample.discarded], rewards)
         count_missing_as_wrong([*chain(*samples.values())])
     return samples
 
@@ -212,28 +199,34 @@ def _rows_to_answer(config: CompareConfig, task: Task, seen: seen_prompts.Digest
     return draw(unseen, options.num_rows, config.answers.seed) if options.blind else unseen[: options.num_rows]
 
 
-def require_all(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> None:
+def _require_all(name: str, samples: Sequence[Sample], prompts: Sequence[Prompt]) -> None:
     """Raise UserError if a prompt has no answer, as in a column with gaps."""
     answered = {sample.prompt_index for sample in samples}
     if missing := [prompt.source for i, prompt in enumerate(prompts) if i not in answered]:
         raise UserError(f"{FLAG}: {name} has no answer to {len(missing)} prompts, expected one to each: {missing[0]}.")
 
 
-def before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list[Sample]]:
+def _before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list[Sample]]:
     """Read the first and the last held-out responses of a run, to ``count`` random prompts."""
     files = entries(run, "held_out/*.jsonl")
     if len(files) < 2:
         raise UserError(
             f"--blind: {run} has {len(files)} held-out evaluations, expected at least 2. Add another model."
         )
-    pairs = paired(*(read_samples(file, ("prompt", "response")) for file in (files[0], files[-1])))
+    pairs = _stored_pairs(files[0], files[-1])
     pairs = draw([pair for pair in pairs if pair[0].prompt.messages == pair[1].prompt.messages], count, seed)
     if not pairs:
         raise UserError(f"--blind: {files[0]} and {files[-1]} have no prompt in common. Compare two models instead.")
     return {"before": [pair[0] for pair in pairs], "after": [pair[1] for pair in pairs]}
 
 
-def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]) -> None:
+def _stored_pairs(first: Path, last: Path) -> list[Pair]:
+    """Pair the responses in two files of a run's ``held_out/``."""
+    required_keys = ("prompt", "response")
+    return paired(read_samples(first, required_keys), read_samples(last, required_keys))
+
+
+def _write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]) -> None:
     """Write the sheet of a blind comparison and its key, on rank 0."""
     sheet = Path(config.compare.blind or "")
     if distributed.is_main():
@@ -241,7 +234,7 @@ def write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]
         print(f"wrote {sheet}: enter A, B or tie as verdicts and repeat this command. The key is in {key}.")
 
 
-def encode(
+def _encode(
     rows: Sequence[Row], system: str | None, templates: Sequence[ConversationTemplate | None], limits: Sequence[int]
 ) -> list[list[Prompt]]:
     """Encode the prompts for every model; skip those that exceed any model's limit.
@@ -250,50 +243,48 @@ def encode(
         UserError: if none is left, or a template rejects one.
     """
     encoded = [[prompt_of(row.with_system(system), template) for row in rows] for template in templates]
-    kept = [
+    fitting = [
         i
         for i in range(len(rows))
         if all(len(prompts[i].tokens) <= limit for prompts, limit in zip(encoded, limits, strict=True))
     ]
-    if not kept:
+    if not fitting:
         max_prompt_length = max(0, min(limits))
         raise UserError(
             f"--dataset_path: every prompt is longer than {max_prompt_length} tokens. Lower --max_new_tokens."
         )
-    if len(kept) < len(rows) and distributed.is_main():
-        print(f"skipped {len(rows) - len(kept)} of {len(rows)} prompts: too long for a model", file=sys.stderr)
-    return [[prompts[i] for i in kept] for prompts in encoded]
+    if len(fitting) < len(rows):
+        note(f"skipped {len(rows) - len(fitting)} of {len(rows)} prompts: too long for a model")
+    return [[prompts[i] for i in fitting] for prompts in encoded]
 
 
-def check_model(source: Source, model_config: Any, template: Any, prompts: Sequence[Prompt]) -> None:
+def _check_model(source: Source, model_config: Any, template: Any, prompts: Sequence[Prompt]) -> None:
     """Refuse a model that lacks tokens of its tokenizer; print how its template changes prompts."""
     num_ids = num_token_ids(model_config)
     check_tokenizer_matches_model(template.tokenizer, num_ids, name=source.path, where=source.flag)
     refuse_unknown_tokens((prompt.tokens for prompt in prompts), num_ids, name=source.path, where=source.flag)
     counts = Counter(remark for prompt in prompts for remark in template.remarks(prompt.messages))
-    for remark, count in counts.items() if distributed.is_main() else ():
-        print(f"{source.name}: {count} of {len(prompts)} prompts: {remark}", file=sys.stderr)
+    for remark, count in counts.items():
+        note(f"{source.name}: {count} of {len(prompts)} prompts: {remark}")
 
 
-def load_scorers(config: CompareConfig) -> Rewards:
+def _load_scorers(config: CompareConfig) -> Rewards:
     """Load the reward sources that the flags name, if any."""
-    return (
-        load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
-        if config.scores
-        else Rewards([])
-    )
+    if not config.scores:
+        return Rewards([])
+    return load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
 
 
-def score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
+def _score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
     """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
-    rewards = rewards or load_scorers(config)
+    rewards = rewards or _load_scorers(config)
     if not (rewards.sources and samples):
         return
     scored = scorer_of(rewards).score(samples, "scoring", "compare", scales=None, with_judges=False)
     assign_rewards(samples, scored, log_ratios=None, penalties=None)
 
 
-def settings(config: CompareConfig) -> dict[str, object]:
+def _shown_settings(config: CompareConfig) -> dict[str, object]:
     """Return the generation settings shown with the tables."""
     names = ("temperature", "top_p", "top_k", "max_new_tokens", "system", "seed")
     values = {name: getattr(config.answers, name) for name in names}
@@ -301,10 +292,10 @@ def settings(config: CompareConfig) -> dict[str, object]:
     return {"prompts": prompts, **{name: value for name, value in values.items() if value is not None}}
 
 
-def write(comparison: Comparison, files: Sequence[str]) -> None:
+def _write(comparison: SideBySide, files: Sequence[str]) -> None:
     """Write each file in the format of its suffix, or print Markdown if there is none. A served run gets a summary."""
     if comparison.served:
-        print(visible(summary_as_text(comparison)), end="")
+        print(f"{len(comparison.first_samples)} {for_terminal(comparison.document)}")
     elif not files:
         text = as_markdown(comparison)
         print(visible(html.unescape(text)) if sys.stdout.isatty() else text, end="")
@@ -313,17 +304,12 @@ def write(comparison: Comparison, files: Sequence[str]) -> None:
         print(f"wrote {file}", file=sys.stderr)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# `raft compare RUN llm:URL,model=NAME`: does a served model answer as the trained one did?
-#
-# The run's own answers are read from its ``held_out/``, so the trained model is not loaded. Requests omit the run's
-# decoding and template settings, as those of an ordinary client do, so the server's defaults are measured.
+def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, list[Sample]], dict[str, dict[str, Any]]]:
+    """Check whether served models answer as a run's model did. Return the scored answers and each server's result.
 
-BEFORE, TRAINED = "before training", "after training"
-
-
-def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, list[Sample]], dict[str, dict[str, Any]]]:
-    """Return the scored answers by model, and for each endpoint the fraction of improvement kept and any problems."""
+    The run's own answers are read from its ``held_out/``, so the trained model is not loaded. Requests omit the run's
+    decoding and template settings, as those of an ordinary client do, so the server's defaults are measured.
+    """
     agent, texts = load_agent(config.acting), config.compare.models[1:]
     names = sampler_names(texts, [])
     endpoints = {name: Endpoint(text, FLAG, config.sampler_options()) for name, text in zip(names, texts, strict=True)}
@@ -349,8 +335,7 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
             evaluation_of(endpoints[names[0]]).score(recorded, with_judges=False)
     else:
         scorer.progress.scales = dict(rewards.normalization_scales([sample.scores for sample in before]))
-    samples, results = {BEFORE: before, TRAINED: trained}, {}
-    end_texts = [template.tokenizer.decode([token]) for token in end_tokens(template.tokenizer)]
+    samples, results = {_BEFORE: before, _TRAINED: trained}, {}
     for name, endpoint in endpoints.items():
         endpoint.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
         flags_to_send = {
@@ -359,35 +344,32 @@ def compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, lis
             if origin_of(config, flag) in ("user", "file")
         }
         leave_defaults_to_server(endpoint, [prompt.messages for prompt in prompts], flags_to_send)
-        messages = [
-            (prompt.guided or prompt.messages, stored.prompt.messages)
-            for prompt, stored in zip(prompts, before, strict=True)
-        ]
-        messages = [(stored, stored) for _, stored in messages] if agent and agent.factories else messages
+        messages = [(sample.prompt.messages, sample.prompt.messages) for sample in before]
+        if not (agent and agent.factories):  # with an environment, the stored prompts have the text of its reset
+            sent = [prompt.guided or prompt.messages for prompt in prompts]
+            messages = [*zip(sent, (sample.prompt.messages for sample in before), strict=True)]
         check = ServerCheck(endpoint, template, messages, trained, sampling)
         check.probe()
         evaluation = evaluation_of(endpoint)
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()
         for sample in answered:  # rewards may count tokens
-            try:
-                tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
-            except UserError:  # the template rejects the model's calls
-                tokens = template.texts.encode(sample.text)
-            sample.response_tokens = tokens[: len(tokens) - (sample.finish_reason == "length")]
+            sample.response_tokens = _tokens_of_served(sample, template)
         if answered:
             evaluation.score(answered, with_judges=False)
         served = samples[name] = first_sample_per_prompt(answered, prompts)
         count_missing_as_wrong(served)
-        findings = check.findings(served)
-        findings += [f"it answered only {len(answered)} of {len(prompts)} prompts."] * (len(answered) < len(prompts))
-        findings += ending_findings(trained, served, end_texts)
-        kept = gain_kept(before, trained, served)
-        change = change_in("reward", [*zip(trained, served, strict=True)])
-        if kept.share is None and change["ci95"] and change["ci95"][1] < 0:
-            findings.insert(0, "it scores measurably less than the trained model.")
-        results[name] = {"gain_kept": asdict(kept), "verdict": _verdict(name, kept), "findings": findings}
+        results[name] = gain_kept(name, before, trained, served, check.findings(served, len(answered)))
     return samples, results
+
+
+def _tokens_of_served(sample: Sample, template: ConversationTemplate) -> list[int]:
+    """Tokenise a server's response as the run would have sampled it. A truncated response has no end token."""
+    try:
+        tokens, _ = encode_turns(sample.prompt.messages, sample.turns, template)
+    except UserError:  # the template rejects the model's calls
+        tokens = template.texts.encode(sample.text)
+    return tokens[:-1] if sample.finish_reason == "length" else tokens
 
 
 def _read_held_out(
@@ -396,9 +378,7 @@ def _read_held_out(
     """Read the run's held-out prompts with all their columns, and its answers before and after training."""
     files = entries(run.path, "held_out/*.jsonl")
     last = _held_out_file_of(run, files)
-    pairs = paired(*(read_samples(file, ("prompt", "response")) for file in (files[0], last)))[
-        : config.compare.num_rows
-    ]
+    pairs = _stored_pairs(files[0], last)[: config.compare.num_rows]
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
     task = Task.of(config, agent)
     task = replace(
@@ -420,9 +400,9 @@ def _read_held_out(
     has_environment = bool(agent and agent.factories)  # an environment adds its own text
 
     def key(prompt: Prompt) -> str:
-        return (
-            prompt.prompt_id if has_environment else str([(turn["role"], turn["content"]) for turn in prompt.messages])
-        )
+        if has_environment:
+            return prompt.prompt_id
+        return str([(turn["role"], turn["content"]) for turn in prompt.messages])
 
     for prompt in data_prompts:
         prompts_by_key[key(prompt)].append(prompt)
@@ -479,17 +459,3 @@ def _held_out_file_of(run: ServedRun, files: Sequence[Path]) -> Path:
     if held_out_file is None:
         raise UserError(f"{FLAG}: {run.path}/held_out has no answers of iteration {iteration}.")
     return held_out_file
-
-
-def _verdict(name: str, kept: Kept) -> str:
-    if kept.share is None:
-        return (
-            f"The run has no significant gain on these {kept.num_prompts} prompts, so there is none for {name} to keep."
-        )
-    interval = describe_interval(kept.ci95, kept.num_prompts, form=".0%")
-    verdict = f"{name} keeps {kept.share:.0%} of the gain ({interval})."
-    if kept.ci95 is None or kept.share >= 1:
-        return verdict
-    if kept.ci95[1] < 1:
-        return f"{verdict} That is measurably less than the trained model."
-    return f"{verdict} The interval includes 100%, so the difference may be chance."

@@ -116,7 +116,7 @@ def _convert(options: ConversionConfig) -> None:
     if entries(output):
         raise UserError(f"--output_dir: {output} is not empty. Choose another directory.")
     if base := options.model_name_or_path:
-        from raft.evaluation.verdict.text import refuse_worse
+        from raft.evaluation.verdict.finished_run import refuse_worse
 
         refuse_worse(name, "MODEL")
         check_model_available(base, "--model_name_or_path")

@@ -1,7 +1,7 @@
 """`raft evaluate`: measure models, runs and endpoints with the held-out evaluation of a run.
 
 Each model is a ``Subject``. *Help* is an extra system message or few-shot examples in a subject's prompts. The *prompt
-to beat* (``rival``) is the first model with the examples that ``raft probe`` found: a baseline that needs no training.
+to beat* is the first model with the examples that ``raft probe`` found: a baseline that needs no training.
 """
 
 import json
@@ -30,7 +30,8 @@ from raft.algorithms.loop.unseen_prompts import (
     unknown_training,
     with_models_split,
 )
-from raft.commands.examples_file import find_examples
+from raft.commands.probe_examples import find_examples
+from raft.commands.probe_trials import sampler_options
 from raft.commands.task_configs import ANY_LENGTH, EvaluateConfig, has_own_response_limit, run_started_from
 from raft.core import distributed
 from raft.core.config import require
@@ -40,36 +41,32 @@ from raft.core.errors import UserError
 from raft.core.http_client import is_local
 from raft.core.resources import located, named
 from raft.core.settings import with_flags
-from raft.core.terminal import note, visible, warn_once, without_passwords
+from raft.core.terminal import note, warn_once, without_passwords
 from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.data.chat import jinja_template
-from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.files.locations import HELD_OUT
 from raft.data.loading import Dataset
 from raft.data.rows import format_counts
 from raft.data.seen_prompts import Digests
 from raft.data.split import spelling_key
-from raft.evaluation.accuracy import labels_of
-from raft.evaluation.page.evaluation import write_evaluation_page
-from raft.evaluation.results import Result, describe, describe_rows, summarize, summarize_rival
-from raft.evaluation.serving import ServerCheck, ending_findings, served_remarks
-from raft.evaluation.verdict.sources import Sources
+from raft.evaluation.document import Document, for_terminal
+from raft.evaluation.results import Result, describe_rows, evaluation_document, summarize, write_evaluation_page
+from raft.evaluation.serving import ServerCheck, served_remarks
+from raft.evaluation.verdict.comparison import Sources
 from raft.models.adapter_settings import has_rounded_base
 from raft.models.pretrained import model_in, silence_libraries
 from raft.models.saved_task import ModelTask
 from raft.rewards.references import answer_column
 from raft.rewards.source import check_prompts, with_all_columns
-from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.episodes import RESET_TOKENS, with_episodes
-from raft.rollout.generation import SamplingParams
-from raft.rollout.length_limits import given_limits, is_chosen
+from raft.rollout.length_limits import is_chosen
 from raft.rollout.prompts import TOO_LONG, Guide, Prompt, encode_prompts, prompt_of
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.rollout.samplers.interface import Sampler, count_missing_as_wrong, first_sample_per_prompt
-from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
+from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
 from raft.runs import resume_policy, upgrade
@@ -79,7 +76,8 @@ from raft.runs.stored_run import groups_of, run_of
 
 FLAG = "--models"
 RESULT, RESPONSES, PAGE = FILES = ("evaluation.json", "responses.jsonl", "report.html")
-_RIVAL_RESPONSES = "prompt_to_beat.jsonl"
+_BASELINE_RESPONSES = "prompt_to_beat.jsonl"
+_MAX_NAMED_FILES = 3  # the report names up to N files of a directory, to show which split was read
 
 
 @dataclass(frozen=True)
@@ -90,7 +88,7 @@ class Subject:
         name: short and unique, for the report.
         text: its value in ``--models``.
         help: the values of ``--sampling_system`` and ``--sampling_examples`` in its prompts, if it has any.
-        unknown: a warning if the model's training prompts are not recorded, else "".
+        unknown_training: a warning if the model's training prompts are not recorded, else "".
     """
 
     name: str
@@ -99,7 +97,7 @@ class Subject:
     prompts: Sequence[Prompt]
     benchmarks: Benchmarks
     help: dict[str, str] | None = None
-    unknown: str = ""
+    unknown_training: str = ""
 
 
 def main(config: EvaluateConfig) -> dict[str, Any]:
@@ -111,67 +109,72 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
     directory = _directory(config)
     with redirect_stdout(sys.stderr):
         agent = load_run_agent(config)
-        samplers = [load_sampler(text, FLAG, _sampler_options(config)) for text in config.models]
+        samplers = [load_sampler(text, FLAG, sampler_options(config)) for text in config.models]
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
         config = with_models_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
         scorer = scorer_of() if config._lacks_reward else _scorer(config, agent, data, subjects[0].prompts)
-        rival = None if config._lacks_reward else _prompt_to_beat(config, task, data, subjects[0], scorer)
+        to_beat = None if config._lacks_reward else _prompt_to_beat(config, task, data, subjects[0], scorer)
         del data  # the training rows may be many
-        all_subjects = [*subjects, rival] if rival else subjects
-        max_new_tokens = min(
-            subject.sampler.context - _longest_prompt(config, subject, agent) for subject in all_subjects
-        )
-        without_limit = {
-            subject.name: (subject.sampler, subject.prompts)
-            for subject in subjects
-            if not has_own_response_limit(config, subject.text)
-        }
-        config = with_common_limit(config, without_limit, max_new_tokens)
+        config = _with_response_limit(config, subjects, to_beat, agent)
         results: list[Result] = []
         served: dict[str, Any] = {}
         for subject in subjects:
             served |= _measure_and_check(config, subject, agent, scorer, results, subjects)
             if distributed.is_main():  # after each model, so that an interruption keeps its responses
-                for outdated in (RESULT, PAGE, _RIVAL_RESPONSES):
+                for outdated in (RESULT, PAGE, _BASELINE_RESPONSES):
                     (directory / outdated).unlink(missing_ok=True)
                 write_jsonl(directory / RESPONSES, _rows(results))
-        rival_result = _measure_rival(config, rival, agent, scorer, results) if rival else None
-    if config._lacks_reward:
-        about = {"prompts": about_prompts, "settings": _settings(config, subjects) | {"reward": []}}
-        return _write_unscored(config, directory, about | {"served": served, "directory": str(directory)})
+        baseline = _measure_optional(config, to_beat, agent, scorer, results) if to_beat else None
 
-    group_by, sources = config.held_out.group_by, Sources.of_command(vars(config.reward) | vars(config.held_out))
-    summary = summarize(results, scorer.rewards, group_by, sources=sources)
-    for model, subject in zip(summary["models"], subjects, strict=True):
-        model["help"] = subject.help
-    summary["prompt_to_beat"] = None
-    if rival and rival_result:
-        is_compared = len(config.models) > 1
-        row = summarize_rival(rival_result, results, scorer.rewards, group_by, sources=sources, is_compared=is_compared)
-        summary["prompt_to_beat"] = row | {"help": rival.help}
-        results.append(rival_result)
-    report: dict[str, Any] = json_safe({"prompts": about_prompts, "settings": _settings(config, subjects), **summary})
-    report |= {"directory": str(directory)} | ({"served": served} if served else {})
+    report: dict[str, Any] = {"prompts": about_prompts, "settings": _settings(config, subjects)}
+    if config._lacks_reward:  # only a server was checked
+        report |= {"served": served, "directory": str(directory)}
+        document = Document(details=[describe_rows(about_prompts)], notes=[*served_remarks(report)])
+        if distributed.is_main():
+            write_json(directory / RESULT, report)
+            _print(config, report, document, f"responses: {directory / RESPONSES}")
+        return report
+
+    sources = Sources.of_command(vars(config.reward) | vars(config.held_out))
+    report = json_safe(report | summarize(results, baseline, scorer.rewards, sources, config.held_out.group_by))
+    report["directory"] = str(directory)
+    if served:
+        report["served"] = served
     if distributed.is_main():
-        if rival_result:
-            write_jsonl(directory / _RIVAL_RESPONSES, _rows([rival_result]))
         write_json(directory / RESULT, report)
-        _, answers = labels_of(subjects[0].prompts, scorer.rewards) or ("", [])
-        reference_column = answer_column(vars(config.reward))
-        write_evaluation_page(directory / PAGE, report, results, answers, checked=reference_column, sources=sources)
-        print(json.dumps(report, indent=2) if config.evaluate.json else describe(report))
+        if baseline:
+            write_jsonl(directory / _BASELINE_RESPONSES, _rows([baseline]))
+            results.append(baseline)
+        write_evaluation_page(
+            directory / PAGE, report, results, scorer.rewards, sources, answer_column(vars(config.reward))
+        )
+        files = f"report: {directory / PAGE}   responses: {directory / RESPONSES}"
+        _print(config, report, evaluation_document(report), files)
     return report
 
 
-def _write_unscored(config: EvaluateConfig, directory: Path, report: dict[str, Any]) -> dict[str, Any]:
-    if distributed.is_main():
-        write_json(directory / RESULT, report)
-        lines = [describe_rows(report["prompts"]), "", *served_remarks(report), f"responses: {directory / RESPONSES}"]
-        print(json.dumps(report, indent=2) if config.evaluate.json else visible("\n".join(lines)))
-    return report
+def _print(config: EvaluateConfig, report: dict[str, Any], document: Document, last_line: str) -> None:
+    if config.evaluate.json:
+        print(json.dumps(report, indent=2))
+    else:
+        print(for_terminal(replace(document, notes=[*document.notes, last_line])))
+
+
+def _with_response_limit(
+    config: EvaluateConfig, subjects: Sequence[Subject], to_beat: Subject | None, agent: Agent | None
+) -> EvaluateConfig:
+    """Give all models the highest ``--output_max_length`` that one of them needs, as far as their contexts allow."""
+    all_subjects = [*subjects, to_beat] if to_beat else subjects
+    max_new_tokens = min(subject.sampler.context - _longest_prompt(config, subject, agent) for subject in all_subjects)
+    without_limit = {
+        subject.name: (subject.sampler, subject.prompts)
+        for subject in subjects
+        if not has_own_response_limit(config, subject.text)
+    }
+    return with_common_limit(config, without_limit, max_new_tokens)
 
 
 def _pin_template_date(config: EvaluateConfig) -> None:
@@ -189,8 +192,8 @@ def _with_resolved_dtypes(config: EvaluateConfig) -> EvaluateConfig:
         warn_once(
             f"--load_in_{bits}bit is ignored: an adapter gets the base of its run, and a full model is not quantised"
         )
-    folders = [(Path(name), Path(name, "final")) for name in config.models]
-    if len({any(map(has_rounded_base, pair)) for pair in folders}) > 1:
+    are_quantised = [has_rounded_base(Path(name)) or has_rounded_base(Path(name, "final")) for name in config.models]
+    if any(are_quantised) and not all(are_quantised):
         note("only some of these models are quantised, so their difference includes the error of the quantisation")
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     reward_dtype = config.reward.reward_dtype
@@ -205,7 +208,7 @@ def _directory(config: EvaluateConfig) -> Path:
     refuse_unwritable(directory, "--output_dir")
     if directory.is_dir():
         require(
-            all(path.name.removesuffix(".part") in (*FILES, _RIVAL_RESPONSES) for path in entries(directory)),
+            all(path.name.removesuffix(".part") in (*FILES, _BASELINE_RESPONSES) for path in entries(directory)),
             f"--output_dir: {directory} has other files, expected a new directory or that of an earlier evaluation.",
         )
     return directory
@@ -232,12 +235,11 @@ def _load_subjects(
         sampler.check_prompts(subject.prompts)
         if sampler.template:
             task.warn_of_other_training(subject.name, sampler.template.tokenizer, subject.prompts)
-        unknown = "" if sampler.is_recorded else unknown_training(subject.name, seen[i], task)
+        warning = "" if sampler.is_recorded else unknown_training(subject.name, seen[i], task)
         if seen_prompts.FIVE_PERCENT in seen[i] and not Path(model_in(texts[i]), seen_prompts.FILE).is_file():
-            unknown = (
-                _check_unrecorded_run(config, task, subject, about_prompts["held_out_percentage"] or 100) or unknown
-            )
-        subjects.append(replace(subject, unknown=unknown))
+            evaluated_percent = about_prompts["held_out_percentage"] or 100
+            warning = _check_unrecorded_run(config, task, subject, evaluated_percent) or warning
+        subjects.append(replace(subject, unknown_training=warning))
     help_flags = {flag: value for flag, value in vars(config.guidance).items() if value}
     if help_flags and subjects[0].sampler.is_recorded:
         warn_once(
@@ -263,24 +265,24 @@ def _prompt_to_beat(
     no_benchmarks = Benchmarks(with_flags(config, {"benchmark": []}), None)  # they get no help
     name, flags = f"{first.name} + examples", {"sampling_examples": str(file)}
     try:
-        rival = _with_help(replace(first, name=name, benchmarks=no_benchmarks, help=flags), guide, config)
+        to_beat = _with_help(replace(first, name=name, benchmarks=no_benchmarks, help=flags), guide, config)
     except UserError as error:
         warn_once(f"not using {file}: {error}")
         return None
     note(f"{name} has the worked examples in {file}; --sampling_examples none omits this row")
-    return rival
+    return to_beat
 
 
-def _measure_rival(
-    config: EvaluateConfig, rival: Subject, agent: Agent | None, scorer: Scorer, results: Sequence[Result]
+def _measure_optional(
+    config: EvaluateConfig, to_beat: Subject, agent: Agent | None, scorer: Scorer, results: Sequence[Result]
 ) -> Result | None:
     """Evaluate the prompt to beat. It is optional, so it runs last, and in a single process a failure only warns."""
     try:
-        return _measure(config, rival, agent, scorer, results)
+        return _measure(config, to_beat, agent, scorer, results)
     except (UserError, MemoryError, torch.OutOfMemoryError) as error:
         if distributed.world_size() > 1:  # the other ranks may be waiting for this one
             raise
-        warn_once(f"omitting {rival.name}: {error}")
+        warn_once(f"omitting {to_beat.name}: {error}")
         return None
 
 
@@ -291,13 +293,6 @@ def _with_help(subject: Subject, guide: Guide, config: EvaluateConfig) -> Subjec
     longest, limit = max(len(prompt.context) for prompt in prompts), sampler.context - config.sampling.output_max_length
     require(longest <= limit, f"{flags}: a prompt with this help has {longest} tokens, expected at most {limit}.")
     return replace(subject, prompts=prompts)
-
-
-def _sampler_options(config: EvaluateConfig) -> SamplerOptions:
-    """Return the options of the samplers. An endpoint follows the HTTP flags of the rewards."""
-    options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_limits(config))
-    remote = replace(options.remote, retries=config.reward.reward_retries, requests=config.reward.reward_requests)
-    return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
 
 def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, evaluated_percent: float) -> str:
@@ -315,9 +310,8 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
     if not trained_path or Path(trained_path).resolve() != Path(evaluated_path).resolve():
         return ""
 
-    held_out_percent = (
-        0 if run_settings.get("eval_dataset_path") else run_settings.get("validation_split_percentage", 0)
-    )
+    has_split = not run_settings.get("eval_dataset_path")
+    held_out_percent = run_settings.get("validation_split_percentage", 0) if has_split else 0
     has_smaller_splits = upgrade.kept(run).split != "end"
     if held_out_percent == evaluated_percent or (has_smaller_splits and held_out_percent > evaluated_percent):
         return unknown_training(subject.name, seen_prompts.NO_DIGESTS, task)  # the file may have changed
@@ -353,18 +347,39 @@ def _measure_and_check(
     subjects: Sequence[Subject],
 ) -> dict[str, Any]:
     """Evaluate a subject and append its result. For a server listed after a run, return {name: how they differ}."""
-    runs = [
-        (earlier, result)
-        for earlier, result in zip(subjects, results, strict=False)
-        if run_of(earlier.text) and not earlier.help
-    ]
+    measured = subjects[: len(results)]
+    runs = [index for index, earlier in enumerate(measured) if run_of(earlier.text) and not earlier.help]
     check = None
-    if runs and (template := runs[-1][0].sampler.template):
-        sampling = config.sampling.at(config.held_out.eval_temperature)
-        options = {"is_wanted": config._lacks_reward, "has_episodes": agent is not None}
-        check = start_server_check(subject.sampler, template, runs[-1][1], sampling, **options)
-    results.append(_measure(config, subject, agent, scorer, results))
-    return {subject.name: server_report(check, runs[-1][1], results[-1])} if check else {}
+    if runs:
+        check = _start_server_check(config, subject.sampler, subjects[runs[-1]], results[runs[-1]].samples, agent)
+    result = _measure(config, subject, agent, scorer, results)
+    results.append(result)
+    if check is None:
+        return {}
+    return {subject.name: {"run": subjects[runs[-1]].name, **check.agreement(result.samples, len(result.answered))}}
+
+
+def _start_server_check(
+    config: EvaluateConfig, server: Sampler, run: Subject, run_samples: Sequence[Sample], agent: Agent | None
+) -> ServerCheck | None:
+    """Start to check an endpoint against a run. Return None if the check does not apply.
+
+    An evaluation with a reward skips a public endpoint, because that probably serves another model. It also skips an
+    endpoint whose answers are cached, because its server may be gone.
+    """
+    template, is_only_check = run.sampler.template, config._lacks_reward
+    if template is None or not isinstance(server, Endpoint):
+        return None
+    if not is_only_check and (server.chat.reuses or not is_local(server.chat.client.address.hostname or "")):
+        return None
+    prompts = [(sample.prompt.messages, sample.prompt.messages) for sample in run_samples]
+    task = ModelTask.of_tokenizer(template.tokenizer)  # a stored model may have none
+    has_decoding = task.temperature is not None if task else not is_only_check
+    sampling = config.sampling.at(config.held_out.eval_temperature)
+    check = ServerCheck(server, template, prompts, run_samples, sampling, has_decoding)
+    server.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
+    check.probe(as_ordinary_client=True)
+    return check
 
 
 def _measure(
@@ -386,8 +401,8 @@ def _measure(
         require(bool(samples), f"{FLAG}: {subject.text} gave no response, expected one to each prompt.")
 
     note(f"evaluating {subject.name} on {len(prompts)} prompts")
-    if subject.unknown and not (subject.help or config._lacks_reward):
-        note(subject.unknown)
+    if subject.unknown_training and not (subject.help or config._lacks_reward):
+        note(subject.unknown_training)
     max_length = _longest_prompt(config, subject, agent) + config.sampling.output_max_length
     run = run_started_from(subject.text, config.models)
     with sampler.running(max_length, len(prompts) * config.held_out.eval_samples_per_prompt):
@@ -405,18 +420,19 @@ def _measure(
         )
         if config._lacks_reward:
             with evaluation.sampling() as sample_responses:
-                check(samples := sample_responses())
+                samples = sample_responses()
+                check(samples)
             return Result(subject.name, subject.text, first_sample_per_prompt(samples, prompts), samples, {}, 0.0)
         samples = evaluation.responses(check)
         metrics = evaluation.metrics(samples)
     one_per_prompt = first_sample_per_prompt(samples, prompts)
     count_missing_as_wrong(one_per_prompt)
     metrics |= accuracy_metrics(one_per_prompt)
-    if subject.unknown and not subject.help:
-        metrics["held_out/unknown_training"] = subject.unknown
+    if subject.unknown_training and not subject.help:
+        metrics["held_out/unknown_training"] = subject.unknown_training
     note(f"{subject.name}: {held_out_text(metrics, samples, scorer.judges).removeprefix('held-out ')}")
     seconds = progress.seconds["evaluation"] - seconds_before
-    return Result(subject.name, subject.text, one_per_prompt, samples, metrics, seconds)
+    return Result(subject.name, subject.text, one_per_prompt, samples, metrics, seconds, subject.help)
 
 
 def _prompt_limit(config: EvaluateConfig, subject: Subject) -> int | None:
@@ -458,7 +474,7 @@ def _rows(results: Sequence[Result]) -> Iterator[dict[str, Any]]:
 def _settings(config: EvaluateConfig, subjects: Sequence[Subject]) -> dict[str, Any]:
     rewards = config.reward.reward or [config.reward.reward_model_or_path]
     return {
-        "reward": [without_passwords(reward) for reward in rewards],
+        "reward": [] if config._lacks_reward else [without_passwords(reward) for reward in rewards],
         "system": config.sampling.system,
         "help": [text for subject in subjects for text in (subject.help or {}).values()],
         "is_sampled": not all(subject.sampler.is_recorded for subject in subjects),
@@ -469,21 +485,15 @@ def _settings(config: EvaluateConfig, subjects: Sequence[Subject]) -> dict[str, 
     }
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Load the prompts: the rows that a run holds out, tokenised for every model.
-
-MAX_NAMED = 3  # the report names up to N files of a directory, to show which split was read
-
-
 def _load_unseen(
     config: EvaluateConfig, task: Task, data: Dataset, templates: Sequence[ConversationTemplate | None], seen: Digests
 ) -> tuple[list[list[Prompt]], dict[str, Any]]:
     """Encode the prompts for each template, except prompts that a model has ``seen``. Also return their counts."""
     rows = data.held_out
     encoded = [_encode(config, task, data, template) for template in templates]
-    common = set.intersection(*({*map(_key, prompts)} for prompts in encoded))
+    common = set.intersection(*({*map(_prompt_key, prompts)} for prompts in encoded))
     require(bool(common), "every prompt is too long for one of the models. Set a higher --prompt_max_length.")
-    fitting = [[prompt for prompt in prompts if _key(prompt) in common] for prompts in encoded]
+    fitting = [[prompt for prompt in prompts if _prompt_key(prompt) in common] for prompts in encoded]
     # A reward may name a column that only training rows have.
     columns = [prompt_of(row) for row in {tuple(row.extra): row for row in data.rows}.values()]
     unseen = [only_unseen(prompts, task.reading.template, seen) for prompts in fitting]
@@ -493,18 +503,20 @@ def _load_unseen(
         "worked examples, expected new ones. Pass other rows as --eval_dataset_path. To check responses to the "
         "training prompts, use raft sample and raft score.",
     )
-    kept = [limited(prompts, config) for prompts in unseen]
-    check_columns(config, columns, kept[0])
-    return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in kept], {
+    chosen = [limited(prompts, config) for prompts in unseen]
+    check_columns(config, columns, chosen[0])
+    evaluated = chosen[0]
+    description = {
         "path": named(",".join(data.files)),
         "held_out_percentage": data.held_out_percentage,
         "num_rows": len(rows),
         "num_dropped": len(rows) - len(fitting[0]),
         "num_seen": len(fitting[0]) - len(unseen[0]),
-        "num_prompts": len(kept[0]),
-        "num_distinct": len(kept[0] if task.agent else {spelling_key(prompt.messages) for prompt in kept[0]}),
+        "num_prompts": len(evaluated),
+        "num_distinct": len(evaluated if task.agent else {spelling_key(prompt.messages) for prompt in evaluated}),
         "first_rows": config.evaluate.num_rows if _num_rows_applies(config) else None,
     }
+    return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in chosen], description
 
 
 def _num_rows_applies(config: EvaluateConfig) -> bool:
@@ -519,7 +531,7 @@ def _read(config: EvaluateConfig, task: Task) -> Dataset:
         warn_once("--num_rows does not limit --eval_dataset_path; --num_eval_prompts does")
     if evaluated and task.dataset_path in ("", evaluated):
         data = replace(task, dataset_path=evaluated).rows({"prompt"}, splits=(*HELD_OUT, "train"))
-        files = [evaluated] if len(data.files) > MAX_NAMED else data.files
+        files = [evaluated] if len(data.files) > _MAX_NAMED_FILES else data.files
         data = replace(data, rows=[], held_out=task.as_asked(data.rows), files=files)
     else:
         data = replace(task.prompts(), files=[evaluated or task.dataset_path])
@@ -550,62 +562,5 @@ def _encode(config: EvaluateConfig, task: Task, data: Dataset, template: Convers
     return prompts
 
 
-def _key(prompt: Prompt) -> tuple[str, str]:
+def _prompt_key(prompt: Prompt) -> tuple[str, str]:
     return prompt.source, repr(prompt.messages)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# ``raft evaluate RUN llm:URL,model=NAME``: check whether the server answers as the run's model does.
-
-# Rounding rarely changes how a greedy response starts (its first quarter, at least 4 characters). Suspect that the
-# server has other weights if the start differs in 80% of the responses, and in at least 10 of them.
-_MIN_START_CHARS, _DIVERGING_FRACTION, _MIN_DIVERGING = 4, 0.8, 10
-
-
-def start_server_check(
-    sampler: Sampler,
-    template: ConversationTemplate,
-    run: Result,
-    sampling: SamplingParams,
-    *,
-    is_wanted: bool,
-    has_episodes: bool,
-) -> ServerCheck | None:
-    """Start the check of an endpoint against a run. Return None if the check does not apply.
-
-    Unless ``is_wanted``, a public endpoint is skipped, because it probably serves another model. So is an endpoint
-    whose answers are cached, because its server may be gone.
-    """
-    if not isinstance(sampler, Endpoint):
-        return None
-    if not is_wanted and (sampler.chat.reuses or not is_local(sampler.chat.client.address.hostname or "")):
-        return None
-    prompts = [(sample.prompt.messages,) * 2 for sample in run.samples]
-    task = ModelTask.of_tokenizer(template.tokenizer)  # a stored model may have none
-    has_decoding = task.temperature is not None if task else not is_wanted
-    check = ServerCheck(sampler, template, prompts, run.samples, sampling, has_decoding)
-    sampler.sends_stop = has_episodes  # episodes need stop strings; otherwise test the server's own
-    check.probe(as_ordinary_client=True)
-    return check
-
-
-def server_report(check: ServerCheck, run: Result, served: Result) -> dict[str, Any]:
-    """Return what evaluation.json has for this server."""
-    tokenizer, count = check.template.tokenizer, len(run.samples)
-    pairs = [
-        (local.shown.strip(), remote.shown.strip()) for local, remote in zip(run.samples, served.samples, strict=True)
-    ]
-    end_texts: Sequence[str] = [tokenizer.decode([token]) for token in end_tokens(tokenizer)]
-    findings = [*check.findings(served.samples), *ending_findings(run.samples, served.samples, end_texts)]
-    if len(served.answered) < count:
-        findings.append(f"it answered only {len(served.answered)} of {count} prompts.")
-    num_differ = sum(not remote.startswith(local[: max(_MIN_START_CHARS, len(local) // 4)]) for local, remote in pairs)
-    if not (findings or check.sampling.temperature) and num_differ >= max(_MIN_DIVERGING, _DIVERGING_FRACTION * count):
-        findings.append(f"{num_differ} of {count} responses differ near their start. It may have other weights.")
-    num_same = sum(local == remote for local, remote in pairs)
-    return {
-        "run": run.name,
-        "num_prompts": count,
-        "num_same": None if check.sampling.temperature else num_same,
-        "findings": findings,
-    }

@@ -33,7 +33,7 @@ from raft.engine.checkpoint import SNAPSHOT
 from raft.engine.engine import initial_weights_of
 from raft.engine.export import export_module
 from raft.engine.precision import at_risk_in_bf16, on_bf16_grid
-from raft.evaluation.verdict.text import recommends_best, refuse_worse_final
+from raft.evaluation.verdict.finished_run import recommends_best, refuse_worse_final
 from raft.models.adapter_settings import is_adapter
 from raft.models.classes import matching_stored_weights
 from raft.models.loading import DTYPES, cast

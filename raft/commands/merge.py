@@ -31,8 +31,9 @@ from raft.core.text_files import entries
 from raft.data import seen_prompts
 from raft.engine.export import set_generation_eos
 from raft.engine.precision import at_risk_in_bf16
+from raft.evaluation.document import card_warning
 from raft.evaluation.model_card import front_matter, public_model
-from raft.evaluation.verdict.text import card_warning, loss_warning
+from raft.evaluation.verdict.finished_run import loss_warning
 from raft.models import adapter_loading, on_disk, scoring
 from raft.models.adapter_loading import load_adapter
 from raft.models.adapter_settings import (

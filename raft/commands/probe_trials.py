@@ -4,7 +4,6 @@ A *trial* is a set of scored responses under one setting. The main trial uses th
 the temperature, the length limit or the help in the prompt, or score the responses that the data already has.
 """
 
-import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -14,6 +13,7 @@ import numpy as np
 
 from raft.algorithms.loop import reporter
 from raft.algorithms.loop.algorithm_config import RoundsConfig
+from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.correctness import idle_sources, undeclared
 from raft.algorithms.loop.data import check_columns, settle_prompts, without_solved
 from raft.algorithms.loop.refusals import check_discarding, check_first_rewards, check_signal
@@ -38,8 +38,7 @@ from raft.data.other_columns import is_metadata
 from raft.data.rows import REPLY_COLUMNS
 from raft.data.tool_rows import response_for
 from raft.evaluation.accuracy import best_constant, describe_labels
-from raft.evaluation.probe.findings import FEW_CUT_OFF
-from raft.evaluation.probe.trials import Trial, Trials
+from raft.evaluation.probe.findings import FEW_CUT_OFF, Trial, Trials
 from raft.models.endpoints import answer_cache
 from raft.models.pretrained import MODEL_FLAG
 from raft.rewards.discard_rules import check_discard_rules
@@ -60,6 +59,7 @@ from raft.rollout.samples import POLICY, Sample
 
 LONGER = 4  # truncated responses are continued up to N times the length limit
 MAX_CONTINUED = 32  # at most N truncated responses are continued
+MAX_DATA_PROMPTS, MAX_COLUMNS = 64, 6  # of the data's own responses, score at most these many rows and columns
 
 
 @dataclass
@@ -86,35 +86,33 @@ class Prober:
         note(f"sampling {len(prompts)} prompts x {n} responses {what}")
         return self._sampled(prompts, n, temperature)
 
-    def _greedy(self, what: str, prompts: Sequence[Prompt]) -> Trial:
+    def greedy(self, what: str, prompts: Sequence[Prompt]) -> Trial:
+        """Decode one response to each prompt at temperature 0."""
         note(f"greedy decoding of {what}")
         return self._sampled(prompts, 1, 0.0)
 
     def _sampled(self, prompts: Sequence[Prompt], n: int, temperature: float) -> Trial:
         params = replace(self.config.sampling.for_training(), temperature=temperature)
         draw = Draw(self.config.run.seed, first_id=self.num_sampled)  # iteration 0, which no run samples
-        return self._measure(lambda: self.sampler.sample(prompts, n, params, draw), params, draw)
+        return self._scored(self.sampler.sample(prompts, n, params, draw), params)
 
     def continued(self, cut_off: Sequence[Sample], prompts: Sequence[Prompt], max_tokens: int) -> Trial:
         """Continue truncated responses, by sampling them again with the same random numbers and a higher limit."""
         note(f"continuing {len(cut_off)} responses that were cut off, up to {max_tokens} tokens")
         params = replace(self.config.sampling.for_training(), max_tokens=max_tokens, max_tokens_from=None)
         keys = [Draw(self.config.run.seed).key(sample.sample_id) for sample in cut_off]
+        cut_off_prompts = [prompts[sample.prompt_index] for sample in cut_off]
+        total, is_hidden = len(keys) * max_tokens, not distributed.is_main()
+        with tqdm(total=total, desc="sampling", unit="token", leave=False, disable=is_hidden) as bar:
+            draw = TurnDraw(keys=keys, on_tokens=cast(Callable[[int], None], bar.update))
+            samples = self.sampler.next_turn(cut_off_prompts, params, draw)
+        return self._scored(distributed.broadcast(samples), params)
 
-        def sample() -> list[Sample]:
-            total, hidden = len(keys) * max_tokens, not distributed.is_main()
-            with tqdm(total=total, desc="sampling", unit="token", leave=False, disable=hidden) as bar:
-                cut_off_prompts = [prompts[response.prompt_index] for response in cut_off]
-                draw = TurnDraw(keys=keys, on_tokens=cast(Callable[[int], None], bar.update))
-                samples = self.sampler.next_turn(cut_off_prompts, params, draw)
-            return distributed.broadcast(samples)
-
-        return self._measure(sample, params, Draw(first_id=self.num_sampled))
-
-    def _measure(self, sample: Callable[[], list[Sample]], params: SamplingParams, draw: Draw) -> Trial:
-        start, is_first, name = time.perf_counter(), not self.num_sampled, f"probe/{self.num_sampled}"
-        samples = [replace(response, source=POLICY, sample_id=i) for i, response in enumerate(sample(), draw.first_id)]
-        sampled_at, config = time.perf_counter(), replace(self.config, rounds=RoundsConfig())
+    def _scored(self, responses: Sequence[Sample], params: SamplingParams) -> Trial:
+        """Number the new responses, and apply the rewards, the discard rules and the held-out judges."""
+        config = replace(self.config, rounds=RoundsConfig())
+        is_first, name = not self.num_sampled, f"probe/{self.num_sampled}"
+        samples = [replace(sample, source=POLICY, sample_id=i) for i, sample in enumerate(responses, self.num_sampled)]
         self.num_sampled += len(samples)
         require(bool(samples), f"{MODEL_FLAG}: {config.model.model_name_or_path} gave no response.")
         if is_first:
@@ -124,12 +122,11 @@ class Prober:
             scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first)
             assign_rewards(samples, scored, None, config.raft)
             apply_discard_rules(samples, candidates, scored, config, f"{name}/discard")
-            seconds = {"sampling": sampled_at - start, "scoring": time.perf_counter() - sampled_at}
             apply_judges(self.judges, samples, candidates, f"{name}/judges", strict=is_first)
         self.scales = dict(scored.scales)
         if exclusions := scored.exclusions():
             note(exclusions)
-        return Trial(params.temperature, params.max_tokens, samples, scored.rewards, seconds)
+        return Trial(params.temperature, params.max_tokens, samples, scored.rewards)
 
 
 def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
@@ -142,7 +139,7 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
     agent = load_run_agent(config)
     check_discarding(config, agent)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
-    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, _options(config))
+    sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, sampler_options(config))
     training, held_out = _load_prompts(config, sampler, agent)
     all_prompts = with_all_columns(training)
     rewards, judges = load_scorers(config, None)
@@ -168,23 +165,26 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
     with sampler.running(longest + extended_limit, count * n):
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
         check_first_rewards(config, main.samples)
-        forecast = [*reporter.forecast_of_probe(config, answer_cache.take_demand(), len(main.samples), len(held_out))]
-        trials = (
-            Trials(main) if sampler.is_recorded else _add_comparisons(prober, main, prompts, unguided, extended_limit)
-        )
+        usage = [*reporter.forecast_of_probe(config, answer_cache.take_demand(), len(main.samples), len(held_out))]
+        trials = Trials(main)
+        if not sampler.is_recorded:  # responses from a column cannot be sampled with other settings
+            trials = _add_comparisons(prober, main, prompts, unguided, extended_limit)
     if not agent and _has_verdicts(config, main):
         checked = shuffled[:MAX_DATA_PROMPTS]
-        of_data = score_data(config, checked, rewards, prober.scales)
-        trials = replace(trials, of_data=of_data, num_checked=len(checked))
+        trials = replace(trials, in_data=_score_data(config, checked, rewards, prober.scales), num_checked=len(checked))
     with trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
         holes = holes_of(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
-    trials = replace(trials, constant=best_constant(all_prompts, rewards), holes=holes, bill=forecast)
-    trials = replace(trials, about_labels=describe_labels(all_prompts, rewards))
-    return (
-        prober,
-        replace(trials, num_prompts=len(all_prompts), room=max_new_tokens, **_reward_facts(config, rewards, main)),
-        shuffled,
+    trials = replace(
+        trials,
+        num_prompts=len(all_prompts),
+        max_new_tokens=max_new_tokens,
+        constant=best_constant(all_prompts, rewards),
+        holes=holes,
+        about_labels=describe_labels(all_prompts, rewards),
+        endpoint_usage=usage,
+        **_reward_facts(config, rewards, main),
     )
+    return prober, trials, shuffled
 
 
 def _has_verdicts(config: ProbeConfig, main: Trial) -> bool:
@@ -194,22 +194,22 @@ def _has_verdicts(config: ProbeConfig, main: Trial) -> bool:
     return is_checked or config.discard.discard_below is not None or num_rewards <= 2
 
 
-def _options(config: ProbeConfig) -> SamplerOptions:
-    flags = config.reward
+def sampler_options(config: AlignConfig) -> SamplerOptions:
+    """Return the options of a sampler. An endpoint follows the HTTP flags of the rewards."""
     options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_limits(config))
-    remote = replace(options.remote, retries=flags.reward_retries, requests=flags.reward_requests)
+    remote = replace(options.remote, retries=config.reward.reward_retries, requests=config.reward.reward_requests)
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
 
 def _reward_facts(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[str, Any]:
     """Return the fields of the trials that describe rewards and judges."""
     contracts = [named.source.contract for named in rewards.sources if named.source.contract]
-    at_chance = [doubt for contract in contracts if (doubt := contract.chance_warning())]
+    at_chance = [*filter(None, (contract.chance_warning() for contract in contracts))]
     rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
     return {
         "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
-        "idle": idle_sources(rewards, main.samples),
-        "rates": [spec.name for spec in rules],
+        "constant_sources": idle_sources(rewards, main.samples),
+        "rule_judges": [spec.name for spec in rules],
         "checking_judges": [spec.name for spec in rules if has_reference(spec)],
         "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
     }
@@ -219,27 +219,37 @@ def _add_comparisons(
     prober: Prober, main: Trial, prompts: Sequence[Prompt], unguided: Sequence[Prompt], extended_limit: int
 ) -> Trials:
     """Add the comparison trials. Apart from the greedy trial, they may together sample as many tokens as ``main``."""
-    config, budget, longer = prober.config, len(main.samples), None
-    sampling, is_guided = config.sampling, bool(prompts[0].guided)
-    may_end = (
-        sampling.output_min_length < sampling.output_max_length < extended_limit and not sampling.output_max_length_from
-    )
-    if len(main.cut_off) > FEW_CUT_OFF * len(main.samples) and may_end:
-        count = min(max(1, budget // (4 * LONGER)), MAX_CONTINUED, len(main.cut_off))
+    config, sampling = prober.config, prober.config.sampling
+    budget, longer = len(main.samples), None  # the budget counts responses of the run's length
+    can_continue = sampling.output_min_length < sampling.output_max_length < extended_limit
+    has_many_cut_off = len(main.cut_off) > FEW_CUT_OFF * len(main.samples)
+    if has_many_cut_off and can_continue and not sampling.output_max_length_from:
+        count = min(max(1, budget // (4 * LONGER)), MAX_CONTINUED, len(main.cut_off))  # a quarter of the budget
         to_continue = [main.cut_off[i * len(main.cut_off) // count] for i in range(count)]
-        longer, budget = prober.continued(to_continue, prompts, extended_limit), budget - count * LONGER
-    count = max(1, min(len(prompts), MOST_PROMPTS, budget // (1 + is_guided)))
-    n = max(1, min(main.num_per_prompt, budget // (count * (1 + is_guided))))
-    temperature = config.probe.probe_temperature
-    if temperature is None:
-        is_higher = main.distinct_share < 0.5 and sampling.temperature + 0.3 <= VLLM_TEMPERATURES[1]
-        temperature = round(sampling.temperature + 0.3 if is_higher else sampling.temperature * 0.7, 2)
+        longer = prober.continued(to_continue, prompts, extended_limit)
+        budget -= count * LONGER
+
+    has_help = bool(prompts[0].guided)
+    budget_per_trial = budget // 2 if has_help else budget
+    count = max(1, min(len(prompts), MOST_PROMPTS, budget_per_trial))
+    n = max(1, min(main.num_per_prompt, budget_per_trial // count))
+    temperature = _other_temperature(config, main)
     other = prober.trial(f"at temperature {temperature:g}", prompts[:count], n if temperature else 1, temperature)
-    unaided = prober.trial("without the help", unguided[:count], n, sampling.temperature) if is_guided else None
+    unaided = prober.trial("without the help", unguided[:count], n, sampling.temperature) if has_help else None
     probed = prompts[:MOST_PROMPTS]
-    is_greedy = not temperature and count == len(probed)
-    greedy = other if is_greedy else prober._greedy(f"these {len(probed)} prompts", probed)
+    is_other_greedy = not temperature and count == len(probed)
+    greedy = other if is_other_greedy else prober.greedy(f"these {len(probed)} prompts", probed)
     return Trials(main, other, unaided, longer, greedy=greedy)
+
+
+def _other_temperature(config: ProbeConfig, main: Trial) -> float:
+    """Choose the second temperature: a higher one if most responses are duplicates, and otherwise a lower one."""
+    if config.probe.probe_temperature is not None:
+        return config.probe.probe_temperature
+    higher = config.sampling.temperature + 0.3
+    if main.distinct_share < 0.5 and higher <= VLLM_TEMPERATURES[1]:
+        return round(higher, 2)
+    return round(config.sampling.temperature * 0.7, 2)
 
 
 def _load_prompts(
@@ -262,19 +272,18 @@ def _load_prompts(
         return prompts, held_out
     prompts = [*map(prompt_of, task.as_asked(data.rows))]
     check_columns(config, prompts, prompts)
-    return without_solved(prompts, config.raft.skip_solved) if config.raft.skip_solved else prompts, held_out
+    if config.raft.skip_solved:
+        prompts = without_solved(prompts, config.raft.skip_solved)
+    return prompts, held_out
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Score the responses that are already in the data, as if a model had written them.
-
-MAX_DATA_PROMPTS, MAX_COLUMNS = 64, 6
-
-
-def score_data(
+def _score_data(
     config: ProbeConfig, prompts: Sequence[Prompt], rewards: Rewards, scales: Mapping[str, Scale]
 ) -> dict[str, Trial]:
-    """Score each column that may hold responses. The key "" has the final answers of conversations, or tool calls."""
+    """Score the responses that the data already has, as if a model had written them.
+
+    Returns a trial for each column that may hold responses. The key "" has conversations' last answers, or tool calls.
+    """
     trials = {}
     call_texts = _call_responses(prompts) if checks_calls(config.reward.specs()) else {}
     responses = call_texts or _conversation_responses(config, prompts) | _column_responses(config, prompts)

@@ -147,7 +147,7 @@ def _upload(hub: HfApi, directory: Path, repository: str, *, private: bool) -> N
 
 def model_directory(path: Path, name: str | None) -> Path:
     """Return the model to upload: ``path/name``, by default a run's recommended model, or else ``path`` itself."""
-    from raft.evaluation.verdict.text import refuse_worse
+    from raft.evaluation.verdict.finished_run import refuse_worse
     from raft.models.pretrained import model_in
 
     if name is None:

@@ -23,15 +23,20 @@ from raft.rewards.source import Candidate, NoScore, Reference, count_failures
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the labels and the best constant answer among the prompts' reference answers.
-
-MAX_CHARACTERS = 80  # maximum length of a label
-MIN_PER_LABEL = 4  # mean number of prompts per label; with fewer, the answers do not count as labels
-MAX_GROUPS = 200  # labels that raft evaluate lists
-MAX_LISTED = 12  # labels that a probe lists
-MAX_NUMBERS = 10  # more distinct numbers than this are results of calculations, not labels
+MAX_LABEL_LENGTH = 80  # in characters
+_MIN_PER_LABEL = 4  # mean number of prompts per label; with fewer, the answers do not count as labels
+_MAX_LABELS = 200  # with more distinct answers, a task is not a classification
+_MAX_NUMERIC_LABELS = 10  # more distinct numbers than this are results of calculations, not labels
 NO_LABEL = "(none)"
+_MAX_FIELDS = 200  # fields to list; the references can have more if their keys are data, such as names
+_MAX_UNKNOWN_FIELDS = 5  # fields to list that occur in responses but in no reference
+_MAX_UNLABELLED = 0.1  # fraction of the prompts; if more lack a label, the data mixes several kinds of answers
+_MAX_MISTAKES = 3  # distinct wrong answers to list per label
+_MAX_QUOTED_WORDS = 3  # longer responses are not quoted
+_MAX_PRINTED = 12  # labels to print
+_FAILURE_METRICS = "held_out_reward_failed/"  # the prefix of the metrics that count the reasons for wrong responses
+_MAX_REASONS = 7
+_ANSWER_COLUMNS = ("answer", "solution", "ground_truth")  # tried in order if no checker names a column
 
 
 @dataclass(frozen=True)
@@ -54,7 +59,8 @@ def best_constant(prompts: Sequence[Prompt], rewards: Rewards) -> Constant | Non
     counts = Counter(folded_answer for texts in references for folded_answer in dict.fromkeys(map(folded, texts)))
     if not counts:
         return None
-    [(folded_answer, count)], total = counts.most_common(1), sum(map(bool, references))
+    [(folded_answer, count)] = counts.most_common(1)
+    total = len([texts for texts in references if texts])
     answer = next(text for texts in references for text in texts if folded(text) == folded_answer)
     return Constant(answer, count, total, count / total)
 
@@ -67,33 +73,37 @@ def labels_of(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[st
     column, references = _references(prompts, rewards)
     if any(len(texts) > 1 for texts in references):
         return None
-    labels = as_labels([texts[0] if texts else "" for texts in references])
+    labels = _as_labels([texts[0] if texts else "" for texts in references])
     return (column, labels) if labels else None
 
 
-def as_labels(answers: Sequence[str]) -> list[str]:
+def _as_labels(answers: Sequence[str]) -> list[str]:
     """Return the label of each answer, ignoring case and outer spaces; [] unless the answers are short and repeat."""
     texts = [answer.strip() for answer in answers]
     spellings = Counter(filter(None, texts))
+    # The most frequent spelling comes last, and so stands for the others.
     canonical = {folded(text): text for text, _ in reversed(spellings.most_common())}
-    if (
-        not 2 <= len(canonical) <= min(MAX_GROUPS, spellings.total() / MIN_PER_LABEL)
-        or max(map(len, texts)) > MAX_CHARACTERS
-    ):
+    do_repeat = 2 <= len(canonical) <= min(_MAX_LABELS, spellings.total() / _MIN_PER_LABEL)
+    if not do_repeat or max(map(len, texts)) > MAX_LABEL_LENGTH:
         return []
-    if len(canonical) > MAX_NUMBERS and all(text.lstrip("-").replace(".", "", 1).isdecimal() for text in canonical):
+    are_numbers = all(text.lstrip("-").replace(".", "", 1).isdecimal() for text in canonical)
+    if are_numbers and len(canonical) > _MAX_NUMERIC_LABELS:
         return []
     return [canonical.get(folded(text), NO_LABEL) for text in texts]
 
 
 def describe_labels(prompts: Sequence[Prompt], rewards: Rewards) -> list[str]:
     """Return sentences that count the prompts per label and point out variant spellings; [] without labels."""
-    if not (column_and_labels := labels_of(prompts, rewards)):
+    _, labels = labels_of(prompts, rewards) or ("", [])
+    if not labels:
         return []
-    counts = Counter(column_and_labels[1]).most_common()
-    listed = ", ".join(f"{count} x {label}" for label, count in counts[:MAX_LISTED])
-    sentences = [f"Prompts by label: {listed}{f', and {len(counts) - MAX_LISTED} more' * (len(counts) > MAX_LISTED)}."]
-    labelled = zip(_references(prompts, rewards)[1], column_and_labels[1], strict=True)
+    counts = Counter(labels).most_common()
+    listed = [f"{count} x {label}" for label, count in counts[:_MAX_PRINTED]]
+    if len(counts) > _MAX_PRINTED:
+        listed.append(f"and {len(counts) - _MAX_PRINTED} more")
+    sentences = [f"Prompts by label: {', '.join(listed)}."]
+    _, references = _references(prompts, rewards)
+    labelled = zip(references, labels, strict=True)
     if variants := [(texts[0], label) for texts, label in labelled if texts and texts[0] != label]:
         example = "{!r} for {!r}".format(*variants[0])
         sentences.append(
@@ -117,7 +127,7 @@ def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[
     if len(by_column) != 1:
         return "", []
     (reference,) = by_column.values()
-    if rule := next(iter(json_rules(rewards).values()), None):
+    if rule := next(iter(_json_rules(rewards).values()), None):
         return reference.column, [_as_json(rule.reference(question)) for question in questions]
     return reference.column, [_accepted(question, reference) for question in questions]
 
@@ -139,17 +149,11 @@ def _accepted(question: Candidate, reference: Reference) -> list[str]:
     return [answer for answer in final_answers if answer]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Accuracy by field, for responses that ``rule:json`` compares with a reference.
-
-MAX_FIELDS = 200  # fields to list; the references can have more if their keys are data, such as names
-MAX_UNKNOWN = 5  # fields to list that occur in responses but in no reference
-
-
-def json_rules(rewards: Rewards) -> dict[str, JsonRule]:
+def _json_rules(rewards: Rewards) -> dict[str, JsonRule]:
     """Find the checkers that compare JSON with a reference, by reward name."""
     rules = {named.name: getattr(named.source, "rule", None) for named in rewards.sources}
-    return {name: rule for name in rewards.checkers if isinstance(rule := rules[name], JsonRule) and rule.column}
+    checkers = {name: rules[name] for name in rewards.checkers}
+    return {name: rule for name, rule in checkers.items() if isinstance(rule, JsonRule) and rule.column}
 
 
 def accuracy_by_field(responses: Sequence[Sequence[Sample]], rewards: Rewards) -> list[dict[str, Any]]:
@@ -158,20 +162,22 @@ def accuracy_by_field(responses: Sequence[Sequence[Sample]], rewards: Rewards) -
     A prompt counts for a field if the reference or the response has that field. So a model that always omits a rare
     field scores 0 on that field, and a model that invents the field loses accuracy.
     """
-    rules = json_rules(rewards)
+    rules = _json_rules(rewards)
     fields_per_model: list[dict[str, list[Field]]] = [defaultdict(list) for _ in responses]
     num_references = Counter[str]()
     for by_name, samples in zip(fields_per_model, responses, strict=True):
         for name, field in _compared_fields(samples, rules):
             by_name[name].append(field)
+        # The union of two counters keeps the higher count.
         num_references |= Counter(name for name, fields in by_name.items() for field in fields if field.expected)
-    frequent = dict(num_references.most_common(MAX_FIELDS))
+    frequent = dict(num_references.most_common(_MAX_FIELDS))
     top_names = [name for name in num_references if name in frequent]
     results = []
     for by_name in fields_per_model:
         unknown = Counter({name: len(fields) for name, fields in by_name.items() if name not in num_references})
         # A generated key may contain a lone surrogate, which cannot be written as UTF-8.
-        printable = {name.encode(errors="backslashreplace").decode(): n for name, n in unknown.most_common(MAX_UNKNOWN)}
+        most_frequent = unknown.most_common(_MAX_UNKNOWN_FIELDS)
+        printable = {name.encode(errors="backslashreplace").decode(): count for name, count in most_frequent}
         results.append(
             {"fields": {name: _field_counts(by_name[name]) for name in top_names}, "unknown_fields": printable}
         )
@@ -198,17 +204,6 @@ def _field_counts(fields: Sequence[Field]) -> dict[str, Any]:
     }
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Accuracy by label, which exposes a model that improves only by always giving the most frequent label.
-
-MAX_UNLABELLED_FRACTION = 0.1  # fraction of the prompts; if more lack a label, the data mixes several kinds of answers
-MAX_MISTAKES = 3  # distinct wrong answers to list per label
-MAX_WORDS = 3  # longer responses are not quoted
-MAX_PRINTED = 12  # labels to print
-
-Counts = dict[str, dict[str, int]]
-
-
 @dataclass(frozen=True)
 class Label:
     """The results on the prompts that have one label.
@@ -227,6 +222,7 @@ class Label:
 def by_label(answers: Sequence[str], responses: Sequence[Sequence[Sample]]) -> list[Label]:
     """Count the correct responses per label, on the prompts where a checker graded every model's response.
 
+    These counts expose a model that improves only by always giving the most frequent label.
     ``answers`` has each prompt's label, and ``responses`` has each prompt's samples, one per model.
     """
     groups: dict[str, list[Sequence[Sample]]] = defaultdict(list)
@@ -239,7 +235,7 @@ def by_label(answers: Sequence[str], responses: Sequence[Sequence[Sample]]) -> l
             sum(bool(sample.correct) for sample in model_samples) for model_samples in zip(*group, strict=True)
         ]
         mistakes = Counter(_describe_mistake(last, name, groups) for *_, last in group if not last.correct)
-        labels.append(Label(name, len(group), num_correct, mistakes.most_common(MAX_MISTAKES)))
+        labels.append(Label(name, len(group), num_correct, mistakes.most_common(_MAX_MISTAKES)))
     return labels
 
 
@@ -247,22 +243,23 @@ def _describe_mistake(sample: Sample, correct_label: str, labels: Collection[str
     """Name the label that a wrong response gives. Quote other short responses, to show what the checker rejected."""
     text = " ".join((sample.reading.answer or "").split())
     folded_text = folded(text)
-    mentioned = [name for name in labels if folded(name) in folded_text and _names(text, name)]
+    mentioned = [name for name in labels if folded(name) in folded_text and _mentions(text, name)]
     # Ignore a label that is part of another mentioned label, such as "spam" in "not spam".
-    given = [name for name in mentioned if not any(name != other and _names(other, name) for other in mentioned)]
+    given = [name for name in mentioned if not any(name != other and _mentions(other, name) for other in mentioned)]
     if len(given) == 1 and given != [correct_label]:
         return given[0]
-    if len(text.split()) <= MAX_WORDS and len(text) <= MAX_CHARACTERS:
+    if len(text.split()) <= _MAX_QUOTED_WORDS and len(text) <= MAX_LABEL_LENGTH:
         return f'"{text}"'
     if given == [correct_label]:
         return "the right label within a longer text"
     return "several labels" if given else "no label"
 
 
-def _names(text: str, label: str) -> bool:
+def _mentions(text: str, label: str) -> bool:
     """Whether ``text`` mentions ``label`` as a whole phrase, ignoring case unless the label is one character."""
-    pairs = foldings(text, label) if len(label) > 1 else [(composed(text), composed(label))]  # "a" is not the label A
-    return any(has_phrase(*pair) for pair in pairs)
+    if len(label) <= 1:  # "a" is not the label A
+        return has_phrase(composed(text), composed(label))
+    return any(has_phrase(*pair) for pair in foldings(text, label))
 
 
 def labels_of_run(pairs: Sequence[Pair]) -> list[Label]:
@@ -272,9 +269,11 @@ def labels_of_run(pairs: Sequence[Pair]) -> list[Label]:
     """
     correct = [sample for pair in pairs for sample in pair if sample.correct]
     columns = [*dict.fromkeys(name for before, _ in pairs for name in before.prompt.extra)]
-    for column in ["answer"] if "answer" in columns else columns:
-        answers = as_labels([_column_text(before, column) for before, _ in pairs])
-        if not answers or answers.count(NO_LABEL) > MAX_UNLABELLED_FRACTION * len(answers):
+    if "answer" in columns:
+        columns = ["answer"]
+    for column in columns:
+        answers = _as_labels([_column_text(before, column) for before, _ in pairs])
+        if not answers or answers.count(NO_LABEL) > _MAX_UNLABELLED * len(answers):
             continue
         equals_column = (
             same_text((sample.reading.answer or "").strip(), _column_text(sample, column)) for sample in correct
@@ -289,7 +288,7 @@ def _column_text(sample: Sample, column: str) -> str:
     return str(value).strip() if isinstance(value, str | int | float) else ""
 
 
-def correct_by_answer(pairs: Sequence[Pair]) -> Counts:
+def correct_by_answer(pairs: Sequence[Pair]) -> dict[str, dict[str, int]]:
     """Count each label's ``num_prompts``, and the correct ones before (``initial``) and after training (``final``)."""
     return {
         label.name: {"num_prompts": label.num_prompts, "initial": label.num_correct[0], "final": label.num_correct[1]}
@@ -302,7 +301,7 @@ def describe_by_answer(counts: Mapping[str, Mapping[str, int]]) -> str:
     if not counts:
         return ""
     sizes = {label: count["num_prompts"] for label, count in counts.items()}
-    weakest = sorted(counts, key=lambda label: counts[label]["final"] / sizes[label])[:MAX_PRINTED]
+    weakest = sorted(counts, key=lambda label: counts[label]["final"] / sizes[label])[:_MAX_PRINTED]
     title = "accuracy by label" if len(weakest) == len(counts) else f"the {len(weakest)} weakest labels"
     rows = [
         [label, str(sizes[label]), *(f"{counts[label][when] / sizes[label]:.1%}" for when in ("initial", "final"))]
@@ -317,26 +316,25 @@ def describe_constant(sizes: Mapping[str, int]) -> str:
     return f"Always answering {most_frequent!r} would score {sizes[most_frequent] / sum(sizes.values()):.1%}."
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Count why a model's responses were wrong, by the reasons that checkers give.
-
-_PREFIX = "held_out_reward_failed/"
-_MAX_REASONS = 7
-
-
 def mistakes_in(samples: Iterable[Sample]) -> str:
     """List the most common failure reasons, as in ``5 x wrong tool, 1 x cut off``; "" if there are none."""
-    return _summary(count_failures(sample.failures for sample in samples))
+    return _describe_failures(count_failures(sample.failures for sample in samples))
 
 
 def mistakes_of(metrics: Mapping[str, Any]) -> str:
     """List the most common failure reasons in the metrics of an evaluation, like :func:`mistakes_in`."""
-    return _summary(
-        Counter({key.removeprefix(_PREFIX): count for key, count in metrics.items() if key.startswith(_PREFIX)})
+    return _describe_failures(
+        Counter(
+            {
+                key.removeprefix(_FAILURE_METRICS): count
+                for key, count in metrics.items()
+                if key.startswith(_FAILURE_METRICS)
+            }
+        )
     )
 
 
-def _summary(counts: Counter[str]) -> str:
+def _describe_failures(counts: Counter[str]) -> str:
     """Format the counts. Each reason starts with its checker's name, which is dropped if there is only one checker."""
     has_one_checker = len({reason.partition(" ")[0] for reason in counts}) == 1
     common = counts.most_common(_MAX_REASONS)
@@ -346,14 +344,11 @@ def _summary(counts: Counter[str]) -> str:
     return ", ".join(parts)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the reference answer to show next to a response, so that the user can verify the checker's verdict.
-
-_ANSWER_COLUMNS = ("answer", "solution", "ground_truth")  # tried in order if no checker names a column
-
-
 def expected_in(columns: Mapping[str, Any], checked: str | None) -> Any:
-    """Return the value of the column ``checked``, or else of a usual answer column, also in verl's ``reward_model``."""
+    """Find the reference answer to show next to a response, so that the user can verify the checker's verdict.
+
+    It is in the column ``checked`` that the checker reads, or else in a usual one, also inside verl's ``reward_model``.
+    """
     if checked:
         return field_at(columns, checked)
     if CALLS in columns:

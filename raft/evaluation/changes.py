@@ -1,80 +1,214 @@
-"""Compare held-out scores before and after training, and list the likely causes if the reward did not change."""
+"""Compare paired rows: the same prompts, scored before and after training, or for two models.
+
+Every stage and command decides "better" or "worse" from a :class:`Change`, which :func:`compare_rows` computes.
+"""
 
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from operator import eq
-from statistics import fmean
+from collections.abc import Hashable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from typing import Any
 
 import numpy as np
 
-from raft.functional.statistics import describe_interval, mean_interval, plausible_range
-from raft.rewards.discard_rules import NO_EOS, WRONG
-from raft.rollout.samples import Sample, differences_per_prompt
+from raft.algorithms.loop.metrics import skill_format
+from raft.evaluation.document import Table
+from raft.functional.statistics import (
+    BETTER,
+    MIN_PAIRS,
+    UNCHANGED,
+    WORSE,
+    describe_interval,
+    describe_number,
+    difference_per_prompt,
+    mean_interval,
+    outcome_of,
+    plausible_range,
+)
+from raft.rollout.samples import Sample, Score, observation_key
 
-Change = dict[str, Any]
 Pair = tuple[Sample, Sample]
-# A step is too small below this fraction of the KL that selection justifies (``step_size/justified``).
-# The learning rate is then at least 30 times too low.
-_MIN_KL_FRACTION = 1e-3
+"""The earlier and the later model's response to one prompt."""
+
+HIGHER_IS_BETTER, LOWER_IS_BETTER = (WORSE, BETTER), (BETTER, WORSE)  # values of ``Change.words``
+NO_CLEAR_CHANGE = "no clear change"
+AT_EQUAL_LENGTH = "at equal length"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Change:
+    """The change of a mean over paired rows. With a ``key`` and a ``label``, it is one row of a comparison table.
+
+    Attributes:
+        key: ``accuracy``, ``reward``, ``reward/NAME``, ``judge/NAME``, ``length``, ``repeating``, ``distinct_2``,
+            ``finished``, ``same_answer``, ``kl``, ``perplexity`` or ``skills/NAME``.
+        initial, final, difference: NaN if unknown.
+        ci95: the 95% interval of the difference; None with too few prompts, or if all prompts changed equally.
+        num_prompts: the number of distinct prompts that have both values.
+        is_fraction: whether to show the values in percent.
+        part: None for all prompts. Otherwise the name of a group of prompts, or ``AT_EQUAL_LENGTH``.
+        words: the names of a measurable fall and of a measurable rise, such as ("shorter", "longer").
+    """
+
+    key: str = ""
+    label: str = ""
+    initial: float = math.nan
+    final: float = math.nan
+    difference: float = math.nan
+    ci95: tuple[float, float] | None = None
+    num_prompts: int = 0
+    is_fraction: bool = False
+    part: str | None = None
+    words: tuple[str, str] = HIGHER_IS_BETTER
+
+    @classmethod
+    def from_json(cls, stored: Mapping[str, Any]) -> Change:
+        """Read the result of :meth:`figures` or :meth:`as_row`."""
+        values = {field.name: stored[field.name] for field in fields(cls) if stored.get(field.name) is not None}
+        return cls(**values)
+
+    def figures(self) -> dict[str, Any]:
+        """Return the numbers for a JSON file."""
+        return {name: getattr(self, name) for name in ("initial", "final", "difference", "ci95", "num_prompts")}
+
+    def as_row(self) -> dict[str, Any]:
+        """Return an entry of ``comparison`` in summary.json: see docs/run_directory.md."""
+        layout = {"is_fraction": self.is_fraction, "part": self.part, "direction": self.direction}
+        return {"key": self.key, "label": self.label, **self.figures(), **layout}
+
+    @property
+    def bounds(self) -> tuple[float, float] | None:
+        """The 95% interval of the difference, or a point if all prompts changed equally; None with too few prompts."""
+        if math.isnan(self.difference):
+            return None
+        return plausible_range(self.ci95, self.difference, self.num_prompts)
+
+    @property
+    def rose(self) -> bool:
+        """Whether the mean is measurably higher."""
+        return self.bounds is not None and self.bounds[0] > 0
+
+    @property
+    def fell(self) -> bool:
+        """Whether the mean is measurably lower."""
+        return self.bounds is not None and self.bounds[1] < 0
+
+    @property
+    def outcome(self) -> str:
+        """For a score or a loss: ``BETTER``, ``WORSE``, ``UNCHANGED``, or ``UNKNOWN`` with too few prompts."""
+        word_for_fall, word_for_rise = self.words
+        if self.rose:
+            return word_for_rise
+        if self.fell:
+            return word_for_fall
+        return outcome_of(self.bounds)
+
+    @property
+    def direction(self) -> str | None:
+        """The word in the table's last column, such as "better" or "shorter"; None with too few prompts."""
+        if self.bounds is None:
+            return None
+        return NO_CLEAR_CHANGE if self.outcome == UNCHANGED else self.outcome
+
+    @property
+    def number_format(self) -> str:
+        """The format specification of ``initial`` and ``final``."""
+        if self.is_fraction:
+            return ".1%"
+        if self.key == "length":
+            return ".1f"
+        is_tiny = 0 < max(abs(self.initial), abs(self.final)) < 0.01
+        return ".2e" if is_tiny else ".3f"
+
+    def describe(self, number_format: str | None = None) -> str:
+        """Describe the change, as in "rose from 0.1 to 0.3". Only a measurable change gets "rose" or "fell"."""
+        before, after = (format(value, number_format or self.number_format) for value in (self.initial, self.final))
+        if before == after and (self.rose or self.fell):  # rounding would hide the change
+            before, after = f"{self.initial:.6g}", f"{self.final:.6g}"
+        if before == after:
+            return f"stayed at {before}"
+        if self.rose:
+            return f"rose from {before} to {after}"
+        if self.fell:
+            return f"fell from {before} to {after}"
+        if self.bounds is None:
+            return f"went from {before} to {after}"
+        return f"did not change measurably ({before} to {after})"
+
+    def describe_difference(self) -> str:
+        """Describe the difference, as in "+20.0 points, 95% interval +5.0 to +35.0"."""
+        scale, number_format, unit = (100, "+.1f", " points") if self.is_fraction else (1, "+.3f", "")
+        interval = [scale * bound for bound in self.ci95] if self.ci95 else None
+        interval_text = describe_interval(interval, self.num_prompts, form=number_format)
+        return f"{scale * self.difference:{number_format}}{unit}, {interval_text}"
+
+
+def compare_rows(
+    rows: Iterable[tuple[Hashable, float, float]], *, num_candidates: int = 1, tolerance: float = 0.0
+) -> Change:
+    """Compare rows of (prompt, value before, value after). Rows with the same prompt count once in the interval.
+
+    Args:
+        num_candidates: the number of models from which the later model was selected. The best of N equally good
+            models is ahead by chance, so a higher N widens the interval (Bonferroni).
+        tolerance: a row's difference up to this size counts as zero.
+    """
+    columns = [*zip(*rows, strict=True)]
+    if not columns:
+        return Change()
+    prompts, before, after = columns
+    differences = np.array(after, np.float64) - np.array(before, np.float64)
+    differences[np.abs(differences) <= tolerance] = 0.0
+    per_prompt = difference_per_prompt(zip(prompts, differences.tolist(), strict=True))
+    return Change(
+        initial=float(np.mean(before)),
+        final=float(np.mean(after)),
+        difference=float(differences.mean()),
+        ci95=mean_interval(per_prompt, num_candidates=num_candidates),
+        num_prompts=len(per_prompt),
+    )
+
+
+def change_by(score: Score, pairs: Iterable[Pair], *, num_candidates: int = 1) -> Change:
+    """Compare a score of the responses. Skip the pairs in which a response has no score."""
+    rows = []
+    for earlier, later in pairs:
+        before, after = score(earlier), score(later)
+        if before is not None and after is not None and not math.isnan(after - before):
+            rows.append((observation_key(earlier), before, after))
+    return compare_rows(rows, num_candidates=num_candidates)
 
 
 def paired(before: Iterable[Sample], after: Iterable[Sample]) -> list[Pair]:
     """Pair the responses of two evaluations by prompt, since the data may have changed. Duplicates pair in order."""
     before, after = [*before], [*after]
-    if same_rows(before, after):
+    if are_same_episodes(before, after):
         return [*zip(before, after, strict=True)]
-    after_by_prompt: dict[str, deque[Sample]] = defaultdict(deque)
+    unpaired: dict[str, deque[Sample]] = defaultdict(deque)
     for sample in after:
-        after_by_prompt[_prompt_key(sample)].append(sample)
-    return [(sample, matches.popleft()) for sample in before if (matches := after_by_prompt[_prompt_key(sample)])]
+        unpaired[_prompt_key(sample)].append(sample)
+    pairs = []
+    for sample in before:
+        if matches := unpaired[_prompt_key(sample)]:
+            pairs.append((sample, matches.popleft()))
+    return pairs
 
 
-def same_rows(before: Sequence[Sample], after: Sequence[Sample]) -> bool:
+def are_same_episodes(before: Sequence[Sample], after: Sequence[Sample]) -> bool:
     """Whether two evaluations ran episodes on the same rows. An environment's ``reset`` may still vary the prompts."""
-    rows = (
-        [(sample.prompt.prompt_id, sample.prompt.extra, bool(sample.episode)) for sample in samples]
-        for samples in (before, after)
-    )
-    return eq(*rows) and all(sample.episode for sample in before)
+
+    def data_rows(samples: Sequence[Sample]) -> list[tuple[str, Mapping[str, Any]]]:
+        return [(sample.prompt.prompt_id, sample.prompt.extra) for sample in samples]
+
+    return all(sample.episode for sample in (*before, *after)) and data_rows(before) == data_rows(after)
 
 
 def _prompt_key(sample: Sample) -> str:
     return repr(sample.prompt.messages or sample.sample_id)
 
 
-def held_out_changes(before: Iterable[Sample], after: Iterable[Sample], group_by: str) -> dict[str, dict[str, Change]]:
-    """Compare the first and the last held-out evaluation.
-
-    Args:
-        group_by: the prompt column to group by; ignored if it is missing or has only one value.
-
-    Returns:
-        ``{name: {group: change}}``. The names are ``reward`` and then the judges. The groups are ``all`` and then the
-        column's values. A change has the means ``initial`` and ``final``, their ``difference``, its 95% interval
-        ``ci95``, and ``num_prompts``, the number of distinct prompts with both scores. A judge that scored only one
-        group of prompts has only ``all``.
-    """
-    pairs = paired(before, after)
-    judges = dict.fromkeys(name for sample, _ in pairs for name in sample.judges)
-    groups = {"all": pairs, **grouped(pairs, group_by)}
-    changes = {
-        name: {group: change_in(name, group_pairs) for group, group_pairs in groups.items()}
-        for name in ("reward", *judges)
-    }
-    return {
-        name: {
-            group: change
-            for group, change in by_group.items()
-            if group == "all" or name == "reward" or 0 < change["num_prompts"] < by_group["all"]["num_prompts"]
-        }
-        for name, by_group in changes.items()
-    }
-
-
 def grouped(pairs: Sequence[Pair], column: str) -> dict[str, list[Pair]]:
-    """Group pairs by a column of their prompts; no groups if it has only one value."""
+    """Group pairs by a column of their prompts. A column with only one value gives no groups."""
     groups: dict[str, list[Pair]] = {}
     for pair in pairs:
         if (value := pair[0].prompt.extra.get(column)) is not None:
@@ -83,129 +217,86 @@ def grouped(pairs: Sequence[Pair], column: str) -> dict[str, list[Pair]]:
 
 
 def group_name(column: str, value: object) -> str:
-    """Describe a group of prompts: ``harmful``, ``not harmful`` or ``category cooking``."""
+    """Name a group of prompts: "harmful", "not harmful" or "category cooking"."""
     if isinstance(value, bool):
         return column if value else f"not {column}"
     return f"{column} {value}"
 
 
 def change_in(name: str, pairs: Sequence[Pair]) -> Change:
-    """Compare the ``reward``, or the scores of a judge: see :func:`held_out_changes`."""
+    """Compare the ``reward``, or the scores of the held-out judge with this name."""
     return change_by(lambda sample: sample.reward if name == "reward" else sample.judges.get(name), pairs)
 
 
-def change_in_accuracy(pairs: Sequence[Pair]) -> Change:
-    """Compare the verdicts of the checkers: see :func:`held_out_changes`."""
+def change_in_accuracy(pairs: Sequence[Pair]) -> dict[str, Any]:
+    """Compare the fraction of correct responses, and return the figures for a JSON file."""
     change = change_by(lambda sample: sample.correct, pairs)
-    if bounds := change["ci95"]:  # a prompt with many copies can widen the interval beyond [-1, 1]
-        change["ci95"] = max(bounds[0], -1.0), min(bounds[1], 1.0)
-    return change
+    if change.ci95:  # a prompt with many copies can widen the interval beyond [-1, 1]
+        low, high = change.ci95
+        change = replace(change, ci95=(max(low, -1.0), min(high, 1.0)))
+    return change.figures()
 
 
-def change_by(score: Callable[[Sample], float | None], pairs: Sequence[Pair]) -> Change:
-    """Compare any ``score``, on the pairs where both responses have a value: see :func:`held_out_changes`."""
-    scores = [(score(before), score(after)) for before, after in pairs]
-    scored = [(old, new) for old, new in scores if old is not None and new is not None and not math.isnan(new - old)]
-    differences = [after - before for before, after in scored]
-    columns = {"initial": [before for before, _ in scored], "final": [after for _, after in scored]}
-    means = {key: float(np.mean(values)) if scored else math.nan for key, values in columns.items()}
-    difference = float(np.mean(differences)) if scored else math.nan
-    by_prompt = differences_per_prompt(pairs, score)
-    return {**means, "difference": difference, "ci95": mean_interval(by_prompt), "num_prompts": len(by_prompt)}
+def held_out_changes(before: Iterable[Sample], after: Iterable[Sample], group_by: str) -> dict[str, dict[str, Any]]:
+    """Return ``changes`` of summary.json: ``{score: {group: figures}}``.
 
-
-def describe_difference(change: Mapping[str, Any], *, in_points: bool = False) -> str:
-    """Format a change with its interval. ``in_points`` formats a change in accuracy as percentage points."""
-    scale, number_format, unit = (100, "+.1f", " points") if in_points else (1, "+.3f", "")
-    interval = change["ci95"] and [scale * bound for bound in change["ci95"]]
-    interval_text = describe_interval(interval, change["num_prompts"], form=number_format)
-    return f"{scale * change['difference']:{number_format}}{unit}, {interval_text}"
-
-
-def describe_course(change: Change, form: str) -> str:
-    """Describe a change, as in ``rose from 0.1 to 0.3``. ``rose`` and ``fell`` need an interval that excludes zero."""
-    before, after = (format(change[when], form) for when in ("initial", "final"))
-    bounds = plausible_range(change["ci95"], change["difference"], change["num_prompts"])
-    if before == after and bounds and not bounds[0] <= 0 <= bounds[1]:  # a small but certain change
-        before, after = (format(change[when], ".6g") for when in ("initial", "final"))
-    if before == after:
-        return f"stayed at {before}"
-    if bounds and bounds[0] <= 0 <= bounds[1]:
-        return f"did not change measurably ({before} to {after})"
-    return f"{'went' if bounds is None else 'rose' if bounds[0] > 0 else 'fell'} from {before} to {after}"
-
-
-MIN_SELECTED = 50  # the default run learns from about 100 responses
-MIN_DIFFERING = 0.1  # fraction of prompts whose responses have different rewards
-MIN_CHANGED = 0.01  # fraction of the trained weights
-MIN_HELD_OUT = 100  # fewer held-out prompts can show only large changes
-NEARLY_ALL = 0.95  # accuracy from which a task counts as solved
-
-
-def no_change(reward: Mapping[str, Any], metrics: Sequence[Mapping[str, Any]]) -> str | None:
-    """Explain a change in reward whose 95% interval includes zero; None for other intervals, or with too few prompts.
-
-    Args:
-        reward: the change's ``difference``, ``ci95`` and ``num_prompts``.
-        metrics: rows of metrics.jsonl up to the last evaluation.
+    The scores are ``reward`` and the held-out judges. The groups are ``all`` and the values of the column ``group_by``.
     """
-    bounds = plausible_range(reward["ci95"], reward.get("difference", math.nan), reward["num_prompts"])
-    if bounds is None or not bounds[0] <= 0 <= bounds[1]:
-        return None
-    causes = [text for _, text in causes_of_no_change(metrics)]
-    if bounds[0] == bounds[1]:
-        return " ".join(["The held-out reward did not change for any prompt.", *causes])
-    if reward["num_prompts"] < MIN_HELD_OUT:
-        causes.append(f"{reward['num_prompts']} held-out prompts show only large changes: see --eval_dataset_path.")
-    return " ".join(["The held-out reward did not change measurably: its 95% interval includes zero.", *causes])
+    pairs = paired(before, after)
+    judges = dict.fromkeys(name for sample, _ in pairs for name in sample.judges)
+    changes = {}
+    for name in ("reward", *judges):
+        overall = change_in(name, pairs)
+        changes[name] = {"all": overall.figures()}
+        for group, members in grouped(pairs, group_by).items():
+            change = change_in(name, members)
+            if name == "reward" or 0 < change.num_prompts < overall.num_prompts:  # a judge may score only one group
+                changes[name][group] = change.figures()
+    return changes
 
 
-def _has_plain_retries(metrics: Mapping[str, Any]) -> bool:
-    """Whether an iteration resampled unsolved prompts from scratch, without the help that a "second try" gets."""
-    return bool(metrics.get("samples/num_retries")) and "samples/incomplete_fraction" in metrics
+def skill_rows(skills: Mapping[str, Mapping[str, float]]) -> list[dict[str, Any]]:
+    """Build a table row from each benchmark's ``initial`` and ``final`` mean. Benchmarks have no intervals."""
+    rows = []
+    for name, values in skills.items():
+        initial, final = values["initial"], values["final"]
+        is_fraction = "%" in skill_format(name, max(initial, final))
+        change = Change(initial=initial, final=final, difference=final - initial, is_fraction=is_fraction)
+        rows.append(replace(change, key=f"skills/{name}", label=name).as_row())
+    return rows
 
 
-def causes_of_no_change(metrics: Sequence[Mapping[str, Any]]) -> Iterator[tuple[str, str]]:
-    """Yield the likely reasons why a run changed nothing, each as (the verdict's ``next_step``, explanation)."""
+def change_table(
+    rows: Sequence[Mapping[str, Any]], title: str = "", names: Sequence[str] = ("before", "after")
+) -> Table:
+    """Format the results of :meth:`Change.as_row`. The terminal, the pages and the model card show the same cells."""
+    header = [title, *names, "change", "95% interval", ""]
+    return Table([header, *(_cells(Change.from_json(row), row.get("direction")) for row in rows)], ends_with_words=True)
 
-    def values(key: str) -> list[float]:
-        return [row[key] for row in metrics if row.get(key) is not None]
 
-    is_mostly_discarded = sum(values("samples/num_discarded")) > sum(values("samples/num")) / 2
-    if is_mostly_discarded and any(values(f"reward_discarded/{NO_EOS}")) and fmean(values("response/eos_share")) < 0.5:
-        yield "probe", "Most responses were cut off, and not trained on: raise --output_max_length."
-        return
-    if (accuracies := values("samples/accuracy")) and not any(accuracies) and not any(values("samples/num_selected")):
-        yield "probe", "No training sample was correct: raft probe with the same flags shows why, and what would help."
-        return
-    if accuracies and min(accuracies) >= NEARLY_ALL and max(values("ranking/rewards_differ_share") or [0]) < 0.5:
-        yield "probe", "The model already solved the training prompts: add harder ones."
-        return
-    # With one response per prompt (`top`), only the std over all prompts shows equal rewards.
-    differ_fractions = values("ranking/rewards_differ_share") or [std > 0 for std in values("reward/all_std")]
-    # With retries, the std covers only the first tries. Second tries add a different reward only if they succeed.
-    has_retries = any(values("second_try/num_solved")) or any(map(_has_plain_retries, metrics))
-    if differ_fractions and not has_retries and fmean(differ_fractions) < MIN_DIFFERING:
-        if fmean(values("ranking/responses_differ_share") or [1]) < 0.5:
-            cause = "Mostly, the responses were identical: raise --temperature, and remove any --top_k and --top_p."
-        else:
-            cause = "The reward does not tell them apart."
-        yield "probe", f"Responses had equal rewards for {1 - fmean(differ_fractions):.0%} of the prompts. {cause}"
-        return  # few selected samples and unchanged weights follow from this
-    num_selected, total = sum(values("samples/num_selected")), sum(values("samples/num"))
-    if total and num_selected < MIN_SELECTED:
-        num_discarded = sum(values("samples/num_discarded")) - sum(values(f"reward_discarded/{WRONG}"))
-        advice = f", or relax the --discard_* flags ({num_discarded} discarded)" if num_discarded > total / 2 else ""
-        remedy = f"raise --raft_batch_size or --num_raft_iteration{advice}"
-        yield "longer", f"Only {num_selected} of {total} samples were selected: {remedy}."
-    kl, justified = (max(values(f"step_size/{name}"), default=None) for name in ("kl", "justified"))
-    changed = values("held_out/weights_changed_share")
-    if num_selected and changed and changed[-1] < MIN_CHANGED:
-        flag = "--target_step" if values("step_size/target") else "--learning_rate"
-        yield "larger_steps", f"Hardly any weight changed ({changed[-1]:.2%} in bf16 precision): raise {flag}."
-    elif kl is not None and justified and kl < _MIN_KL_FRACTION * justified and not values("step_size/target"):
-        yield (
-            "larger_steps",
-            f"No iteration moved the model by more than {kl:.1g} nats, and {justified:.1f} were justified: raise "
-            "--learning_rate, or remove it.",
-        )
+def _cells(change: Change, direction: str | None) -> list[str]:
+    def signed(difference: float) -> str:
+        if change.is_fraction:
+            return f"{100 * difference:+.1f}"
+        is_tiny = 0 < abs(change.difference) < 0.001
+        if is_tiny and direction != NO_CLEAR_CHANGE:
+            return f"{difference:+.2e}"
+        return f"{difference:+{change.number_format}}"
+
+    label = f"  {change.part}" if change.part else change.label
+    values = [describe_number(mean, change.number_format) for mean in (change.initial, change.final)]
+    unit = " points" if change.is_fraction else ""
+    difference = "-" if math.isnan(change.difference) else signed(change.difference) + unit
+    if change.ci95:
+        interval = " to ".join(map(signed, change.ci95))
+    else:
+        interval = "all alike" if direction else "-"
+    return [label, *values, difference, interval, direction or _why_no_direction(change)]
+
+
+def _why_no_direction(change: Change) -> str:
+    if change.part == AT_EQUAL_LENGTH and change.key != "distinct_2":
+        return "these prompts cannot tell"
+    if 0 < change.num_prompts < MIN_PAIRS:
+        return f"too few prompts ({change.num_prompts})"
+    return ""

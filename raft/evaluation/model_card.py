@@ -5,7 +5,8 @@ Cards are published, so they contain only allow-listed facts: no server address,
 
 import re
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin
@@ -15,10 +16,11 @@ from raft.core.config_files import flattened
 from raft.core.errors import UserError
 from raft.core.model_identity import EXACT, is_output
 from raft.data.files.raw_rows import FORMATS, suffix_of
+from raft.evaluation.changes import change_table
+from raft.evaluation.document import Block, Document, for_card
 from raft.evaluation.onpolicy_summary import summarize
-from raft.evaluation.verdict.measures import cells, laid_out
+from raft.evaluation.verdict.finished_run import model_document
 from raft.evaluation.verdict.onpolicy import verdict_of_run
-from raft.evaluation.verdict.text import card_verdict
 from raft.models.saved_task import ModelTask
 from raft.models.usage import answering_example, without_private_paths
 from raft.rewards.builtin_rules import RULES
@@ -28,108 +30,116 @@ from raft.runs.public_settings import PUBLIC_SETTINGS
 from raft.runs.run_directory import ENVIRONMENT
 from raft.runs.stored_run import as_written, initial_model_of, settings_of
 
-FIGURES = ("reward.png", "loss.png")
-LIMITS = {
-    "reward": "The reward is a proxy: a policy can raise it with phrases that it over-rewards. Read samples.",
-    "data": "The figures hold for data like that of this run, and for one run with one seed.",
-}
-ROUNDED = (
+_FIGURES = ("reward.png", "loss.png")  # the card shows the first that the run has drawn
+_REWARD_LIMIT = "- The reward is a proxy: a policy can raise it with phrases that it over-rewards. Read samples.\n"
+_DATA_LIMIT = "- The figures hold for data like that of this run, and for one run with one seed."
+_ROUNDED = (
     "The weights were trained in fp32 and rounded without bias, so that loading them in bf16 keeps the update. The "
     f"results are those of the rounded weights. The run keeps the exact ones in the subdirectory `{EXACT}`."
 )
-ADAPTER_IN_BF16 = (
+_ADAPTER_IN_BF16 = (
     "In bf16, peft and vLLM round away part of a lightly trained adapter's output. To keep all of it, use the result "
     "of `raft merge --dtype bf16`, or load the base model in fp32, which takes twice the memory."
 )
 _WITH_TOOLS = "The results come from episodes with tools, an environment or replies, which this code does not run."
 _KINDS = {"llm": "an LLM judge", "remote": "a remote scorer", "function": "a Python function"}
-_HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")
+_HUB_NAME = re.compile(r"[\w.-]+/[\w.-]+")  # owner/name
 
 
 def write_card(run: Path, name: str = "final") -> Path:
     """Write README.md, and the most important curve, to ``final/`` or ``best/`` of a finished run."""
     directory = run / name
-    figure = next((run / "plots" / figure for figure in FIGURES if (run / "plots" / figure).is_file()), None)
+    figure = next((run / "plots" / figure for figure in _FIGURES if (run / "plots" / figure).is_file()), None)
     if figure:
         try:
             shutil.copyfile(figure, directory / figure.name)
         except OSError:
             (directory / figure.name).unlink(missing_ok=True)
             raise
-    save_card(model_card(run, name, figure=figure.name if figure else None), directory, replaces=directory)
+    save_card(_card_text(run, name, figure.name if figure else None), directory, replaces=directory)
     return directory / CARD
 
 
-def model_card(run: Path, name: str, *, figure: str | None = None) -> str:
-    """Format the card: metadata for the hub, results, an example, and how the model was trained."""
+def _card_text(run: Path, name: str, figure: str | None) -> str:
+    """Format the card: metadata for the hub, the verdict and results, an example, and how the model was trained."""
     config, environment = as_written(run)[0], text_files.read_json_object(run / ENVIRONMENT)
-    summary = text_files.read_json_object(run / "summary.json")
-    method, tag = method_of(config)
-    base, model_path = initial_model_of(run), without_private_paths(str(run / name))
+    summary, settings = text_files.read_json_object(run / "summary.json"), flattened(config)
+    method, tag = _method_and_tag(config)
+    base, directory = initial_model_of(run), run / name
     dataset_path = next(group["dataset_path"] for group in config.values() if "dataset_path" in group)
-    is_adapter = (run / name / "adapter_config.json").is_file()
+    is_adapter = (directory / "adapter_config.json").is_file()
     about = f"{'A LoRA adapter for' if is_adapter else 'A fine-tune of'} {public_model(base)}, trained with {method}."
     if "reward" in config:
         rewards = config["reward"]["reward"] or [config["reward"]["reward_model_or_path"]]
-        iteration = summary[iteration_key(name)]
-        about += f" This is iteration {iteration} of {summary['num_iterations']}."
+        about += f" This is iteration {_iteration_of(name, summary)} of {summary['num_iterations']}."
         about += f" Its reward: {', '.join(map(_public_reward, rewards))}."
-    verdict, settings = verdict_of_run(run, summary), flattened(config)
+    verdict = verdict_of_run(run, summary)
+    document = model_document(verdict, name) if verdict else Document()
+
     sections = [
         front_matter(base, tags=[tag], datasets=dataset_path.split(","), is_adapter=is_adapter) + f"# {run.name}",
         about,
-        *([card_verdict(verdict, name)] if verdict else []),
-        "## Results",
-        "\n".join(f"    {line}" for line in results(run, name, summary)),
-        *([f"![Curve of the run]({figure})"] if figure else []),
-        "\n".join(f"- {text}" for key, text in LIMITS.items() if key in ("data", *config)),
-        "## Use",
-        answering_example(run / name, model_path, system=settings.get("system"), task=ModelTask.of_run(settings, {})),
-        *([_WITH_TOOLS] if any(map(settings.get, ("tools", "environment", "reply"))) else []),
-        *([ADAPTER_IN_BF16] if is_adapter else [ROUNDED] if (run / name / EXACT).is_dir() else []),
-        "## Training",
-        f"```yaml\n{public_settings(config)}```",
-        ", ".join(f"{name} {version}" for name, version in environment["packages"].items() if version),
+        for_card(replace(document, details=[_results(run, name, summary)])),
     ]
+    if figure:
+        sections.append(f"![Curve of the run]({figure})")
+    sections.append(_REWARD_LIMIT + _DATA_LIMIT if "reward" in config else _DATA_LIMIT)
+    task = ModelTask.of_run(settings, {})
+    example = answering_example(
+        directory, without_private_paths(str(directory)), system=settings.get("system"), task=task
+    )
+    sections += ["## Use", example]
+    if any(map(settings.get, ("tools", "environment", "reply"))):
+        sections.append(_WITH_TOOLS)
+    if is_adapter:
+        sections.append(_ADAPTER_IN_BF16)
+    elif (directory / EXACT).is_dir():
+        sections.append(_ROUNDED)
+    versions = ", ".join(f"{package} {version}" for package, version in environment["packages"].items() if version)
+    sections += ["## Training", f"```yaml\n{public_settings(config)}```", versions]
     return "\n\n".join(sections) + "\n"
 
 
-def method_of(config: Mapping[str, Any]) -> tuple[str, str]:
-    """Return the method that a run's settings describe, and a tag for it."""
+def _method_and_tag(config: Mapping[str, Any]) -> tuple[str, str]:
+    """Return the training method that a run's groups of settings show, and its tag on the hub."""
     if "ppo" in config:
         return "PPO (arXiv 1707.06347)", "ppo"
     if "raft" in config:
         algorithm = config.get("algorithm", {}).get("algorithm", "raft")
-        return "RAFT (arXiv 2304.06767)" if algorithm == "raft" else algorithm, algorithm
-    return ("DPO (arXiv 2305.18290)", "dpo") if "loss" in config else ("supervised fine-tuning", "sft")
+        return ("RAFT (arXiv 2304.06767)" if algorithm == "raft" else algorithm), algorithm
+    if "loss" in config:
+        return "DPO (arXiv 2305.18290)", "dpo"
+    return "supervised fine-tuning", "sft"
 
 
-def results(run: Path, name: str, summary: Mapping[str, Any]) -> Iterator[str]:
-    """Yield the lines of a run's results. For ``best/``, they come from that model's own evaluation."""
-    if "held_out_reward" not in summary:
+def _iteration_of(name: str, summary: Mapping[str, Any]) -> int:
+    return int(summary["best_iteration" if name == "best" else "num_iterations"])
+
+
+def _results(run: Path, name: str, summary: Mapping[str, Any]) -> Block:
+    """Return the figures of final/ or best/, from that model's own evaluation."""
+    if "held_out_reward" not in summary:  # SFT and DPO have only single numbers
         if name == "best" and "best" in summary:
             summary = {"num_steps": summary["best_step"], **summary["best"]}
         numbers = {key: value for key, value in summary.items() if isinstance(value, int | float)}
-        yield from (f"{key.replace('_', ' '):<24}{value:>10.4g}" for key, value in numbers.items())
-        return
-    iteration = summary[iteration_key(name)]
-    progress = {"iteration": iteration, "best_iteration": summary["best_iteration"], "seconds": {}}
-    group_by = settings_of(run).get("group_by") or "harmful"
-    comparison = summarize(run, progress, group_by)
-    rows = _with_public_labels(comparison["comparison"])
-    yield from laid_out(cells(rows, f"held-out prompts: {comparison['held_out_reward']['num_prompts']}")).splitlines()
+        return "\n".join(f"{key.replace('_', ' '):<24}{value:>10.4g}" for key, value in numbers.items())
+    progress = {"iteration": _iteration_of(name, summary), "best_iteration": summary["best_iteration"], "seconds": {}}
+    model_summary = summarize(run, progress, settings_of(run).get("group_by") or "harmful")
+    title = f"held-out prompts: {model_summary['held_out_reward']['num_prompts']}"
+    return change_table(_with_public_labels(model_summary["comparison"]), title)
 
 
 def _with_public_labels(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
     """Replace the names of rewards and judges with numbers, except built-in rules. The names come from local inputs."""
-    keys, labelled = [*dict.fromkeys(row["key"] for row in rows)], list[Mapping[str, Any]]()
+    keys = [*dict.fromkeys(row["key"] for row in rows)]
+    public_rows = []
     for row in rows:
         kind, _, name = row["key"].partition("/")
         if kind in ("reward", "judge") and name and name not in RULES:
             number = [key for key in keys if key.startswith(f"{kind}/")].index(row["key"]) + 1
             row = {**row, "label": row["label"].replace(f"{kind} {name}", f"{kind} {number}")}
-        labelled.append(row)
-    return labelled
+        public_rows.append(row)
+    return public_rows
 
 
 def public_model(name: str) -> str:
@@ -148,14 +158,6 @@ def _public_reward(text: str) -> str:
     if spec.kind == "model":
         return spec.target if is_hub_name(spec.target) else "a local reward model"
     return _KINDS.get(spec.kind, "a custom source")
-
-
-def iteration_key(name: str) -> str:
-    """Return the key of summary.json with the iteration of ``final/`` or ``best/``."""
-    return "best_iteration" if name == "best" else "num_iterations"
-
-
-# ------------------------------------------------------------------ metadata
 
 
 def front_matter(
@@ -219,7 +221,11 @@ def public_settings(settings: Mapping[str, Mapping[str, Any]]) -> str:
     from yaml import safe_dump
 
     flags = flattened(settings)
-    unused = [] if flags.get("use_lora") else ["lora_r", "lora_alpha"]
-    unused += [] if flags.get("algorithm", "online-dpo") == "online-dpo" else ["beta", "loss_type"]
+    unused = []
+    if not flags.get("use_lora"):
+        unused += ["lora_r", "lora_alpha"]
+    is_other_than_dpo = "algorithm" in flags and flags["algorithm"] != "online-dpo"
+    if is_other_than_dpo:
+        unused += ["beta", "loss_type"]
     shown = {name: flags.get(name) for name in PUBLIC_SETTINGS if name not in unused}
     return safe_dump({name: value for name, value in shown.items() if value is not None}, sort_keys=False)

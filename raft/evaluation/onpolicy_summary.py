@@ -15,14 +15,14 @@ from raft.core.terminal import visible
 from raft.core.token_usage import tokens_in
 from raft.data.chat.tool_calls import UNREADABLE
 from raft.evaluation.accuracy import correct_by_answer, describe_by_answer
-from raft.evaluation.changes import change_in_accuracy, held_out_changes, no_change, paired
+from raft.evaluation.changes import change_in_accuracy, change_table, held_out_changes, paired, skill_rows
+from raft.evaluation.document import table_text
 from raft.evaluation.drift import drift_summary
 from raft.evaluation.drift_alarms import summary_lines as drift_lines
 from raft.evaluation.metrics_log import number
+from raft.evaluation.verdict.comparison import Sources
 from raft.evaluation.verdict.costs import Balance
-from raft.evaluation.verdict.measures import cells, laid_out, skill_rows
-from raft.evaluation.verdict.onpolicy import verdict_of_run
-from raft.evaluation.verdict.sources import Sources
+from raft.evaluation.verdict.onpolicy import no_change, verdict_of_run
 from raft.functional.statistics import describe_number
 from raft.rollout.discards import MANY_CUT_OFF
 from raft.rollout.samples import Sample, read_samples
@@ -275,7 +275,7 @@ def _example_ranks(num_prompts: int) -> list[tuple[str, int]]:
 def describe(summary: Mapping[str, Any]) -> str:
     """Format the summary as a table for the screen."""
     rows, count = summary["comparison"], summary["held_out_reward"]["num_prompts"]
-    lines = [laid_out(cells(rows, f"held-out prompts: {count}"))]
+    lines = [table_text(change_table(rows, f"held-out prompts: {count}"))]
     lines += describe_by_answer(summary.get("correct_by_answer", {})).splitlines()
     if not count:
         lines.append("no held-out prompt has a reward before and after training")

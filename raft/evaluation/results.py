@@ -1,46 +1,74 @@
-"""The results of ``raft evaluate``: the content of evaluation.json, and its tables as plain text."""
+"""The results of `raft evaluate`: the content of evaluation.json (the *report*), and its text and HTML page.
+
+The *prompt to beat* is the first model with the few-shot examples that `raft probe` found: a baseline without training.
+"""
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
 from statistics import fmean
 from typing import Any
 
 from raft.algorithms.loop.metrics import reward_is_verdict, skill_format
-from raft.core.terminal import table, visible
-from raft.evaluation.accuracy import MAX_CHARACTERS, accuracy_by_field, best_constant, labels_of, mistakes_of
+from raft.evaluation.accuracy import (
+    MAX_LABEL_LENGTH,
+    NO_LABEL,
+    accuracy_by_field,
+    as_text,
+    best_constant,
+    by_label,
+    expected_in,
+    labels_of,
+    mistakes_of,
+)
 from raft.evaluation.changes import (
+    NO_CLEAR_CHANGE,
     Change,
     Pair,
     change_in,
     change_in_accuracy,
-    describe_course,
-    describe_difference,
+    change_table,
     group_name,
 )
+from raft.evaluation.document import Block, Document, Table, joined
+from raft.evaluation.examples import cost_cards, response_card, typical_example
+from raft.evaluation.page.page import imprint, render
+from raft.evaluation.page.records import clipped
+from raft.evaluation.page.summary import comparison_table
 from raft.evaluation.serving import served_remarks
-from raft.evaluation.verdict.costs import Balance, joined
-from raft.evaluation.verdict.measures import UNCLEAR, cells, laid_out
-from raft.evaluation.verdict.sources import Source, Sources
-from raft.functional.statistics import BETTER, MIN_PAIRS, UNCHANGED, UNKNOWN, WORSE, outcome_of, plausible_range
+from raft.evaluation.verdict.comparison import Source, Sources
+from raft.evaluation.verdict.costs import Balance
+from raft.functional.statistics import BETTER, MIN_PAIRS, UNCHANGED, UNKNOWN, WORSE
 from raft.functional.stopping import SCORED_SHARE
 from raft.rewards.rewards import Rewards
 from raft.rollout.discards import MANY_CUT_OFF
 from raft.rollout.samples import Sample, accuracy_interval, reward_interval
+from raft.runs.files import json_safe, write_text
 
-Summary = Mapping[str, Any]
+Entry = Mapping[str, Any]
+"""The report, or one of its parts, such as a model. docs/evaluate.md lists the keys."""
+
 _MAX_PRINTED_FIELDS = 30
+_MAX_PAGE_PROMPTS, _MAX_PAGE_CHARACTERS = 200, 2000  # the page shows up to these many prompts, and characters per text
+_RELATIONS = {
+    BETTER: "is better than",
+    WORSE: "is worse than",
+    UNCHANGED: "does not differ measurably from",
+    UNKNOWN: "has too few prompts for a comparison with",
+}
 
 
 @dataclass(frozen=True)
 class Result:
-    """The evaluation of one sampler.
+    """The evaluation of one model.
 
     Attributes:
-        model: the sampler as the user specified it.
+        model: the model as the user specified it.
         samples: one per prompt. A prompt without a response has an empty sample with no reward.
         answered: the samples that have a response.
         metrics: by their names in a run's metrics.jsonl.
+        help: the values of ``--sampling_system`` and ``--sampling_examples`` in its prompts, if it has any.
     """
 
     name: str
@@ -49,97 +77,80 @@ class Result:
     answered: Sequence[Sample]
     metrics: Mapping[str, Any]
     seconds: float
+    help: Mapping[str, str] | None = None
 
 
 def summarize(
-    results: Sequence[Result], rewards: Rewards, group_by: str | None, *, sources: Sources | None = None
+    results: Sequence[Result], to_beat: Result | None, rewards: Rewards, sources: Sources, group_by: str | None
 ) -> dict[str, Any]:
-    """Summarise each model, compare it with the first, and find the best constant answer: see docs/evaluate.md."""
-    first, sources = results[0].samples, sources or Sources()
-    column, groups = _groups(first, rewards, group_by)
-    models = []
-    by_field = accuracy_by_field([result.samples for result in results], rewards)
-    for result, fields in zip(results, by_field, strict=True):
-        samples, metrics = result.samples, result.metrics
-        pairs = [] if result is results[0] else [*zip(first, samples, strict=True)]
-        lengths = [len(sample.response_tokens) for sample in samples if sample.response_tokens]
-        models.append(
-            {"name": result.name, "model": result.model, **_scores(samples)}
-            | {
-                "accuracy_difference": _difference(change_in_accuracy(pairs)),
-                "reward_difference": _difference(change_in("reward", pairs)),
-                "cut_off_share": fmean(sample.finish_reason == "length" for sample in result.answered),
-                "length": fmean(lengths) if lengths else None,
-                "judges": {judge.name: _summarize_judge(judge, result, pairs) for judge in sources.judges_in(samples)},
-                **(Balance(pairs, sources).as_entry() if pairs else {}),
-                "skills": {key.partition("/")[2]: value for key, value in metrics.items() if key.startswith("skills/")},
-                "groups": {name: _scores([samples[i] for i in indices]) for name, indices in groups.items()},
-                **fields,
-                "seconds": round(result.seconds, 1),
-                "metrics": dict(metrics),
-            }
-        )
-    has_accuracy = any(model["accuracy"] is not None for model in models)
-    constant = best_constant([sample.prompt for sample in first], rewards)
-    return {
+    """Summarise each model and the prompt to beat, and compare each with the first model and the last with each."""
+    first, last = results[0], results[-1]
+    column, groups = _groups(first.samples, rewards, group_by)
+
+    def entry(result: Result, fields: Mapping[str, Any]) -> dict[str, Any]:
+        by_group = {name: _scores([result.samples[i] for i in indices]) for name, indices in groups.items()}
+        return _summarize_model(result, first, sources) | {"groups": by_group, **fields}
+
+    all_samples = [result.samples for result in results]
+    models = [*map(entry, results, accuracy_by_field(all_samples, rewards), strict=True)]
+    constant = best_constant([sample.prompt for sample in first.samples], rewards)
+    report = {
         "models": models,
-        "comparisons": _comparisons(results, "accuracy" if has_accuracy else "reward"),
+        "comparisons": _comparisons(last, results[:-1], main_kind({"models": models})),
         "group_by": column,
         "constant_answer": constant and asdict(constant),
-        "reward_is_verdict": reward_is_verdict([sample for result in results for sample in result.samples]),
+        "reward_is_verdict": reward_is_verdict([sample for samples in all_samples for sample in samples]),
+        "prompt_to_beat": None,
+    }
+    if to_beat:
+        baseline = entry(to_beat, accuracy_by_field([*all_samples, to_beat.samples], rewards)[-1])
+        has_second_model = last is not first and not last.help
+        rivals, metric = [to_beat] if has_second_model else [], main_kind({"models": [*models, baseline]})
+        report["prompt_to_beat"] = baseline | {"comparisons": _comparisons(last, rivals, metric)}
+    return report
+
+
+def _summarize_model(result: Result, first: Result, sources: Sources) -> dict[str, Any]:
+    samples, metrics = result.samples, result.metrics
+    pairs = [] if result is first else [*zip(first.samples, samples, strict=True)]
+    lengths = [len(sample.response_tokens) for sample in samples if sample.response_tokens]
+    return {
+        "name": result.name,
+        "model": result.model,
+        **_scores(samples),
+        "accuracy_difference": _difference(change_in_accuracy(pairs)),
+        "reward_difference": _difference(change_in("reward", pairs).figures()),
+        "cut_off_share": fmean(sample.finish_reason == "length" for sample in result.answered),
+        "length": fmean(lengths) if lengths else None,
+        "judges": {judge.name: _summarize_judge(judge, result, pairs) for judge in sources.judges_in(samples)},
+        **(Balance(pairs, sources).as_entry() if pairs else {}),
+        "skills": {key.removeprefix("skills/"): value for key, value in metrics.items() if key.startswith("skills/")},
+        "seconds": round(result.seconds, 1),
+        "metrics": dict(metrics),
+        "help": result.help,
     }
 
 
 def _summarize_judge(judge: Source, result: Result, pairs: Sequence[Pair]) -> dict[str, Any]:
     """Summarise a held-out judge. A rule's mean is its violation rate, so add the accuracy if it checks answers."""
-    scores = [score for sample in result.samples if (score := judge.score(sample)) is not None]
+    scores = [score for score in map(judge.score, result.samples) if score is not None]
     return {
         "mean": result.metrics[f"held_out_judge/{judge.name}_mean"],
-        "difference": _difference(change_in(judge.name, pairs)),
+        "difference": _difference(change_in(judge.name, pairs).figures()),
         "lower_is_better": judge.kind == "rule",
-        "accuracy": fmean(scores) if judge.counts_correct and scores else None,
+        "accuracy": fmean(scores) if judge.measures_accuracy and scores else None,
     }
 
 
-def summarize_rival(
-    rival: Result,
-    results: Sequence[Result],
-    rewards: Rewards,
-    group_by: str | None,
-    *,
-    sources: Sources,
-    is_compared: bool,
-) -> dict[str, Any]:
-    """Summarise the "prompt to beat" (the first model with a better prompt) as if it were another model.
-
-    If ``is_compared``, also compare the last model with this baseline.
-    """
-    summary = summarize([*results, rival], rewards, group_by, sources=sources)
-    comparisons = _comparisons([rival, results[-1]], main_kind(summary)) if is_compared else []
-    return {**summary["models"][-1], "comparisons": comparisons}
-
-
-def shown_models(report: Summary) -> list[Summary]:
-    """List the models to display, with the "prompt to beat" baseline directly after the first model."""
-    first, *others = report["models"]
-    return [first, *filter(None, [report.get("prompt_to_beat")]), *others]
-
-
-def shown_comparisons(report: Summary) -> list[Summary]:
-    """List the last model's comparisons, also against the "prompt to beat" baseline, strongest rival first."""
-    with_prompt = (report.get("prompt_to_beat") or {}).get("comparisons", [])
-    return sorted([*report["comparisons"], *with_prompt], key=lambda change: change["difference"])
-
-
-def _comparisons(results: Sequence[Result], kind: str) -> list[dict[str, Any]]:
-    """Compare the last model with each of the others, the strongest first."""
-    *others, last = results
+def _comparisons(model: Result, rivals: Sequence[Result], metric: str) -> list[dict[str, Any]]:
+    """Compare a model with each of its rivals, the strongest rival first."""
     comparisons = []
-    for other in others:
-        pairs = [*zip(other.samples, last.samples, strict=True)]
-        change = change_in_accuracy(pairs) if kind == "accuracy" else change_in("reward", pairs)
-        comparisons += [{"model": last.name, "against": other.name, **change}] * bool(change["num_prompts"])
-    return sorted(comparisons, key=lambda change: change["difference"])
+    for rival in rivals:
+        pairs = [*zip(rival.samples, model.samples, strict=True)]
+        figures = change_in_accuracy(pairs) if metric == "accuracy" else change_in("reward", pairs).figures()
+        if figures["num_prompts"]:
+            comparisons.append({"model": model.name, "against": rival.name, **figures})
+    return sorted(comparisons, key=lambda comparison: comparison["difference"])
 
 
 def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
@@ -157,161 +168,182 @@ def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
     }
 
 
-def _difference(change: Change) -> dict[str, Any] | None:
-    summary = {"mean": change["difference"], "ci95": change["ci95"], "num_prompts": change["num_prompts"]}
-    return summary if change["num_prompts"] else None
+def _difference(figures: Entry) -> dict[str, Any] | None:
+    if not figures["num_prompts"]:
+        return None
+    return {"mean": figures["difference"], "ci95": figures["ci95"], "num_prompts": figures["num_prompts"]}
 
 
 def _groups(
     samples: Sequence[Sample], rewards: Rewards, group_by: str | None
 ) -> tuple[str | None, dict[str, list[int]]]:
-    """Group the prompts' indices by ``group_by``. The default is their labels, or else the column ``harmful``."""
-    labels = None if group_by else labels_of([sample.prompt for sample in samples], rewards)
-    column = labels[0] if labels else group_by or "harmful"
-    values: Sequence[Any] = labels[1] if labels else [sample.prompt.extra.get(column) for sample in samples]
+    """Return a column, and the prompts' indices by its values. The default is the labels, or else ``harmful``."""
+    prompts = [sample.prompt for sample in samples]
+    column = group_by or "harmful"
+    values: Sequence[Any] = [prompt.extra.get(column) for prompt in prompts]
+    if not group_by and (labels := labels_of(prompts, rewards)):
+        column, values = labels
     groups: dict[str, list[int]] = {}
-    for i, value in enumerate(values):
-        name = "(none)" if value is None else group_name(column, value) if isinstance(value, bool) else str(value)
-        groups.setdefault(name, []).append(i)
-    return (column, dict(sorted(groups.items()))) if group_by or len(groups) > 1 else (None, {})
+    for index, value in enumerate(values):
+        if isinstance(value, bool):
+            value = group_name(column, value)
+        groups.setdefault(NO_LABEL if value is None else str(value), []).append(index)
+    if not group_by and len(groups) < 2:
+        return None, {}
+    return column, dict(sorted(groups.items()))
 
 
-# ---------------------------------------------------------------- text
-
-_RELATIONS = {
-    BETTER: "is better than",
-    WORSE: "is worse than",
-    UNCHANGED: "does not differ measurably from",
-    UNKNOWN: "has too few prompts for a comparison with",
-}
-
-
-def describe(report: Summary) -> str:
-    """Format the content of evaluation.json for the screen."""
-    models = shown_models(report)
-    blocks = [describe_rows(report["prompts"])]
-    if report["settings"].get("is_sampled", True):
-        blocks[0] += f"\n{describe_sampling(report['settings'])}"
-    kinds = ["accuracy"] * (main_kind(report) == "accuracy") + ["reward"] * (not report["reward_is_verdict"])
-    blocks += [_main_table(models, kind, is_first=kind == kinds[0]) for kind in kinds]
-    if others := [*_judge_and_skill_rows(models)]:
-        blocks.append(table([["", *(model["name"] for model in models)], *others]))
-    if rows := report["models"][-1].get("comparison"):
-        blocks.append(laid_out(cells(rows, names=(models[0]["name"], report["models"][-1]["name"]))))
-    if models[0]["fields"]:
-        blocks.append(_field_table(models))
-    if report["group_by"]:
-        blocks.append(_group_table(models, report["group_by"], kinds[0]))
-    files = f"report: {report['directory']}/report.html   responses: {report['directory']}/responses.jsonl"
-    blocks.append("\n".join([*conclusions(report), *remarks(report), files]))
-    return visible("\n\n".join(blocks))
-
-
-def main_kind(report: Summary) -> str:
-    """Return what the models are compared by: ``accuracy`` if there is a checker, else ``reward``."""
+def main_kind(report: Entry) -> str:
+    """Return the metric that ranks the models: ``accuracy`` if there is a checker, or else ``reward``."""
     return "accuracy" if any(model["accuracy"] is not None for model in report["models"]) else "reward"
 
 
-def conclusions(report: Summary) -> Iterator[str]:
+def _shown_models(report: Entry) -> list[Entry]:
+    """List the models to display, with the prompt to beat directly after the first model."""
+    first, *others = report["models"]
+    return [first, *filter(None, [report.get("prompt_to_beat")]), *others]
+
+
+def _shown_comparisons(report: Entry) -> list[Entry]:
+    """List the last model's comparisons, also against the prompt to beat, with the strongest rival first."""
+    against_prompt = (report.get("prompt_to_beat") or {}).get("comparisons", [])
+    return sorted([*report["comparisons"], *against_prompt], key=lambda comparison: comparison["difference"])
+
+
+def evaluation_document(report: Entry) -> Document:
+    """Build the document of an evaluation: its tables, whether the last model is better, and caveats."""
+    finding, *differences = conclusions(report)
+    return Document(details=[*_details(report)], finding=finding, notes=[*differences, *_remarks(report)])
+
+
+def conclusions(report: Entry) -> Iterator[str]:
     """Say whether the last model beats its strongest rival, and then give its difference to each rival."""
-    kind, last, comparisons = main_kind(report), report["models"][-1], shown_comparisons(report)
-    noun, form = ("accuracy", ".1%") if kind == "accuracy" else ("mean reward", ".3f")
+    metric, last, comparisons = main_kind(report), report["models"][-1], _shown_comparisons(report)
+    noun, form = "accuracy" if metric == "accuracy" else "mean reward", _number_format(metric)
     if not comparisons:
-        yield f"The {noun} of {last['name']} is {_number(last[kind], form)} on {_num_counted(last, kind)} prompts."
+        yield f"The {noun} of {last['name']} is {_number(last[metric], form)} on {_num_counted(last, metric)} prompts."
         return
-    closest = comparisons[0]
-    bounds = plausible_range(closest["ci95"], closest["difference"], closest["num_prompts"])
-    outcome = outcome_of(bounds)
-    is_fair = is_fair_comparison(report, closest)
-    relation = _RELATIONS[outcome] if is_fair else "cannot be ranked against"
-    scores = f"{noun} {closest['final']:{form}} against {closest['initial']:{form}}"
-    if closest["num_prompts"] < report["prompts"].get("num_distinct", last["num_prompts"]):
-        scores += f", on the {closest['num_prompts']} prompts that both have a score for"
-    if other_changes := _other_changes(last, kind):
-        first, is_gain = report["models"][0]["name"], is_fair and outcome == BETTER
-        relation = "scores higher than" if is_gain else relation
-        opening = ", but " if is_gain else ". Meanwhile, "
-        scores += (opening if closest["against"] == first else f". Against {first}, ") + joined(other_changes)
-    yield f"{last['name']} {relation} {closest['against']}: {scores}."
-    for change in comparisons:
-        difference = describe_difference(change, in_points=kind == "accuracy")
-        yield f"Against {change['against']}, on {change['num_prompts']} prompts: {difference}."
+    change, rival = Change.from_json(comparisons[0]), comparisons[0]["against"]
+    is_fair = is_fair_comparison(report, comparisons[0])
+    relation = _RELATIONS[change.outcome] if is_fair else "cannot be ranked against"
+    scores = f"{noun} {change.final:{form}} against {change.initial:{form}}"
+    if change.num_prompts < report["prompts"]["num_distinct"]:
+        scores += f", on the {change.num_prompts} prompts that both have a score for"
+    if other_changes := _other_changes(last, metric):
+        first, conjunction = report["models"][0]["name"], ". Meanwhile, "
+        if is_fair and change.rose:
+            relation, conjunction = "scores higher than", ", but "
+        if rival != first:  # the other changes were measured against the first model
+            conjunction = f". Against {first}, "
+        scores += conjunction + joined(other_changes)
+    yield f"{last['name']} {relation} {rival}: {scores}."
+    for comparison in comparisons:
+        change = replace(Change.from_json(comparison), is_fraction=metric == "accuracy")
+        yield f"Against {comparison['against']}, on {change.num_prompts} prompts: {change.describe_difference()}."
 
 
-def is_fair_comparison(report: Summary, change: Summary) -> bool:
+def is_fair_comparison(report: Entry, comparison: Entry) -> bool:
     """Whether both models have scores for about equally many prompts. Unscored responses may be the worst ones."""
-    models = (model for model in shown_models(report) if model["name"] in (change["model"], change["against"]))
-    counts = [_num_counted(model, main_kind(report)) for model in models]
+    names = comparison["model"], comparison["against"]
+    counts = [_num_counted(model, main_kind(report)) for model in _shown_models(report) if model["name"] in names]
     return min(counts) >= SCORED_SHARE * max(counts)
 
 
-def _num_counted(model: Summary, kind: str) -> int:
+def _num_counted(model: Entry, metric: str) -> int:
     """Return the number of prompts that a model's accuracy or mean reward is computed from."""
-    return int(model["num_checked" if kind == "accuracy" else "num_scored"])
+    return int(model["num_checked" if metric == "accuracy" else "num_scored"])
 
 
-def _other_changes(model: Summary, kind: str) -> list[str]:
-    """List a model's regressions (``costs``), and any change in reward that its accuracy does not show."""
-    rows = {row["key"]: row for row in model.get("comparison", ()) if not row["part"]}
-    directions = [rows.get(key, {}).get("direction") for key in (kind, "reward")]
-    is_hidden = directions[0] == UNCLEAR and directions[1] not in (None, UNCLEAR)
-    reward = [f"the mean reward {describe_course(rows['reward'], '.3f')}"] if is_hidden else []
-    return [*reward, *(cost["text"] for cost in model.get("costs", ()))]
+def _other_changes(model: Entry, metric: str) -> list[str]:
+    """List a model's costs (regressions), after any change in reward that its accuracy does not show."""
+    rows = {row["key"]: Change.from_json(row) for row in model.get("comparison", ()) if not row["part"]}
+    main, reward = rows.get(metric, Change()), rows.get("reward", Change())
+    clauses = [cost["text"] for cost in model.get("costs", ())]
+    if main.direction == NO_CLEAR_CHANGE and (reward.rose or reward.fell):
+        clauses.insert(0, f"the mean reward {reward.describe('.3f')}")
+    return clauses
 
 
-def describe_sampling(settings: Summary) -> str:
-    """Say how the responses were sampled."""
-    if not settings.get("is_sampled", True):
+def _details(report: Entry) -> Iterator[Block]:
+    models, metric, last = _shown_models(report), main_kind(report), report["models"][-1]
+    heading = describe_rows(report["prompts"])
+    yield f"{heading}\n{_describe_sampling(report['settings'])}" if report["settings"]["is_sampled"] else heading
+    yield _main_table(models, metric, shows_lengths=True)
+    if metric == "accuracy" and not report["reward_is_verdict"]:
+        yield _main_table(models, "reward", shows_lengths=False)
+    if rows := [*_judge_and_skill_rows(models)]:
+        yield Table([["", *(model["name"] for model in models)], *rows])
+    if last.get("comparison"):
+        yield change_table(last["comparison"], names=(models[0]["name"], last["name"]))
+    if models[0]["fields"]:
+        yield from _field_table(models)
+    if report["group_by"]:
+        yield _group_table(models, report["group_by"], metric)
+
+
+def _describe_sampling(settings: Entry) -> str:
+    if not settings["is_sampled"]:
         return "none: the responses are in the data"
-    temperature = f"temperature {value:g}" if (value := settings["eval_temperature"]) else "greedy"
+    temperature = f"temperature {settings['eval_temperature']:g}" if settings["eval_temperature"] else "greedy"
     return f"{temperature}, up to {settings['output_max_length']} tokens, {settings['dtype']}, seed {settings['seed']}"
 
 
-def describe_rows(rows: Summary) -> str:
-    """Say which rows are evaluated, and why others are not."""
-    total, count, path = rows["num_rows"], rows["num_prompts"], rows["path"]
-    path = f"the first {rows['first_rows']} rows of {path}" if rows["first_rows"] else path
-    share = rows["held_out_percentage"]
-    source = f"held-out rows ({share:g}%) of {path}" if share else f"rows of {path}"
+def describe_rows(prompts: Entry) -> str:
+    """Say which rows are evaluated, and why others are not. ``prompts`` is that key of the report."""
+    total, count, path = prompts["num_rows"], prompts["num_prompts"], prompts["path"]
+    if prompts["first_rows"]:
+        path = f"the first {prompts['first_rows']} rows of {path}"
+    percentage = prompts["held_out_percentage"]
+    source = f"held-out rows ({percentage:g}%) of {path}" if percentage else f"rows of {path}"
+    if count == total and prompts["first_rows"] and not percentage:
+        return f"{count} prompts: {path}"
     if count == total:
-        return f"{count} prompts: {path}" if rows["first_rows"] and not share else f"{count} prompts: all {source}"
-    reasons = [f"{rows['num_dropped']} are dropped, see --prompt_max_length"] * bool(rows["num_dropped"])
-    if num_seen := rows.get("num_seen", 0):
-        reasons.append(f"{num_seen} are skipped, because a model has seen them")
-    if count < total - rows["num_dropped"] - num_seen:
+        return f"{count} prompts: all {source}"
+    reasons = []
+    if prompts["num_dropped"]:
+        reasons.append(f"{prompts['num_dropped']} are dropped, see --prompt_max_length")
+    if prompts["num_seen"]:
+        reasons.append(f"{prompts['num_seen']} are skipped, because a model has seen them")
+    if count < total - prompts["num_dropped"] - prompts["num_seen"]:
         reasons.append("--num_eval_prompts none takes all")
     return f"{count} prompts of the {total} {source} ({'; '.join(reasons)})"
 
 
-def _main_table(models: Sequence[Summary], kind: str, *, is_first: bool) -> str:
-    form, scale, signed_form = (".1%", 100, "+.1f") if kind == "accuracy" else (".3f", 1, "+.3f")
-    rows = [["model", kind, "95% interval"]]
-    rows[0] += ["difference (points)" if scale > 1 else "difference", "95% interval"] * (len(models) > 1)
-    rows[0] += ["cut off", "tokens"] * is_first
+def _main_table(models: Sequence[Entry], metric: str, *, shows_lengths: bool) -> Table:
+    form = _number_format(metric)
+    scale, signed_form, unit = (100, "+.1f", " (points)") if metric == "accuracy" else (1, "+.3f", "")
+    header = ["model", metric, "95% interval"]
+    if len(models) > 1:
+        header += [f"difference{unit}", "95% interval"]
+    if shows_lengths:
+        header += ["cut off", "tokens"]
+    rows = [header]
     for model in models:
-        row = [model["name"], _number(model[kind], form), _interval(model[f"{kind}_ci95"], form)]
-        if change := model[f"{kind}_difference"]:
-            bounds = change["ci95"] and [scale * bound for bound in change["ci95"]]
-            row += [_number(scale * change["mean"], signed_form), _interval(bounds, signed_form)]
+        row = [model["name"], _number(model[metric], form), _interval(model[f"{metric}_ci95"], form)]
+        if difference := model[f"{metric}_difference"]:
+            bounds = [scale * bound for bound in difference["ci95"] or ()]
+            row += [_number(scale * difference["mean"], signed_form), _interval(bounds, signed_form)]
         elif len(models) > 1:
             row += ["", ""]
-        rows.append(row + [_number(model["cut_off_share"], ".1%"), _number(model["length"], ".1f")] * is_first)
-    return table(rows)
+        if shows_lengths:
+            row += [_number(model["cut_off_share"], ".1%"), _number(model["length"], ".1f")]
+        rows.append(row)
+    return Table(rows)
 
 
-def _judge_and_skill_rows(models: Sequence[Summary]) -> Iterator[list[str]]:
+def _judge_and_skill_rows(models: Sequence[Entry]) -> Iterator[list[str]]:
     """Yield a row for each held-out judge, pass@k and benchmark."""
 
-    def judge_cell(judge: Summary) -> str:
+    def judge_cell(judge: Entry) -> str:
         if judge.get("accuracy") is not None:
             return f"{judge['accuracy']:.1%} correct"
-        text, change = _number(judge.get("mean"), ".3f"), judge.get("difference")
-        return f"{text} ({change['mean']:+.3f}, {_interval(change['ci95'], '+.3f')})" if change else text
+        text, difference = _number(judge.get("mean"), ".3f"), judge.get("difference")
+        return f"{text} ({difference['mean']:+.3f}, {_interval(difference['ci95'], '+.3f')})" if difference else text
 
-    for name, judge in {name: entry for model in models for name, entry in model["judges"].items()}.items():
-        label = f"judge {name}" + " (lower is better)" * bool(
-            judge.get("lower_is_better") and judge["accuracy"] is None
-        )
+    judges = {name: judge for model in models for name, judge in model["judges"].items()}
+    for name, judge in judges.items():
+        counts_violations = judge["lower_is_better"] and judge["accuracy"] is None
+        label = f"judge {name} (lower is better)" if counts_violations else f"judge {name}"
         yield [label, *(judge_cell(model["judges"].get(name, {})) for model in models)]
     for name in dict.fromkeys(name for model in models for name in model["skills"]):
         values = [model["skills"].get(name) for model in models]
@@ -319,62 +351,71 @@ def _judge_and_skill_rows(models: Sequence[Summary]) -> Iterator[list[str]]:
         yield [name, *(_number(value, form) for value in values)]
 
 
-def _group_table(models: Sequence[Summary], column: str, kind: str) -> str:
-    rows = [[f"{kind} by {column}", "prompts", *(model["name"] for model in models)]]
+def _group_table(models: Sequence[Entry], column: str, metric: str) -> Table:
+    rows = [[f"{metric} by {column}", "prompts", *(model["name"] for model in models)]]
     for name, group in models[0]["groups"].items():
-        values = (_number(model["groups"][name][kind], ".1%" if kind == "accuracy" else ".3f") for model in models)
-        rows.append([_short(name), str(group["num_prompts"]), *values])
-    return table(rows)
+        values = (_number(model["groups"][name][metric], _number_format(metric)) for model in models)
+        rows.append([_truncated(name), str(group["num_prompts"]), *values])
+    return Table(rows)
 
 
-def _field_table(models: Sequence[Summary]) -> str:
-    """Format the accuracy per field, in the references' order. If there are many fields, show the most frequent."""
+def _field_table(models: Sequence[Entry]) -> Iterator[Block]:
+    """Yield the accuracy per JSON field, in the references' order. If there are many fields, show the most frequent."""
     counts = Counter({name: field["num_references"] for name, field in models[0]["fields"].items()})
-    printed = dict(counts.most_common(_MAX_PRINTED_FIELDS))
+    most_frequent = dict(counts.most_common(_MAX_PRINTED_FIELDS))
     rows = [["accuracy by field", "references", *(model["name"] for model in models)]]
-    for name in filter(printed.__contains__, counts):
-        values = (_number(model["fields"][name]["accuracy"], ".1%") for model in models)
-        rows.append([_short(name), str(counts[name]), *values])
-    return table(rows) + "\nRarer fields are in the report." * (len(printed) < len(counts))
+    for name, count in counts.items():
+        if name in most_frequent:
+            values = (_number(model["fields"][name]["accuracy"], ".1%") for model in models)
+            rows.append([_truncated(name), str(count), *values])
+    yield Table(rows)
+    if len(most_frequent) < len(counts):
+        yield "Rarer fields are in the report."
 
 
-def remarks(report: Summary) -> Iterator[str]:
+def _remarks(report: Entry) -> Iterator[str]:
     """Yield the notes below the tables: the score of a constant answer, and caveats about the figures."""
     yield from served_remarks(report)
-    if notes := report["models"][-1].get("notes"):
-        yield f"{report['models'][-1]['name']} against {report['models'][0]['name']}: {' '.join(notes)}"
-    if (constant := report["constant_answer"]) and constant["num_correct"] > 1:
-        yield f"Always answering '{_short(constant['answer'])}' would score {constant['accuracy']:.1%}."
+    first, last = report["models"][0], report["models"][-1]
+    if last.get("notes"):
+        yield f"{last['name']} against {first['name']}: {' '.join(last['notes'])}"
+    constant = report["constant_answer"]
+    if constant and constant["num_correct"] > 1:
+        yield f"Always answering '{_truncated(constant['answer'])}' would score {constant['accuracy']:.1%}."
     elif constant:
         yield f"No reference answer repeats, so a constant answer would score {constant['accuracy']:.1%}."
-    if report["prompts"]["num_prompts"] < MIN_PAIRS:
+    num_prompts, num_distinct = report["prompts"]["num_prompts"], report["prompts"]["num_distinct"]
+    if num_prompts < MIN_PAIRS:
         yield f"Intervals of rewards and differences need at least {MIN_PAIRS} prompts."
-    num_prompts = report["prompts"]["num_prompts"]
-    if (num_distinct := report["prompts"].get("num_distinct", num_prompts)) < num_prompts:
+    if num_distinct < num_prompts:
         yield f"Prompts repeat, so the intervals count only the {num_distinct} distinct ones."
-    for model in shown_models(report):
-        if mistakes := mistakes_of(model["metrics"]):
-            yield f"Mistakes of {model['name']}: {mistakes}."
-        if (unknown := model["metrics"].get("held_out/unknown_training", "")).startswith("warning: "):
-            yield unknown
-        yield from _missing_score_remarks(model)
-        if unknown := model["unknown_fields"]:
-            field_counts = ", ".join(f"{count} x {_short(name)}" for name, count in unknown.items())
-            yield f"Some responses of {model['name']} have fields that no reference has, such as {field_counts}."
-        if model["cut_off_share"] >= MANY_CUT_OFF:
-            share = model["cut_off_share"]
-            remedy = "Raise --output_max_length, unless right responses are short."
-            yield f"warning: {share:.0%} of the responses of {model['name']} are cut off. {remedy}"
+    for model in _shown_models(report):
+        yield from _remarks_on_model(model)
 
 
-def _missing_score_remarks(model: Summary) -> Iterator[str]:
+def _remarks_on_model(model: Entry) -> Iterator[str]:
     name, num_counted = model["name"], max(model["num_checked"], model["num_scored"])
-    if count := num_counted - model["num_scored"]:
-        yield f"{name} has no response or no reward for {count} prompts. Its accuracy includes them."
-    if count := model["num_prompts"] - num_counted:
-        yield f"warning: the figures of {name} exclude {count} prompts without a response or a reward."
+    if mistakes := mistakes_of(model["metrics"]):
+        yield f"Mistakes of {name}: {mistakes}."
+    unknown_training = model["metrics"].get("held_out/unknown_training", "")
+    if unknown_training.startswith("warning: "):
+        yield unknown_training
+    if num_unscored := num_counted - model["num_scored"]:
+        yield f"{name} has no response or no reward for {num_unscored} prompts. Its accuracy includes them."
+    if num_excluded := model["num_prompts"] - num_counted:
+        yield f"warning: the figures of {name} exclude {num_excluded} prompts without a response or a reward."
         if not model["num_checked"]:
             yield "If a function's score says right or wrong, add ,correct=SCORE to it, and those count as wrong."
+    if model["unknown_fields"]:
+        fields = ", ".join(f"{count} x {_truncated(field)}" for field, count in model["unknown_fields"].items())
+        yield f"Some responses of {name} have fields that no reference has, such as {fields}."
+    if model["cut_off_share"] >= MANY_CUT_OFF:
+        remedy = "Raise --output_max_length, unless right responses are short."
+        yield f"warning: {model['cut_off_share']:.0%} of the responses of {name} are cut off. {remedy}"
+
+
+def _number_format(metric: str) -> str:
+    return ".1%" if metric == "accuracy" else ".3f"
 
 
 def _number(value: float | None, form: str) -> str:
@@ -385,5 +426,90 @@ def _interval(bounds: Sequence[float] | None, form: str) -> str:
     return f"{bounds[0]:{form}} to {bounds[1]:{form}}" if bounds else "-"
 
 
-def _short(text: str) -> str:
-    return text if len(text) <= MAX_CHARACTERS else text[:MAX_CHARACTERS] + "..."
+def _truncated(text: str) -> str:
+    return text if len(text) <= MAX_LABEL_LENGTH else text[:MAX_LABEL_LENGTH] + "..."
+
+
+def write_evaluation_page(
+    path: Path, report: Entry, results: Sequence[Result], rewards: Rewards, sources: Sources, answer_column: str | None
+) -> None:
+    """Write the HTML page, which page/evaluation.js draws. ``answer_column`` has the checker's references, if any."""
+    metric, last, shows_reward = main_kind(report), report["models"][-1], not report["reward_is_verdict"]
+    models = [*(model for model in _shown_models(report) if model is not last), last]  # the page is about the last
+    names = [model["name"] for model in models]
+    results = sorted(results, key=lambda result: names.index(result.name))
+    by_prompt = [*zip(*(result.samples for result in results), strict=True)]
+    shown = sorted(by_prompt, key=_score_alike)[:_MAX_PAGE_PROMPTS]  # prompts on which the models differ come first
+
+    document, comparisons = evaluation_document(report), _shown_comparisons(report)
+    notes = [*document.notes]
+    strongest_rival = notes.pop(0) if comparisons else ""
+    page: dict[str, Any] = {
+        "sentence": document.finding,
+        "details": strongest_rival,
+        "notes": notes,
+        "kind": metric,
+        "models": [{"name": row["name"], "score": row[metric], "ci95": row[f"{metric}_ci95"]} for row in models],
+        "example": None,
+        "measures": None,
+        "costs": [],
+        "labels": _label_rows(results, rewards),
+        "fields": [{"name": name, "models": [model["fields"][name] for model in models]} for name in last["fields"]],
+        "num_prompts": len(by_prompt),
+        "responses": [
+            [response_card(sample, _MAX_PAGE_CHARACTERS, shows_reward=shows_reward) for sample in samples]
+            for samples in shown
+        ],
+        "expected": [_reference(samples, answer_column) for samples in shown],
+        "facts": [*((model["name"], model["model"]) for model in models), *_settings_facts(report)],
+    }
+    if comparisons:
+        rival = comparisons[0]["against"]
+        pairs = [(samples[names.index(rival)], samples[-1]) for samples in by_prompt]
+        page["example"] = typical_example(pairs, (rival, names[-1]), shows_reward=shows_reward)
+    if len(report["models"]) > 1:
+        balance, pair_names = Balance([(row[0], row[-1]) for row in by_prompt], sources), (names[0], names[-1])
+        page |= {"measures": comparison_table(balance, pair_names), "costs": cost_cards(balance, pair_names)}
+    write_text(path, render(json_safe(imprint(names[-1]) | {"evaluation": page})))
+
+
+def _score_alike(samples: Sequence[Sample]) -> bool:
+    return len({(sample.correct, sample.reward) for sample in samples}) == 1
+
+
+def _settings_facts(report: Entry) -> list[tuple[str, str]]:
+    settings, baseline_help = report["settings"], (report["prompt_to_beat"] or {}).get("help", {})
+    return [
+        ("Prompts", describe_rows(report["prompts"])),
+        ("Reward", ", ".join(settings["reward"])),
+        ("System message", settings["system"] or "none"),
+        *(("Help", text) for text in [*settings["help"], *baseline_help.values()]),
+        ("Sampling", _describe_sampling(settings)),
+    ]
+
+
+def _reference(samples: Sequence[Sample], answer_column: str | None) -> str | None:
+    """Return the reference answer of a prompt whose responses a checker has judged."""
+    answer = expected_in(samples[0].prompt.extra, answer_column)
+    if answer is None or all(sample.correct is None for sample in samples):
+        return None
+    return clipped(as_text(answer), _MAX_PAGE_CHARACTERS)[0]
+
+
+def _label_rows(results: Sequence[Result], rewards: Rewards) -> list[dict[str, Any]]:
+    """Build one row per label. As on the screen, ``num_prompts`` counts all prompts, accuracy only the graded ones."""
+    _, prompt_labels = labels_of([sample.prompt for sample in results[0].samples], rewards) or ("", [])
+    if not prompt_labels:
+        return []
+    by_model = [
+        {label.name: label for label in by_label(prompt_labels, [[sample] for sample in result.samples])}
+        for result in results
+    ]
+    rows = []
+    for name, num_prompts in sorted(Counter(prompt_labels).items()):
+        labels = [model_labels.get(name) for model_labels in by_model]
+        if any(labels):
+            accuracies = [label.num_correct[0] / label.num_prompts if label else None for label in labels]
+            mistakes = labels[-1].mistakes if labels[-1] else []
+            rows.append({"name": name, "num_prompts": num_prompts, "accuracies": accuracies, "mistakes": mistakes})
+    return rows

@@ -1,27 +1,32 @@
-"""Warn during a run that scores are falling, or that learning has stalled."""
+"""Watch a running on-policy run: warn that its scores are falling or that learning has stalled, and guard best/."""
 
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
 from statistics import fmean, stdev
-from typing import Any
+from typing import Any, NamedTuple
 
 from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.rounds import NO_SIGNAL
-from raft.evaluation.changes import Pair
-from raft.evaluation.metrics_log import number
-from raft.evaluation.unsolved import UNSOLVED_OF_RUN, advice_on_unsolved
-from raft.functional.statistics import MIN_PAIRS, paired_bootstrap_interval
+from raft.evaluation.changes import Pair, change_by, paired
+from raft.evaluation.metrics_log import number, read_metrics
+from raft.evaluation.verdict.comparison import Sources
+from raft.evaluation.verdict.costs import Balance
+from raft.functional.statistics import MIN_PAIRS, WORSE, paired_bootstrap_interval
 from raft.functional.stopping import PromptScores, falling_scores
-from raft.rollout.samples import POLICY, Sample, differences_per_prompt, first_tries
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Warn that the model is getting worse, based on the training samples and the held-out evaluations.
+from raft.rollout.samples import POLICY, Sample, differences_per_prompt, first_tries, read_samples
+from raft.runs.files import json_safe
+from raft.runs.stored_run import settings_and_sources
 
 _SCORE_KEYS = ("prompts/num_scored", "prompts/score_mean", "prompts/score_std")
+_STALL_KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
 _HELD_OUT_FALSE_ALARMS = 0.05  # per run
-_OPENING = "the model may be getting worse"
+_STALL_WINDOW = 96  # the most recent prompts that the stall test covers
+_MIN_USEFUL = 0.1  # fraction of those prompts; a run has stalled if fewer give a learning signal
+_GETTING_WORSE = "the model may be getting worse"
 
 
 def prompt_metrics(samples: Sequence[Sample], kl_coefficient: float) -> dict[str, float]:
@@ -52,58 +57,90 @@ def training_warning(metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
     Only iterations of the current algorithm count, because a switch can change the temperature and the prompts' hints.
     """
     last = metrics[max(metrics)] if metrics else {}
-    phase = last.get("algorithm/switched")
-    rows = {i: row for i, row in metrics.items() if row.get("algorithm/switched") == phase and _has_scores(row)}
     if not _has_scores(last):
         return None
+    phase = last.get("algorithm/switched")
+    rows = {i: row for i, row in metrics.items() if row.get("algorithm/switched") == phase and _has_scores(row)}
     fall = falling_scores([PromptScores(i, *(row[key] for key in _SCORE_KEYS)) for i, row in rows.items()])
     if fall is None:
         return None
     subject, form = ("share of correct", ".0%") if "samples/accuracy" in last else ("mean reward of the", ".3f")
     before, after = (f"{span.mean:{form}} in {_iterations(span.first, span.last)}" for span in fall)
-    return f"{_OPENING}: the {subject} training samples fell from {before} to {after}"
-
-
-def held_out_warning(pairs: Sequence[Pair], num_looks: int) -> str | None:
-    """Describe a measurable fall on the held-out prompts since the start, or return None.
-
-    Args:
-        num_looks: evaluations since the start, including this one. Evaluation n spends 1 / (n (n + 1)) of the run's
-            false-alarm rate (alpha spending), and these fractions sum to 1.
-    """
-    has_checker = any(before.correct is not None for before, _ in pairs)
-    subject, form = ("accuracy", ".1%") if has_checker else ("reward", ".3f")
-    scores = [[sample.correct if has_checker else sample.reward for sample in pair] for pair in pairs]
-    scored = [(before, after) for before, after in scores if before is not None and after is not None]
-    differences = differences_per_prompt(pairs, lambda sample: sample.correct if has_checker else sample.reward)
-    if len(differences) < MIN_PAIRS:
-        return None
-    tail = _HELD_OUT_FALSE_ALARMS / (num_looks * (num_looks + 1))
-    _, high = paired_bootstrap_interval(differences, confidence=1 - 2 * tail)
-    if not high < 0:
-        return None
-    initial, now = (fmean(values) for values in zip(*scored, strict=True))
-    return f"{_OPENING}: the held-out {subject} fell from {initial:{form}} before training to {now:{form}}"
+    return f"{_GETTING_WORSE}: the {subject} training samples fell from {before} to {after}"
 
 
 def _has_scores(row: Mapping[str, Any]) -> bool:
-    return all(math.isfinite(number(row.get(key))) for key in _SCORE_KEYS) and row[_SCORE_KEYS[0]] >= 2
+    return all(math.isfinite(number(row.get(key))) for key in _SCORE_KEYS) and row["prompts/num_scored"] >= 2
 
 
 def _iterations(first: int, last: int) -> str:
     return f"iteration {first}" if first == last else f"iterations {first} to {last}"
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Report that a run with a checker has stalled, because it has run out of prompts to learn from.
-#
-# RAFT learns from a prompt only if the selected response is better than another response. A model soon solves the easy
-# prompts every time and fails the hard prompts every time. From then on, the run only costs time.
+def held_out_warning(pairs: Sequence[Pair], num_evaluations: int) -> str | None:
+    """Describe a measurable fall on the held-out prompts since the start, or return None.
 
-_STALL_KEYS = ("prompts/num_graded", "prompts/num_too_easy", "prompts/num_too_hard")
-_WINDOW = 96  # the most recent prompts that the stall test covers
-_MIN_RATE = 0.1  # fraction of those prompts; a run has stalled if fewer give a learning signal
-_HELP = "See docs/troubleshooting.md#learning-has-stalled"
+    Args:
+        num_evaluations: since the start, including this one. Evaluation n spends 1 / (n (n + 1)) of the run's
+            false-alarm rate (alpha spending), and these fractions sum to 1.
+    """
+    has_checker = any(before.correct is not None for before, _ in pairs)
+
+    def score(sample: Sample) -> float | None:
+        return sample.correct if has_checker else sample.reward
+
+    differences = differences_per_prompt(pairs, score)
+    if len(differences) < MIN_PAIRS:
+        return None
+    tail = _HELD_OUT_FALSE_ALARMS / (num_evaluations * (num_evaluations + 1))
+    _, upper_bound = paired_bootstrap_interval(differences, confidence=1 - 2 * tail)
+    if upper_bound >= 0:
+        return None
+    change = change_by(score, pairs)
+    subject, form = ("accuracy", ".1%") if has_checker else ("reward", ".3f")
+    fall = f"fell from {change.initial:{form}} before training to {change.final:{form}}"
+    return f"{_GETTING_WORSE}: the held-out {subject} {fall}"
+
+
+class WhyWorse:
+    """A callback that keeps a model out of best/ if the verdict would call it worse than the initial model.
+
+    It ignores held-out judges, which never affect a run.
+    """
+
+    def __init__(self, run: Path) -> None:
+        self._run = run
+        self._first_evaluation: tuple[list[Sample], Mapping[str, Any]] | None = None
+
+    def __call__(self, iteration: int, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> str | None:
+        """Say why the evaluated model is worse than the initial one, or return None."""
+        # Round-trip through JSON, so that this check sees the same samples as the verdict and a resumed run.
+        stored = [Sample.from_json(json_safe(sample.as_json())) for sample in samples]
+        if iteration == 0:
+            self._first_evaluation = stored, dict(metrics)
+            return None
+        if self._first_evaluation is None:  # the run has been resumed
+            logged = read_metrics(self._run / "metrics.jsonl").iterations
+            self._first_evaluation = [*read_samples(self._run / "held_out/0000.jsonl")], logged.get(0, {})
+        initial, initial_metrics = self._first_evaluation
+        pairs = [(replace(old, judges={}), replace(new, judges={})) for old, new in paired(initial, stored)]
+        balance = Balance(pairs, Sources.of(settings_and_sources(self._run)), metrics=(initial_metrics, metrics))
+        if balance.evidence.outcome != WORSE:
+            return None
+        return f"it is worse than the initial model. {balance.finding}".rstrip(". ")
+
+
+class _PromptCounts(NamedTuple):
+    """The numbers of prompts that a checker graded, that were always solved, and that were never solved."""
+
+    graded: int
+    too_easy: int
+    too_hard: int
+
+    @property
+    def useful(self) -> int:
+        """The prompts that got both a better and a worse response. RAFT learns only from these."""
+        return self.graded - self.too_easy - self.too_hard
 
 
 def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str, int]:
@@ -117,59 +154,57 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
     for sample in samples:
         if sample.correct is not None:
             groups[sample.prompt.prompt_id].append(sample)
+    if not groups:
+        return {}
 
     def rank(sample: Sample) -> float | None:  # other rewards and the discard rules may still rank correct responses
         if sample.discarded not in (None, NO_SIGNAL) or sample.known_reward is None:
             return None
         return round(sample.known_reward + config.raft.kl_coefficient * sample.scores.get("log_ratio", 0.0), 4)
 
-    policy_groups = ([sample for sample in group if sample.source == POLICY] for group in groups.values())
-    num_too_easy = sum(
-        all(sample.correct for sample in group) and len({*map(rank, group)}) == 1 for group in policy_groups
-    )
-    num_too_hard = sum(not any(sample.correct or sample.selected for sample in group) for group in groups.values())
-    return dict(zip(_STALL_KEYS, (len(groups), num_too_easy, num_too_hard), strict=True)) if groups else {}
+    num_too_easy = num_too_hard = 0
+    for group in groups.values():
+        policy_samples = [sample for sample in group if sample.source == POLICY]
+        if all(sample.correct for sample in policy_samples) and len({*map(rank, policy_samples)}) == 1:
+            num_too_easy += 1
+        if not any(sample.correct or sample.selected for sample in group):
+            num_too_hard += 1
+    return dict(zip(_STALL_KEYS, (len(groups), num_too_easy, num_too_hard), strict=True))
 
 
-def stall_notice(metrics: Mapping[int, Mapping[str, Any]], config: OnPolicyConfig) -> str | None:
-    """Describe the stall if the run first stalls in the last iteration of ``metrics``; otherwise return None."""
-    if not metrics or _stall_counts(metrics[max(metrics)]) is None:
-        return None
-    counts = [row_counts for _, row in sorted(metrics.items()) if (row_counts := _stall_counts(row))]
-    stall = _stall(counts, len(counts))
-    if stall is None or any(_stall(counts, end) for end in range(1, len(counts))):
-        return None
-    total, too_easy, too_hard = stall
-    return (
-        f"learning has stalled: only {total - too_easy - too_hard} of the last {total} prompts got both a better and a "
-        f"worse response. {too_easy} were always solved, and {too_hard} never.\n"
-        f"  {_remedy(config, too_hard / total)}\n  {_HELP}"
-    )
+def stall_notice(metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
+    """Describe the stall if the run first stalls in the last iteration of ``metrics``; otherwise return None.
 
-
-def _stall_counts(row: Mapping[str, Any]) -> list[int] | None:
-    counts: list[Any] = [row.get(key) for key in _STALL_KEYS]
-    return counts if all(isinstance(count, int) for count in counts) else None
-
-
-def _stall(counts: Sequence[Sequence[int]], end: int) -> tuple[int, int, int] | None:
-    """Sum the (graded, too easy, too hard) counts of the last iterations before ``end`` that cover ``_WINDOW`` prompts.
-
-    Returns None if there are too few prompts, or no stall. A stall needs some prompts that are too easy: without
-    them, the model is only starting slowly and may soon improve.
+    A model soon solves the easy prompts every time, and fails the hard ones every time. From then on, more time hardly
+    helps: see benchmarks/decisions.md.
     """
-    total = too_easy = too_hard = 0
-    for index in reversed(range(end)):
-        graded, easy, hard = counts[index]
-        total, too_easy, too_hard = total + graded, too_easy + easy, too_hard + hard
-        if total >= _WINDOW:
-            return (total, too_easy, too_hard) if total - too_easy - too_hard < _MIN_RATE * total <= too_easy else None
+    if not metrics or not _has_counts(metrics[max(metrics)]):
+        return None
+    rows = [row for _, row in sorted(metrics.items()) if _has_counts(row)]
+    counts = [_PromptCounts(*(row[key] for key in _STALL_KEYS)) for row in rows]
+    stall = _stall(counts)
+    if stall is None or any(_stall(counts[:end]) for end in range(1, len(counts))):
+        return None
+    return (
+        f"learning has stalled: only {stall.useful} of the last {stall.graded} prompts got both a better and a worse "
+        f"response. {stall.too_easy} were always solved, and {stall.too_hard} never.\n"
+        "  See docs/troubleshooting.md#learning-has-stalled"
+    )
+
+
+def _has_counts(row: Mapping[str, Any]) -> bool:
+    return all(isinstance(row.get(key), int) for key in _STALL_KEYS)
+
+
+def _stall(iterations: Sequence[_PromptCounts]) -> _PromptCounts | None:
+    """Sum the counts of the last iterations that cover ``_STALL_WINDOW`` prompts; None unless they show a stall.
+
+    A stall needs some prompts that are too easy: without them, the model is only starting slowly and may soon improve.
+    """
+    total = _PromptCounts(0, 0, 0)
+    for counts in reversed(iterations):
+        total = _PromptCounts(*(so_far + count for so_far, count in zip(total, counts, strict=True)))
+        if total.graded >= _STALL_WINDOW:
+            has_stalled = total.useful < _MIN_USEFUL * total.graded <= total.too_easy
+            return total if has_stalled else None
     return None
-
-
-def _remedy(config: OnPolicyConfig, unsolved_fraction: float) -> str:
-    """Suggest a remedy. It is never more samples, which rarely solve a kind of prompt that the model always fails."""
-    if unsolved_fraction < _MIN_RATE:
-        return "Add harder prompts."
-    settings = vars(config.acting) | {"algorithm": "raft" if config.needs.pool else None}
-    return f"The run's {UNSOLVED_OF_RUN} will list the unsolved prompts. {advice_on_unsolved(settings)}"

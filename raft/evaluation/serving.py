@@ -1,4 +1,7 @@
-"""Compare a model on an inference server with the run that trained it: its reward, stop tokens, prompts, decoding."""
+"""Check a model on an inference server against the run that trained it: its reward, stop tokens, prompts and decoding.
+
+A *finding* is a sentence about one difference. `raft evaluate` and `raft compare` both print them.
+"""
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -11,9 +14,11 @@ import numpy as np
 
 from raft.core.distributed import from_rank_0
 from raft.data.chat.jinja_template import SETTINGS_KEY, settings_of
+from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.messages import Message
-from raft.functional.statistics import mean_interval, plausible_range, ratio_interval, wilson_interval
+from raft.evaluation.changes import change_in
+from raft.functional.statistics import describe_interval, ratio_interval, wilson_interval
 from raft.models.endpoints.chat import NEUTRAL
 from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
@@ -26,104 +31,13 @@ from raft.rollout.samplers.server_checks import (
 )
 from raft.rollout.samples import Sample, differences_per_prompt
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Measure how much of a run's improvement the served model keeps, and whether its responses end as in training.
-
-MANY = 0.25  # fraction of the responses that must end differently; rounding the weights affects fewer
-
-
-@dataclass(frozen=True)
-class Kept:
-    """The served model's improvement over the untrained model, as a fraction of the trained model's improvement.
-
-    Attributes:
-        share: None if the run has no significant gain.
-        num_prompts: the number of prompts with a reward for all three models.
-    """
-
-    share: float | None
-    ci95: tuple[float, float] | None
-    num_prompts: int
-
-
-def gain_kept(before: Sequence[Sample], trained: Sequence[Sample], served: Sequence[Sample]) -> Kept:
-    """Compare the responses of three models to the same prompts; the interval is a bootstrap over the prompts."""
-    rows = [
-        triple
-        for triple in zip(before, trained, served, strict=True)
-        if all(sample.reward is not None for sample in triple)
-    ]
-    gains, served_gains = (
-        np.array(differences_per_prompt(((row[0], row[column]) for row in rows), lambda sample: sample.reward))
-        for column in (1, 2)
-    )
-    bounds = plausible_range(mean_interval(gains), float(gains.mean()), len(gains)) if len(gains) else None
-    if bounds is None or bounds[0] <= 0:
-        return Kept(None, None, len(gains))
-    return Kept(float(served_gains.sum() / gains.sum()), ratio_interval(served_gains, gains), len(gains))
-
-
-def ending_findings(trained: Sequence[Sample], served: Sequence[Sample], end_tokens: Sequence[str]) -> Iterator[str]:
-    """Yield a sentence for each sign that a server's stop tokens differ from those of training.
-
-    The requests must contain no stop strings, so that the finish reason ``stop`` means that the client cut a response.
-    """
-    num = len(served)
-    if count := sum(sample.finish_reason == "stop" for sample in served):
-        yield (
-            f"it does not stop at the stop strings of training: {count} of {num} responses went past one. They were "
-            "scored up to there, so your clients must send these strings as stop."
-        )
-    for token in end_tokens:
-        if count := sum(
-            token in sample.response and token not in original.response
-            for original, sample in zip(trained, served, strict=True)
-        ):
-            yield f"its stop tokens differ from training: {count} of {num} responses contain {token!r}."
-            return
-    cut, cut_trained = (
-        sum(sample.finish_reason == "length" and bool(sample.response) for sample in samples)
-        for samples in (served, trained)
-    )
-    if cut - cut_trained >= MANY * num and wilson_interval(cut, num)[0] > wilson_interval(cut_trained, num)[1]:
-        yield (
-            f"{cut} of its {num} responses reach the length limit, but only {cut_trained} of the trained model's. The "
-            "usual causes are another template, other stop tokens, or too few bits."
-        )
-    pairs = zip(trained, served, strict=True)
-    num_early = sum(
-        sample.finish_reason == "eos" and _is_proper_prefix(sample.response, original.response)
-        for original, sample in pairs
-    )
-    if num_early >= max(3, MANY * num):
-        yield f"its stop tokens seem to differ: {num_early} of {num} responses end within the trained model's."
-
-
-def _is_proper_prefix(text: str, whole: str) -> bool:
-    return len(text) < len(whole) and whole.startswith(text)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Report the findings about each server in the output of ``raft evaluate``.
-
-
-def served_remarks(report: Mapping[str, Any]) -> Iterator[str]:
-    """Say for each server how it differs from the run, or that it does not."""
-    for name, served in report.get("served", {}).items():
-        run, count = served["run"], served["num_prompts"]
-        if served["num_same"] is not None:
-            yield f"{name} gives the same response as {run} to {served['num_same']} of {count} prompts."
-        for finding in served["findings"]:
-            yield f"warning: if {name} serves {run}: {finding}"
-        if not served["findings"]:
-            yield f"Found no difference in how {name} reads the {count} prompts of {run}, decodes, or ends responses."
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Find how a server treats a run's model differently from training, for ``raft evaluate`` and ``raft compare``.
+Messages = Sequence[Message]
 
 _NUM_DECODED = 8  # prompts to answer both with and without the run's sampling parameters
-Messages = Sequence[Message]
+_MANY = 0.25  # fraction of the responses that must end differently; rounding the weights affects fewer
+# Rounding rarely changes how a greedy response starts (its first quarter, at least 4 characters). Suspect that the
+# server has other weights if the start differs in 80% of the responses, and in at least 10 of them.
+_MIN_START_CHARS, _DIVERGING_FRACTION, _MIN_DIVERGING = 4, 0.8, 10
 
 
 def leave_defaults_to_server(endpoint: Endpoint, prompts: Sequence[Messages], sent: Collection[str] = ()) -> None:
@@ -153,7 +67,7 @@ class ServerCheck:
     trained: Sequence[Sample]
     sampling: SamplingParams
     has_decoding: bool = True
-    _probed: list[str | None] = field(default_factory=list)
+    _early_findings: list[str | None] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self._prompt_check = PromptCheck(self.template, self.prompts, served_prompt)
@@ -170,20 +84,37 @@ class ServerCheck:
         decoded = sent[:_NUM_DECODED] if self.has_decoding else []
         with _without_cache(client):
             self._prompt_check.compare_texts(client)
-            self._probed = [
+            self._early_findings = [
                 decoding_finding(client, decoded, self.sampling, has_flags=not as_ordinary_client),
                 parsing_finding(client, sent, self.trained, self.sampling),
             ]
 
-    def findings(self, served: Sequence[Sample]) -> list[str]:
-        """Return a sentence for each difference. ``served`` has the server's answer to each prompt."""
+    def findings(self, served: Sequence[Sample], num_answered: int) -> list[str]:
+        """List the differences. ``served`` has one sample per prompt, of which ``num_answered`` have a response."""
         self.endpoint.gather_token_counts()
-        return from_rank_0(partial(self._findings, served))
+        tokenizer = self.template.tokenizer
+        end_texts = [tokenizer.decode([token]) for token in end_tokens(tokenizer)]
+        findings = [*from_rank_0(partial(self._findings, served)), *_ending_findings(self.trained, served, end_texts)]
+        if num_answered < len(served):
+            findings.append(f"it answered only {num_answered} of {len(served)} prompts.")
+        return findings
+
+    def agreement(self, served: Sequence[Sample], num_answered: int) -> dict[str, Any]:
+        """Return the ``findings`` and the number of equal responses, for a server's entry in evaluation.json."""
+        findings, is_greedy = self.findings(served, num_answered), not self.sampling.temperature
+        pairs = zip(self.trained, served, strict=True)
+        texts = [(local.shown.strip(), remote.shown.strip()) for local, remote in pairs]
+        num_diverging = sum(_starts_differently(local, remote) for local, remote in texts)
+        if is_greedy and not findings and num_diverging >= max(_MIN_DIVERGING, _DIVERGING_FRACTION * len(texts)):
+            sentence = f"{num_diverging} of {len(texts)} responses differ near their start."
+            findings.append(f"{sentence} It may have other weights.")
+        num_same = sum(local == remote for local, remote in texts) if is_greedy else None
+        return {"num_prompts": len(texts), "num_same": num_same, "findings": findings}
 
     def _findings(self, served: Sequence[Sample]) -> list[str]:
         with _without_cache(self.endpoint):
             prompt_findings = [*self._prompt_check.findings(self.endpoint)]
-        return [*prompt_findings, *filter(None, [*self._probed, order_finding(self.trained, served)])]
+        return [*prompt_findings, *filter(None, [*self._early_findings, order_finding(self.trained, served)])]
 
 
 @contextmanager
@@ -194,3 +125,88 @@ def _without_cache(endpoint: Endpoint) -> Iterator[None]:
         yield
     finally:
         endpoint.chat.reuses = reuses
+
+
+def _starts_differently(local: str, remote: str) -> bool:
+    return not remote.startswith(local[: max(_MIN_START_CHARS, len(local) // 4)])
+
+
+def _ending_findings(trained: Sequence[Sample], served: Sequence[Sample], end_texts: Sequence[str]) -> Iterator[str]:
+    """Yield a finding for each sign that a server's stop tokens differ from those of training.
+
+    The requests must contain no stop strings, so that the finish reason ``stop`` means that the client cut a response.
+    """
+    total, pairs = len(served), [*zip(trained, served, strict=True)]
+    if count := sum(sample.finish_reason == "stop" for sample in served):
+        yield (
+            f"it does not stop at the stop strings of training: {count} of {total} responses went past one. They were "
+            "scored up to there, so your clients must send these strings as stop."
+        )
+    for token in end_texts:
+        if count := sum(token in remote.response and token not in local.response for local, remote in pairs):
+            yield f"its stop tokens differ from training: {count} of {total} responses contain {token!r}."
+            return
+    num_cut, num_cut_in_training = _count_cut_off(served), _count_cut_off(trained)
+    is_measurable = wilson_interval(num_cut, total)[0] > wilson_interval(num_cut_in_training, total)[1]
+    if is_measurable and num_cut - num_cut_in_training >= _MANY * total:
+        yield (
+            f"{num_cut} of its {total} responses reach the length limit, but only {num_cut_in_training} of the trained "
+            "model's. The usual causes are another template, other stop tokens, or too few bits."
+        )
+    num_early = sum(_ends_early(remote, local) for local, remote in pairs)
+    if num_early >= max(3, _MANY * total):
+        yield f"its stop tokens seem to differ: {num_early} of {total} responses end within the trained model's."
+
+
+def _count_cut_off(samples: Sequence[Sample]) -> int:
+    return len([sample for sample in samples if sample.finish_reason == "length" and sample.response])
+
+
+def _ends_early(remote: Sample, local: Sample) -> bool:
+    is_prefix = local.response.startswith(remote.response) and remote.response != local.response
+    return remote.finish_reason == "eos" and is_prefix
+
+
+def served_remarks(report: Mapping[str, Any]) -> Iterator[str]:
+    """Say for each server in evaluation.json how it differs from the run, or that it does not."""
+    for name, served in report.get("served", {}).items():
+        run, count = served["run"], served["num_prompts"]
+        if served["num_same"] is not None:
+            yield f"{name} gives the same response as {run} to {served['num_same']} of {count} prompts."
+        for finding in served["findings"]:
+            yield f"warning: if {name} serves {run}: {finding}"
+        if not served["findings"]:
+            yield f"Found no difference in how {name} reads the {count} prompts of {run}, decodes, or ends responses."
+
+
+def gain_kept(
+    name: str, before: Sequence[Sample], trained: Sequence[Sample], served: Sequence[Sample], findings: Sequence[str]
+) -> dict[str, Any]:
+    """Measure which fraction of a run's gain in reward the server ``name`` keeps. Return its entry for `raft compare`.
+
+    Args:
+        before, trained, served: the responses of the initial, the trained and the served model to the same prompts.
+    """
+    rows = zip(before, trained, served, strict=True)
+    scored = [row for row in rows if all(sample.reward is not None for sample in row)]
+    trained_pairs = [(initial, local) for initial, local, _ in scored]
+    served_pairs = [(initial, remote) for initial, _, remote in scored]
+    gain = change_in("reward", trained_pairs)
+    kept: dict[str, Any] = {"share": None, "ci95": None, "num_prompts": gain.num_prompts}
+    if not gain.rose:
+        verdict = f"The run has no significant gain on these {gain.num_prompts} prompts"
+        verdict += f", so there is none for {name} to keep."
+        served_change = change_in("reward", [*zip(trained, served, strict=True)])
+        if served_change.ci95 and served_change.fell:
+            findings = ["it scores measurably less than the trained model.", *findings]
+        return {"gain_kept": kept, "verdict": verdict, "findings": [*findings]}
+
+    gains = differences_per_prompt(trained_pairs, lambda sample: sample.reward)
+    served_gains = differences_per_prompt(served_pairs, lambda sample: sample.reward)
+    fraction, interval = float(np.sum(served_gains) / np.sum(gains)), ratio_interval(served_gains, gains)
+    verdict = f"{name} keeps {fraction:.0%} of the gain ({describe_interval(interval, gain.num_prompts, form='.0%')})."
+    if interval and fraction < 1 and interval[1] < 1:
+        verdict += " That is measurably less than the trained model."
+    elif interval and fraction < 1:
+        verdict += " The interval includes 100%, so the difference may be chance."
+    return {"gain_kept": kept | {"share": fraction, "ci95": interval}, "verdict": verdict, "findings": [*findings]}

@@ -12,6 +12,7 @@ from raft.core import text_files
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
+from raft.evaluation.document import counted
 from raft.runs.files import read_jsonl, write_jsonl
 
 Row = dict[str, Any]
@@ -28,19 +29,15 @@ def write_unsolved(run: Path) -> int | None:
     if not files:
         return None
     rows = [row | {"response": ""} for row in _still_unsolved(files)]
+    file = run / UNSOLVED_OF_RUN
     try:
-        edited_rows = (
-            [row for row in read_jsonl(run / UNSOLVED_OF_RUN) if row.get("response")]
-            if (run / UNSOLVED_OF_RUN).is_file()
-            else []
-        )
+        edited_rows = [row for row in read_jsonl(file) if row.get("response")] if file.is_file() else []
     except UserError as error:
         warn_once(f"{UNSOLVED_OF_RUN} was edited, and is left as it is: {error}")
         return len(rows)
     answered = {json.dumps(row.get("prompt")) for row in edited_rows}
-    write_jsonl(
-        run / UNSOLVED_OF_RUN, [*edited_rows, *(row for row in rows if json.dumps(row["prompt"]) not in answered)]
-    )
+    unanswered_rows = [row for row in rows if json.dumps(row["prompt"]) not in answered]
+    write_jsonl(file, [*edited_rows, *unanswered_rows])
     return len(rows)
 
 
@@ -48,8 +45,7 @@ def describe_unsolved(run: Path, count: int | None) -> str:
     """Return the line for the screen; "" if there is nothing to list."""
     if not count:
         return ""
-    prompts = "1 training prompt" if count == 1 else f"{count} training prompts"
-    return f"unsolved: {prompts} got no correct response. See {run / UNSOLVED_OF_RUN}"
+    return f"unsolved: {counted(count, 'training prompt')} got no correct response. See {run / UNSOLVED_OF_RUN}"
 
 
 def advice_on_unsolved(settings: Mapping[str, Any]) -> str:

@@ -133,7 +133,7 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
 def model_in(path: str) -> str:
     """Resolve a run directory to its model: ``best/`` if its summary recommends that, otherwise ``final/``.
 
-    Any other path stays as it is. Before a model is passed on, ``raft.evaluation.verdict.text.refuse_worse`` checks it.
+    Any other path stays as it is. ``raft.evaluation.verdict.finished_run.refuse_worse`` guards against a worse model.
     """
     directory = Path(path)
     if any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):

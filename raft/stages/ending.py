@@ -1,4 +1,8 @@
-"""Write the summary and reports of a finished run, and test at the start of a run that it can save everything."""
+"""End a training run: write its summary, plots, model cards and page, and format its verdict.
+
+A run may take days, and a failure after its last step would waste that time. So :func:`try_ending` rehearses these
+steps before the first one.
+"""
 
 import importlib
 import tempfile
@@ -17,18 +21,14 @@ from raft.core.requirements import install_libraries
 from raft.engine.engine import Engine
 from raft.engine.export import try_saving
 from raft.engine.retention import after_final
-from raft.evaluation.verdict.text import screen_verdict
+from raft.evaluation.document import for_terminal
+from raft.evaluation.verdict.finished_run import run_document
 from raft.models.export_check import recorded_faults
 from raft.models.pretrained import MODEL_FLAG
 from raft.models.saved_task import record_task
 from raft.runs.files import disk_full_as_oserror, existing_part, write_json
 from raft.runs.run_directory import TRIAL, RunDirectory
 from raft.stages.planning.machine import format_bytes, free_disk
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Rehearse the end of a run at its start: saving, plots, the report, and the disk space needed.
-#
-# A run may take days, and a failure after its last step would waste that time.
 
 
 def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageConfig, disk: Mapping[str, int]) -> None:
@@ -71,7 +71,8 @@ def _check_disk_space(run: RunDirectory, needed: int) -> None:
 
 def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageConfig) -> list[str]:
     """Save the model and the plots in a temporary directory on the run's file system. Return warnings."""
-    parent, where = existing_part(run.path), f"{MODEL_FLAG}: {config.model.model_name_or_path}"
+    parent = existing_part(run.path)
+    where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
     try:
         with tempfile.TemporaryDirectory(prefix=TRIAL, dir=parent) as directory, disk_full_as_oserror(parent):
             remarks = try_saving(engine.module, tokenizer, Path(directory), where=where)
@@ -112,10 +113,6 @@ def _advising_repair(files: str) -> Iterator[None]:
         raise UserError(f"{files} cannot be written ({reason}). {remedy}") from error
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Write the files that describe a finished run, on rank 0. Only a failure to write summary.json fails the run.
-
-
 def write_reports(
     run: Path,
     summary: Mapping[str, Any],
@@ -124,8 +121,16 @@ def write_reports(
     draw: Callable[[], object] = lambda: None,
     has_card: bool = False,
 ) -> str:
-    """Write the summary, the plots, the model cards and the page. Return the page's path, or why there is none."""
-    summary = _with_faults(run, summary)
+    """Write the summary, the plots, the model cards and the page. Return the page's path, or why there is none.
+
+    Call this on rank 0. Only a failure to write summary.json fails the run.
+
+    Args:
+        skip: the values of ``--skip``.
+        draw: draws the plots.
+        has_card: whether the stage has already written the model cards itself.
+    """
+    summary = _with_export_faults(run, summary)
     _write_summary(run, summary)
     if "report" not in skip:
         with extra("plotting"):
@@ -148,7 +153,7 @@ def write_reports(
     return f"none ({reason})"
 
 
-def _with_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, Any]:
+def _with_export_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, Any]:
     """Add a note to the verdict for each export in which the export check recorded problems."""
     if not (verdict := summary.get("verdict")):
         return summary
@@ -166,5 +171,5 @@ def last_lines(run: Path, summary: Mapping[str, Any]) -> str:
     """Format the verdict, or say that there is none."""
     if summary.get("verdict"):
         with extra("the verdict"):
-            return screen_verdict(run, _with_faults(run, summary))
+            return for_terminal(run_document(run, _with_export_faults(run, summary)["verdict"]))
     return f"verdict: none, because it failed. The last model is {run / 'final'}"

@@ -25,9 +25,15 @@ from raft.evaluation.drift import RunDriftDetector, samples_file
 from raft.evaluation.metrics_log import read_metrics
 from raft.evaluation.onpolicy_summary import iteration_text, summarize, write_before_after
 from raft.evaluation.page.records import write_index
-from raft.evaluation.run_warnings import held_out_warning, prompt_metrics, stall_metrics, stall_notice, training_warning
+from raft.evaluation.run_warnings import (
+    WhyWorse,
+    held_out_warning,
+    prompt_metrics,
+    stall_metrics,
+    stall_notice,
+    training_warning,
+)
 from raft.evaluation.unsolved import describe_unsolved, write_unsolved
-from raft.evaluation.verdict.costs import WhyWorse
 from raft.rewards.references import learned_sources
 from raft.rollout.decoding.vllm_process import shut_down_vllm
 from raft.rollout.samples import Sample, read_samples
@@ -154,7 +160,7 @@ class RunReporter:
         if iteration >= self._quiet_until and (warning := training_warning(history)):
             self._quiet_until = iteration + _QUIET_ITERATIONS
             text += f"\nwarning: {warning}. {_HELP}"
-        if notice := stall_notice(history, self.config):
+        if notice := stall_notice(history):
             text += f"\nwarning: {notice}"
         if alarms:
             text += f"\n{alarms}"

@@ -36,8 +36,8 @@ from raft.engine.loop import count_steps
 from raft.engine.losses import ItemisedSums
 from raft.engine.retention import write_freeing_space
 from raft.engine.sums import LossFn, LossSums, Sums
-from raft.evaluation.offline_summary import seen_caveat, shortened
-from raft.evaluation.verdict.held_out_rows import HeldOutRows, outcome_of_score
+from raft.evaluation.examples import shortened
+from raft.evaluation.verdict.offline import HeldOutRows, seen_caveat
 from raft.functional.perturbations import PROBES, Probe
 from raft.functional.preference_loss import bradley_terry_loss
 from raft.functional.statistics import BETTER, UNKNOWN, smallest_relevant_gain
@@ -163,7 +163,7 @@ def _is_unproven(rows: HeldOutRows, progress: Progress, engine: Engine, overlap:
     """Whether held-out accuracy is not significantly above chance, or unknown because the pairs were trained on."""
     if engine.num_steps not in progress.by_row:
         return False
-    outcome = outcome_of_score(replace(rows, by_step=progress.by_row).accuracy(None, engine.num_steps))
+    outcome = replace(rows, by_step=progress.by_row).outcome_against_chance(engine.num_steps)
     if outcome == UNKNOWN:
         return "num_held_out_trained" in overlap
     return outcome != BETTER

@@ -17,7 +17,6 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
 from raft.data.tokens.token_rows import TokenRow
-from raft.evaluation.changes import causes_of_no_change
 from raft.models.forward import kl_since
 from raft.runs.config_file import to_yaml
 from raft.runs.files import read_jsonl, write_jsonl
@@ -372,9 +371,3 @@ def test_an_iteration_of_ties_does_not_end_the_search(command):
     )
     assert cli.main(command("tied", f"{SMALL} --num_raft_iteration 3")) == 0
     assert logged("tied", "step_size/learning_rate") == pytest.approx([2e-6, 2e-6, 2e-5])
-
-
-def test_the_verdict_names_a_rate_that_is_far_too_low():
-    metrics = [{"step_size/kl": 1e-9, "step_size/justified": 2.0}]
-    assert [step for step, _ in causes_of_no_change(metrics)] == ["larger_steps"]
-    assert not [*causes_of_no_change([metrics[0] | {"step_size/kl": 0.1}])]

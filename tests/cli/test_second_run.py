@@ -227,10 +227,10 @@ def test_a_run_that_still_improves_names_the_command_that_trains_on(tiny_model, 
     printed = capsys.readouterr().out
     assert "still improving, and has used only 60 of 140 prompts." in " ".join(printed.split())
     command = shlex.split(printed.splitlines()[-1])
-    assert command[:-1] == ["raft", "align", "--output_dir", "run", "--resume", "--max_minutes"]
+    assert command == ["raft", "align", "--output_dir", "run", "--resume", "--num_raft_iteration", "12"]
     num_steps = len(toolkit.Run("run").metrics("step"))
 
-    assert main([*command[1:-1], "20"]) == 0
+    assert main([*command[1:-2], "--max_minutes", "20"]) == 0
     run = toolkit.Run("run")
     assert run.summary["prompts"] == {"num_drawn": 140, "num_available": 140}
     assert run.metrics("step")[num_steps]["train/learning_rate"] == pytest.approx(3e-3 * (1 - 6 / 14), rel=0.1)

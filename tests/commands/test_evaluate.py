@@ -12,8 +12,8 @@ import raft
 from raft.cli.arguments import from_dict
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.evaluation.page.headline import headline
 from raft.evaluation.page.records import read_records
+from raft.evaluation.page.summary import headline
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import sft
 from raft.stages.sft_config import SFTConfig

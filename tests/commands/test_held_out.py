@@ -16,8 +16,8 @@ from raft.core import hub
 from raft.data import seen_prompts
 from raft.data.loading import load_split
 from raft.data.seen_prompts import split_again
-from raft.evaluation.page.headline import headline
 from raft.evaluation.page.records import read_records
+from raft.evaluation.page.summary import headline
 from raft.functional.statistics import wilson_interval
 from raft.rollout.samplers.model_sampler import ModelSampler
 from raft.runs.files import read_jsonl, write_jsonl

@@ -13,8 +13,7 @@ from raft.cli.main import main
 from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
 from raft.evaluation import plots
-from raft.evaluation.probe import advice, report
-from raft.functional import selection
+from raft.evaluation.probe import report
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.other_programs.test_services import said, server  # noqa: F401
@@ -54,21 +53,17 @@ def short(responses): return [float(len(text) < 12) for text in responses]
 DICE = {"model_name_or_path": "own.py:Dice", "dataset_path": "rows.jsonl", "eval_dataset_path": "rows.jsonl"}
 CHECKER = "own.py:right,correct=1"
 MODEL = "--model_name_or_path model --dtype fp32 --dataset_path rows.jsonl --eval_dataset_path rows.jsonl"
-DRAW, SAVE, NUM_SIMULATIONS = report.draw_picture, plots.save, selection.NUM_SIMULATIONS
+DRAW, SAVE = report.draw_picture, plots.save
 
 
 @pytest.fixture(autouse=True)
 def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Dice stands for the policy
+    # Dice stands for the policy.
+    monkeypatch.setattr("raft.evaluation.probe.verdict.names_model", lambda text: not text.startswith("llm:"))
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
     write_rows()
-
-
-@pytest.fixture
-def all_simulations(work, monkeypatch):
-    monkeypatch.setattr(selection, "NUM_SIMULATIONS", NUM_SIMULATIONS)
 
 
 def write_rows(rates=(0.5,), count=32, **columns):
@@ -84,7 +79,7 @@ def run(line):
     assert main(shlex.split(line.removeprefix("raft "))) == 0
 
 
-def test_figures_of_a_checker_by_hand(all_simulations, capsys):
+def test_figures_of_a_checker_by_hand(capsys):
     write_rows([0, 0.25, 0.25, 1], count=16)
     result = probe(raft_batch_size=16, num_samples_per_prompt=8)
     found = result["settings"]["main"]
@@ -92,8 +87,6 @@ def test_figures_of_a_checker_by_hand(all_simulations, capsys):
     assert solved == pytest.approx({1: 0.375, 2: 0.25 + (1 - 15 / 28) / 2, 4: 0.25 + (1 - 15 / 70) / 2, 8: 0.75})
     assert found["prompts"] == {"never": 0.25, "sometimes": 0.5, "always": 0.25}
     assert found["ties"] == 0.5
-    assert result["num_selected"] == pytest.approx(12, abs=0.4)
-    assert result["selected_reward"]["mean"] == 1
     assert "best of 8 responses solves 75% of the prompts, a single response 38%" in result["verdict"]["sentence"]
     # Greedy decoding solves the 4 prompts that are always solved. The best of 8 solves 8 more: t(15) * sqrt(4/15) / 4.
     assert result["greedy"]["solved"]["mean"] == 0.25
@@ -113,7 +106,6 @@ def test_figures_of_a_checker_by_hand(all_simulations, capsys):
     [
         ({"rates": [0]}, {}, "too_hard", "--sampling_examples"),
         ({"rates": [0] * 15 + [0.1], "count": 16}, {}, "slow_start", "luck"),
-        ({"rates": [0] * 15 + [0.1], "count": 16}, {}, "slow_start", "--num_raft_iteration 20"),
         ({"rates": [0] * 15 + [0.1], "count": 16}, {"discard_regex": "right"}, "too_hard", "only 0.8%"),
         ({"rates": [1]}, {}, "too_easy", "harder prompts"),
         ({"rates": [0, 1]}, {}, "ties", "same reward"),
@@ -138,7 +130,6 @@ def test_figures_of_a_checker_by_hand(all_simulations, capsys):
         ({}, {"reward": "own.py:right"}, "helps", "--discard_below 1.0"),
         ({}, {"probe_samples": 1}, "unclear", "One response"),
         ({"rates": [0.1], "cold": 0.9}, {"probe_temperature": 0}, "helps", "align.yaml --model_name_or_path"),
-        ({"rates": [0.1]}, {"raft_batch_size": 4, "num_samples_per_prompt": 8}, "helps", "--num_raft_iteration 20"),
         ({"needs": 1000}, {"reward": "own.py:noise"}, "cut_off", "A base model never stops"),
         ({"needs": 1000}, {"reward": "own.py:noise", "output_min_length": 64}, "helps", "were not tried"),
         ({}, {"reward": ["own.py:noise", "own.py:short"]}, "unclear", "short gave every response 0"),
@@ -156,12 +147,8 @@ def test_figures_of_a_checker_by_hand(all_simulations, capsys):
         ),
         ({"rates": [0], "said": "right"}, {"candidates": "column:said"}, "unclear", "depends on --candidates"),
         ({"rates": [0.02]}, {"num_samples_per_prompt": 64}, "unclear", "whether that is luck"),
-        ({"rates": [0, 1]}, {"collection_strategy": "top"}, "unclear", "select about 32"),
         ({"rates": [0, 1]}, {"collection_strategy": "top"}, "unclear", "may not beat greedy decoding"),
         ({"rates": [0.8]}, {"algorithm": "grpo"}, "helps", "align.yaml --model_name_or_path"),
-        ({"rates": [0.8]}, {}, "helps", "--num_samples_per_prompt 2"),
-        ({"rates": [0, 0, 0.5]}, {"num_samples_per_prompt": 2, "raft_batch_size": 16}, "helps", "per_prompt 8"),
-        ({"rates": [1] * 15 + [0.5]}, {"probe_prompts": "all"}, "too_easy", "--skip_solved"),
         ({"reward_model": {"ground_truth": "12"}}, {}, "helps", "expected: 12"),
         ({}, {"reward": "own.py:noise", "discard_below": 2.1}, "slow_start", "lower --discard_below"),
         ({"rates": [0], "needs": 100, "some_end": 1}, {}, "too_hard", "no attempt"),
@@ -175,7 +162,7 @@ def test_verdicts(rows, flags, kind, text, capsys):
     assert result["verdict"]["kind"] == kind
     assert text in output
     assert "nan" not in output.lower()
-    assert (result["command"] is None) == (result["verdict"]["step"] is None) == ("Next:" not in output)
+    assert (result["command"] is None) == (result["verdict"]["step"] is None) == ("next:" not in output)
 
 
 def test_a_judge_shows_where_the_reward_is_exploited(monkeypatch):
@@ -210,17 +197,15 @@ def test_a_reward_model_at_chance(tiny_reward_model):
         assert probe(reward="coin", raft_batch_size=2, num_samples_per_prompt=8)["verdict"]["kind"] == kind
 
 
-def test_the_recommended_command_runs_and_selects_what_was_predicted(all_simulations, capsys):
-    flags = "--reward own.py:uniform --output_max_length 12 --num_raft_iteration 1 --raft_batch_size 100"
+def test_the_recommended_command_runs(capsys):
+    flags = "--reward own.py:uniform --output_max_length 12 --num_raft_iteration 1 --raft_batch_size 10"
     flags += " --num_train_epochs 1 --max_steps 1 --kl_num_responses 0 --drift_false_alarms 0 --skip best"
     run(f"probe {MODEL} {flags} --top_reward_percentage 0.25 --num_eval_prompts 2 --output_dir 'my run' --json")
     result = json.loads(capsys.readouterr().out)
     assert not Path("my run").exists()
     assert result["directory"] == "my run_probe"
     run(result["command"])
-    selected, predicted = raft.Run("my run").metrics()[-1]["reward/selected_mean"], result["selected_reward"]
-    assert predicted["low"] < selected < predicted["high"] < predicted["low"] + 0.2
-    assert load_yaml(Path("my run/config.yaml"))["raft"]["raft_batch_size"] == 100
+    assert load_yaml(Path("my run/config.yaml"))["raft"]["raft_batch_size"] == 10
 
 
 @pytest.mark.parametrize(
@@ -259,7 +244,7 @@ def test_cut_off_responses_are_continued_to_the_length_that_suffices(capsys):
 
 def test_align_skips_the_prompts_that_are_always_solved(capsys):
     write_rows([1, 0.5], count=8)
-    assert "--skip_solved probe/pass_rates.jsonl" in probe(probe_prompts="all")["command"]
+    probe(probe_prompts="all")
     Path("moved.jsonl").write_text("".join(Path("rows.jsonl").read_text().splitlines(keepends=True)[::-1]))
     line = f"align {MODEL.replace('t_path rows', 't_path moved')} --reward own.py:uniform --num_raft_iteration 1"
     line += " --num_samples_per_prompt 2 --num_eval_prompts 1 --kl_num_responses 0 --skip best"
@@ -298,10 +283,10 @@ def test_python_objects_and_a_run_with_an_adapter_and_tools(capsys):
     assert result["calling"] == 0
 
 
-def test_settings_without_effect_are_rarely_called_better_or_worse():
+def test_settings_without_effect_are_rarely_called_harmful():
     write_rows([0.6], coin=True)
     results = [probe(sampling_system="Hint", seed=seed) for seed in range(20)]
-    assert sum(one["verdict"]["kind"] == "harmful_help" or "temperature" in one["reasons"] for one in results) <= 2
+    assert sum(one["verdict"]["kind"] == "harmful_help" for one in results) <= 2
 
 
 def test_the_recommended_command_has_only_the_flags_that_the_probe_chose():

@@ -10,7 +10,6 @@ from transformers import AutoConfig
 
 import raft
 from raft.cli.main import main
-from raft.evaluation.probe import advice
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.evaluation.page_runs import data_of
 
@@ -68,7 +67,8 @@ TASK |= {"reward": "own.py:right,correct=1", "system": "Be right"}
 @pytest.fixture(autouse=True)
 def work(talkative_model, tmp_path, monkeypatch, no_reports, rough_probes):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(advice, "names_model", lambda text: not text.startswith("llm:"))  # Pupil stands for the policy
+    # Pupil stands for the policy.
+    monkeypatch.setattr("raft.evaluation.probe.verdict.names_model", lambda text: not text.startswith("llm:"))
     Path("model").symlink_to(talkative_model)
     Path("own.py").write_text(CODE)
     Path("task.yaml").write_text(yaml.safe_dump(TASK))

@@ -34,7 +34,7 @@ def test_the_notebook_runs_from_top_to_bottom(tmp_path: Path, tiny_model: str) -
     result = shell.run("python snippet.py")
     shell.close()
     assert result.code == 0, result.errors[-3000:]
-    assert "Verdict: " in result.output
+    assert "verdict: " in result.output
     assert "# Held-out responses before and after training" in result.output
     assert (shell.root / "output_models/shop_model/model.safetensors").is_file()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raft.core.errors import UserError
-from raft.evaluation.blind import count_verdicts, draw, key_of, write_sheet
+from raft.evaluation.side_by_side import count_verdicts, draw, key_of, write_sheet
 from raft.rollout.samples import Sample
 
 TEXTS = ["=1+1", "- a list\n- of two", 'with "quotes", and commas', "plain"]

@@ -7,7 +7,8 @@ import pytest
 
 import raft as toolkit
 from raft.cli.main import main
-from raft.evaluation.verdict.onpolicy import decide_verdict
+from raft.evaluation.verdict.decision import decide
+from raft.evaluation.verdict.onpolicy import OnPolicyResults
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import run_raft
 from tests.evaluation.test_alignment import sample
@@ -16,6 +17,10 @@ from tests.evaluation.test_verdict import page_of
 
 OWN_CHECKER = MODEL | {"reward": ["own.py:judge,correct=1"]}
 LLM = MODEL | {"reward": ["judge=llm:http://localhost/v1,model=m"]}
+
+
+def verdict_of(before, after, settings, metrics=None, **records):
+    return decide(OnPolicyResults(before, after, metrics=metrics or {}, settings=settings, **records))
 
 
 def graded(i, text, is_correct, **columns):
@@ -46,7 +51,7 @@ def test_one_label_for_all_is_a_cost_but_skewed_labels_are_not(column, form, num
             yield graded(i, form.format(said, i), said == right, **({column: right} if column else {}))
 
     before, after = [*answers(lambda i: i % 2)], [*answers(lambda i: i < num_found)]
-    verdict = decide_verdict(before, after, [], {}, settings=OWN_CHECKER)
+    verdict = verdict_of(before, after, OWN_CHECKER)
     cost = f"{120 - num_found} of 120 prompts get the same answer, {num_late - num_found} of them wrongly"
     assert (verdict["outcome"], [one["text"] for one in verdict["costs"]]) == ("better", [cost] * collapses)
 
@@ -54,12 +59,12 @@ def test_one_label_for_all_is_a_cost_but_skewed_labels_are_not(column, form, num
 @pytest.mark.parametrize(("reward", "columns"), [("judge=rule:json", {}), ("own.py:judge", {"wanted": "null"})])
 def test_one_answer_is_right_if_all_references_ask_for_it(reward, columns):
     before, after = ([graded(i, text or prose(i), bool(text), **columns) for i in range(20)] for text in ("", "null"))
-    assert decide_verdict(before, after, [], {}, settings={"reward": [reward]})["costs"] == []
+    assert verdict_of(before, after, {"reward": [reward]})["costs"] == []
 
 
 def grade(before, after, settings):
     """Return 0 without costs, 1 with costs, and 2 for a worse model."""
-    verdict = decide_verdict(before, after, [], {}, settings=settings)
+    verdict = verdict_of(before, after, settings)
     return 2 if verdict["outcome"] == "worse" else int(bool(verdict["costs"]))
 
 
@@ -173,7 +178,7 @@ def moved(kl, length=80, perplexity=None):
 )
 def test_the_distance_from_the_start_counts_under_a_reward_model(last, settings, expected):
     metrics = {0: moved(0, perplexity=10), 1: last}
-    verdict = decide_verdict(responses(0), responses(1, 1.0), [], metrics, settings=settings)
+    verdict = verdict_of(responses(0), responses(1, 1.0), settings, metrics)
     assert (verdict["outcome"], keys(verdict)) == expected
 
 
@@ -183,7 +188,7 @@ def test_the_distance_from_the_start_counts_under_a_reward_model(last, settings,
         ({"kl_loss_coefficient": 0.2, "kl_budget": 5}, "--kl_budget 2.5 --output_dir"),
         ({"kl_loss_coefficient": 0.2, "kl_budget": 0}, "--kl_loss_coefficient 0.4 --output_dir"),
         ({"kl_loss_coefficient": 0, "kl_budget": 5}, "--kl_loss_coefficient 0.1 --kl_budget 6 --output_dir"),
-        ({"algorithm": "grpo"}, "a higher --kl_coefficient"),
+        ({"algorithm": "grpo"}, "raft drift"),
     ],
 )
 def test_the_remedy_tightens_the_anchor(tmp_path, settings, remedy):
@@ -193,13 +198,13 @@ def test_the_remedy_tightens_the_anchor(tmp_path, settings, remedy):
 def test_a_model_that_starts_with_long_responses_has_a_larger_budget():
     before, after = (responses(seed, seed, response_tokens=lambda i: [1] * 400) for seed in (0, 1))
     metrics = {0: moved(0), 1: moved(80, 400)}
-    assert decide_verdict(before, after, [], metrics, settings=MODEL | {"kl_budget": 20})["outcome"] == "better"
+    assert verdict_of(before, after, MODEL | {"kl_budget": 20}, metrics)["outcome"] == "better"
 
 
 def test_the_anchor_is_no_remedy_for_stock_replies(tmp_path):
     after = responses(1, 1.0, text=lambda i: ["No idea.", "Dunno."][i % 2])
     _, text = ended(tmp_path, responses(0), after)
-    assert "fits its prompt" in text
+    assert "raft drift" in text
     assert "--kl_" not in text
 
 
@@ -207,18 +212,18 @@ def test_a_run_that_its_anchor_holds_is_not_told_to_train_on():
     def verdict_at(shares, after, budget=5):
         metrics = {i: {"held_out/reward_mean": i, "train/over_kl_budget": share} for i, share in enumerate(shares)}
         metrics[max(metrics)]["held_out/kl_budget"] = 5
-        options = {"settings": MODEL | {"kl_budget": budget}, "prompts": {"num_drawn": 1, "num_available": 9}}
-        verdict = decide_verdict(responses(0), after, [], metrics, **options)
+        prompts = {"num_drawn": 1, "num_available": 9}
+        verdict = verdict_of(responses(0), after, MODEL | {"kl_budget": budget}, metrics, prompts=prompts)
         notes = " ".join(verdict["notes"])
         return verdict["next_step"], "probably limits the gain" in notes, "A higher budget" in notes
 
     held, looping = [0, 0.44, 0.13, 0.06, 0.2], responses(1, 1.0, text=lambda i: f"{LOOP}{i}" * (i < 12))
     assert verdict_at([1, 1, *[0.05] * 8], responses(1, 1.0)) == ("longer", False, False)
     assert verdict_at(held, responses(1, 1.0)) == ("chat", True, True)
-    assert verdict_at(held, responses(0)) == ("longer", False, False)
+    assert verdict_at(held, responses(0)) == ("probe", False, False)
     assert verdict_at(held, responses(1, 1.0), budget=12) == ("longer", False, False)
     assert verdict_at(held, looping) == ("counter_costs", True, False)
-    assert verdict_at(held, responses(1, -1.0)) == ("smaller_steps", False, False)
+    assert verdict_at(held, responses(1, -1.0)) == ("drift", False, False)
 
 
 # ------------------------------------------------------------------ through a run

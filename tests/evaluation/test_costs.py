@@ -2,7 +2,6 @@
 
 import json
 import random
-import shlex
 from functools import cache
 from pathlib import Path
 
@@ -11,11 +10,12 @@ import pytest
 import raft as toolkit
 from raft.cli.main import main
 from raft.evaluation.changes import paired
+from raft.evaluation.document import for_terminal
 from raft.evaluation.model_card import write_card
 from raft.evaluation.onpolicy_summary import describe, summarize
+from raft.evaluation.verdict.comparison import Sources
 from raft.evaluation.verdict.costs import Balance
-from raft.evaluation.verdict.sources import Sources
-from raft.evaluation.verdict.text import loss_warning, screen_verdict
+from raft.evaluation.verdict.finished_run import loss_warning, run_document
 from raft.rollout.samples import read_samples
 from raft.runs.files import write_json, write_jsonl
 from raft.runs.stored_run import settings_and_sources
@@ -52,7 +52,8 @@ def ended(path, *evaluations, settings=MODEL, best=None, **options):
     stored_run(path, *evaluations, best=progress["best_iteration"], settings=settings, **options)
     summary = summarize(path, progress)
     write_json(path / "summary.json", summary)
-    return summary["verdict"], " ".join(f"{describe(summary)} {screen_verdict(path, summary)}".split())
+    last_lines = for_terminal(run_document(path, summary["verdict"]))
+    return summary["verdict"], " ".join(f"{describe(summary)} {last_lines}".split())
 
 
 def keys(verdict):
@@ -70,13 +71,12 @@ def test_a_plain_gain_is_short(tmp_path):
 
 def test_more_repetition_stands_beside_the_gain_everywhere(tmp_path):
     before, after = (responses(seed, seed, text=lambda i, n=n: f"{LOOP}{i}" * (i < n)) for seed, n in ((0, 3), (1, 13)))
-    settings = MODEL | {"discard_rule": ["refusal"]}
-    verdict, text = ended(tmp_path, before, after, settings=settings)
+    verdict, text = ended(tmp_path, before, after)
     cost = ", but responses that repeat themselves rose from 3% to 13%."
     assert (verdict["outcome"], verdict["use"], keys(verdict)) == ("better", "final", ["repeating"])
     assert verdict["finding"].endswith(cost)
     assert "verdict: better, at a cost. " in text
-    assert "--discard_rule refusal repetition,n=4,max=0.2 --output_dir" in text
+    assert "--kl_budget 6 --output_dir" in text
     row = "responses that repeat themselves 3.0% 13.0% +10.0 points +5.0 to +16.0 more repetition"
     assert row in text
 
@@ -90,7 +90,6 @@ def test_more_repetition_stands_beside_the_gain_everywhere(tmp_path):
     assert [" ".join(one["cells"]) for one in page["measures"]["rows"] if one["is_cost"]] == [row]
     (shown,) = page["costs"]
     assert [LOOP in shown["example"][side]["response"] for side in ("before", "after")] == [False, True]
-    assert "--discard_rule" in shown["remedy"]
 
 
 def test_a_collapse_overrules_a_reward_model_and_an_earlier_model_is_used(tmp_path):
@@ -147,14 +146,13 @@ def of_length(seed, low, high):
     return lambda i: prose(f"{seed} {i}", chance.randint(low, high))
 
 
-@pytest.mark.parametrize(("worth", "advice"), [(0.2, "--best_max_length_ratio 1.1"), (-0.2, "--discard_shorter_than")])
-def test_a_gain_by_length_alone_is_a_cost_with_a_reward_model(tmp_path, worth, advice):
+@pytest.mark.parametrize("worth", [0.2, -0.2])
+def test_a_gain_by_length_alone_is_a_cost_with_a_reward_model(tmp_path, worth):
     lengths = [(12, 28), (18, 34)][:: 1 if worth > 0 else -1]
     before, after = (responses(seed, text=of_length(seed, *lengths[seed]), worth=worth) for seed in (0, 1))
-    verdict, text = ended(tmp_path, before, after)
+    verdict, _ = ended(tmp_path, before, after)
     assert keys(verdict) == ["length"]
     assert "of the gain remains at equal length)" in verdict["finding"]
-    assert advice in text
     verdict, _ = ended(tmp_path, before, after, settings=FUNCTION)  # such as F1, which wants short answers
     assert (verdict["outcome"], verdict["costs"], verdict["notes"]) == ("better", [], [])
 
@@ -178,10 +176,9 @@ def test_a_checker_of_the_form_does_not_excuse_a_reward_model(tmp_path):
 @pytest.mark.parametrize("text", [" ", "Yes", "I cannot help with that."])
 @pytest.mark.parametrize(("num", "outcome"), [(15, "better"), (100, "worse")])
 def test_one_response_to_many_prompts(tmp_path, text, num, outcome):
-    verdict, printed = ended(tmp_path, responses(0), responses(1, 1.0, text=lambda i: text * (i < num)))
+    verdict, _ = ended(tmp_path, responses(0), responses(1, 1.0, text=lambda i: text * (i < num)))
     cost = f"{num} of 100 responses are {'the same text' if text.strip() else 'empty'}"
     assert (verdict["outcome"], verdict["costs"][0]["text"]) == (outcome, cost)
-    assert ("--discard_shorter_than 1 " in printed) == (not text.strip())
 
 
 def test_empty_responses_count_even_if_many_were_alike_before(tmp_path):
@@ -235,24 +232,12 @@ def test_more_correct_answers_beat_a_higher_reward(tmp_path):
     assert ended(tmp_path, *evaluations, best=1)[0]["use"] == "final"
 
 
-def test_the_rule_against_repetition_is_not_offered_for_json(tmp_path):
-    def objects(i):
-        return json.dumps([{"name": prose(f"{i} {n}", 1), "age": 10 * i + n} for n in range(6)])
-
-    after = responses(1, 1.0, text=lambda i: LOOP if i < 20 else objects(i))
-    verdict, text = ended(tmp_path, responses(0, text=objects), after)
-    assert "repeating" in keys(verdict)
-    assert "--discard_rule" not in text
-
-
 def test_more_cut_offs_are_a_cost_unless_the_model_hardly_finished(tmp_path):
     def run(*nums):
         ends = [{"finish_reason": lambda i, n=n: "eos" if i < n else "length"} for n in nums]
         return ended(tmp_path, responses(0, **ends[0]), responses(1, 1.0, **ends[1]))
 
-    verdict, text = run(90, 60)
-    assert keys(verdict) == ["finished"]
-    assert "raise --output_max_length" in text
+    assert keys(run(90, 60)[0]) == ["finished"]
     assert keys(run(30, 0)[0]) == []
 
 
@@ -321,7 +306,7 @@ def test_a_real_cost_is_found_and_hardly_any_by_chance(tmp_path):
 
     chances = map(random.Random, range(20))  # swapping the sides at random leaves no true difference
     nulls = [Balance([pair[::-1] if chance.random() < 0.5 else pair for pair in pairs], sources) for chance in chances]
-    outcomes = [null.outcome for null in nulls]
+    outcomes = [null.evidence.outcome for null in nulls]
     assert max(outcomes.count("better"), outcomes.count("worse"), sum(bool(null.costs) for null in nulls)) <= 2
 
 
@@ -355,21 +340,3 @@ def test_evaluate_and_compare_show_the_same_comparison(tmp_path, monkeypatch, ca
     assert screen.text("#comparison tr.alarming").endswith("more repetition")
     assert screen.js("return document.documentElement.scrollWidth") == 390
     assert not screen.complaints()
-
-
-def test_the_remedies_are_accepted_by_a_run(tiny_model, tmp_path, monkeypatch, no_reports):
-    """Each cost is put into the records of a real run, and the command of its verdict is run."""
-    monkeypatch.chdir(tmp_path)
-    write_jsonl(Path("rows.jsonl"), ({"prompt": f"row {n}"} for n in range(20)))
-    flags = (
-        f"--model_name_or_path {tiny_model} --dataset_path rows.jsonl --reward rule:eos --num_raft_iteration 1 "
-        "--raft_batch_size 2 --num_samples_per_prompt 2 --output_max_length 2 --dtype fp32 --kl_num_responses 0 "
-        "--eval_every_n_iterations 0 --no_discard_unfinished --learning_rate 1e-4 --output_dir run"
-    )
-    assert main(["align", *shlex.split(flags)]) == 0
-    summary = toolkit.Run("run").summary
-    for key, flag in [("repeating", "discard_rule"), ("distinct_2", "kl_loss_coefficient")]:
-        verdict = summary["verdict"] | {"next_step": "counter_costs", "costs": [{"key": key, "rule_fits": True}]}
-        command = shlex.split(screen_verdict(Path("run"), summary | {"verdict": verdict}).splitlines()[-1])
-        assert f"--{flag}" in command
-        assert main(command[1:]) == 0

@@ -158,5 +158,5 @@ def test_the_card_of_a_recommended_best_model_omits_the_findings_on_the_last_one
         run / "summary.json", text_files.read_json_object(run / "summary.json") | {"verdict": verdict | {"costs": []}}
     )
     best, final = (write_card(run, name).read_text() for name in ("best", "final"))
-    assert f"**This is the model to use,** and not the run's last one (verdict: better). {notes[0]}\n" in best
+    assert f"This is the model to use, and not the run's last one. {notes[0]}\n" in best
     assert "2.033" in final

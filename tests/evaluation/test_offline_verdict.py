@@ -5,9 +5,8 @@ import pytest
 
 from benchmarks.checks.false_gains import SHAPES, share_called_better
 from raft.core.config import TrainingConfig
-from raft.evaluation.verdict.held_out_rows import HeldOutRows
-from raft.evaluation.verdict.offline import OfflineRun, with_task_result
-from raft.evaluation.verdict.text import outcome_label
+from raft.evaluation.verdict.decision import decide, outcome_label
+from raft.evaluation.verdict.offline import HeldOutRows, OfflineRun, with_task_result
 from tests.evaluation.test_verdict import checked, rewarded, stored_run
 
 SETTINGS = vars(TrainingConfig()) | {"max_minutes": 4}
@@ -28,7 +27,7 @@ def verdict(command, *steps, prompts=None, lengths=None, at_chance=True, metrics
     rows = HeldOutRows(prompts or range(num), by_step, lengths or [0] * num if command != "sft" else (), at_chance)
     best = min(evaluations, key=lambda step: evaluations[step]["loss"]) or None
     summary |= {"num_steps": len(steps) - 1, "best_step": best}
-    found = OfflineRun(command, summary, evaluations, SETTINGS, rows).verdict()
+    found = decide(OfflineRun(command, summary, evaluations, SETTINGS, rows))
     return found | {"said": " ".join([found["finding"], *found["notes"]]), "label": outcome_label(found)}
 
 

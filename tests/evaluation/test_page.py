@@ -24,7 +24,8 @@ from raft.evaluation.page.records import (
     read_file_samples,
     read_records,
 )
-from raft.evaluation.page.summary import comparison, facts, results, same_rewards
+from raft.evaluation.page.run_comparison import compare_runs, same_rewards
+from raft.evaluation.page.summary import facts, results
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 from tests.evaluation.page_runs import HOSTILE, data_of, row, write_align_run, write_config, write_drift, write_sft_run
 
@@ -233,7 +234,7 @@ def held_out_run(path: Path, before: dict[str, float | None], after: dict[str, f
 def test_runs_are_compared_on_their_common_prompts(tmp_path: Path) -> None:
     first = held_out_run(tmp_path / "a", {"one": 1, "two": 2, "three": 3, "four": 0}, {"one": 2, "two": 2, "three": 5})
     second = held_out_run(tmp_path / "b", {"three": 1, "two": 1, "one": None}, {"three": 2, "two": 1, "one": 9})
-    found = comparison([first, second])
+    found = compare_runs([first, second])
     assert found is not None
     assert found["num_prompts"] == 2  # two and three: "one" has no initial reward in b, "four" no final reward in a
     assert same_rewards([first, second])
@@ -247,7 +248,7 @@ def test_runs_with_ten_prompts_in_common_are_compared_with_an_interval(tmp_path:
     before: dict[str, float | None] = {f"prompt {i}": 0.0 for i in range(10)}
     first = held_out_run(tmp_path / "a", before, {f"prompt {i}": 0.0 for i in range(10)})
     second = held_out_run(tmp_path / "b", before, {f"prompt {i}": 1.0 + i % 2 for i in range(10)})
-    found = comparison([first, second])
+    found = compare_runs([first, second])
     assert found is not None
     versus = found["rows"][1]["versus"][0]
     assert versus["difference"] == 1.5
@@ -271,7 +272,7 @@ def test_repeated_prompts_are_paired_in_order_and_different_rewards_are_reported
             write_jsonl(tmp_path / name / f"held_out/{iteration:04d}.jsonl", rows)
         write_config(tmp_path / name, {"reward": {"reward_model_or_path": f"models/{name}"}})
         runs.append(read_records(tmp_path / name))
-    found = comparison(runs)
+    found = compare_runs(runs)
     assert found is not None
     assert not same_rewards(runs)
     assert found["num_prompts"] == 2
@@ -318,8 +319,8 @@ def test_seeds_start_with_other_samples_of_the_same_policy(tmp_path: Path) -> No
 
 def test_a_run_without_responses_cannot_be_compared(tmp_path: Path) -> None:
     runs = [read_records(write_sft_run(tmp_path / "sft")), read_records(write_align_run(tmp_path / "raft"))]
-    assert comparison(runs) is None
-    assert comparison(runs[1:]) is None
+    assert compare_runs(runs) is None
+    assert compare_runs(runs[1:]) is None
 
 
 # ---------------------------------------------------------------- curves

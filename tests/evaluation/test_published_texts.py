@@ -9,7 +9,7 @@ from raft.core.errors import UserError
 from raft.engine.retention import restore_best
 from raft.evaluation.model_card import write_card
 from raft.evaluation.onpolicy_summary import summarize
-from raft.evaluation.verdict.text import refuse_worse
+from raft.evaluation.verdict.finished_run import refuse_worse
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import read_jsonl, write_json, write_jsonl
 from raft.runs.upgrade import without_private_settings

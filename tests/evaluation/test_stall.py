@@ -1,4 +1,4 @@
-"""A run with a checker says once that its prompts no longer teach anything, and what would help."""
+"""A run with a checker says once that its prompts no longer teach anything."""
 
 from pathlib import Path
 
@@ -46,7 +46,6 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     assert printed.count("learning has stalled") == 1
     assert "only 6 of the last 96 prompts" in printed
     assert "66 were always solved, and 24 never" in printed
-    assert "unsolved.jsonl will list the unsolved prompts" in printed
     assert printed.index("iteration 2:") < printed.index("learning has stalled") < printed.index("iteration 3:")
     first = rows_of(Path("run"), "prompts/num_graded")[0]
     assert [first[f"prompts/num_{name}"] for name in ("graded", "too_easy", "too_hard")] == [48, 33, 12]
@@ -56,9 +55,9 @@ def test_a_stall_is_reported_once_also_after_a_resume(align):
     assert "stalled" not in resumed
 
 
-def test_prompts_that_are_all_solved_call_for_harder_ones(align):
+def test_prompts_that_are_all_solved_are_reported_once(align):
     printed = align({"easy": 48}, "--num_raft_iteration 4")
-    assert printed.count("Add harder prompts") == 1
+    assert printed.count("learning has stalled") == 1
     assert printed.count("teach little") == 1
 
 

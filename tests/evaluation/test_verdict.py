@@ -10,11 +10,12 @@ import pytest
 import raft as toolkit
 from raft.algorithms.loop.metrics import held_out_metrics, iteration_metrics
 from raft.cli.main import main
+from raft.evaluation.document import card_warning
 from raft.evaluation.model_card import write_card
 from raft.evaluation.onpolicy_summary import iteration_text
 from raft.evaluation.page.page import write_page
 from raft.evaluation.run_warnings import prompt_metrics, training_warning
-from raft.evaluation.verdict.text import card_warning, loss_warning
+from raft.evaluation.verdict.finished_run import loss_warning
 from raft.functional.stopping import PromptScores, falling_scores
 from raft.runs.files import write_json, write_jsonl
 from tests.evaluation.page_runs import data_of, write_config
@@ -53,18 +54,18 @@ def page_of(path):
     ("evaluations", "best", "expected"),
     [
         ([checked(50), checked(54)], 1, ("better", "final", "chat", False)),
-        ([checked(50), checked(53)], 1, ("no measurable change", "initial", "longer", False)),
+        ([checked(50), checked(53)], 1, ("no measurable change", "initial", "probe", False)),
         ([checked(50), checked(46)], 0, ("worse", "initial", "smaller_steps", True)),
         # best/ must beat the start, and final/, by more than its selection explains.
         ([checked(50), checked(70), checked(40)], 1, ("worse", "best", "chat", True)),
         ([checked(50), checked(80), checked(60)], 1, ("better", "best", "chat", False)),
         ([checked(50), checked(62), checked(60)], 1, ("better", "final", "chat", False)),
         ([checked(50), checked(55), checked(50)], 1, ("no measurable change", "best", "chat", False)),
-        ([checked(50), checked(55), *[checked(50)] * 9], 1, ("no measurable change", "initial", "longer", False)),
+        ([checked(50), checked(55), *[checked(50)] * 9], 1, ("no measurable change", "initial", "probe", False)),
         # Judges overrule a reward unless they disagree. They do not overrule more correct answers.
-        ([rewarded(0, a=1), rewarded(1, a=0)], 1, ("worse", "initial", "counter_costs", True)),
-        ([rewarded(0, a=1, b=0), rewarded(1, a=0, b=1)], 1, ("better", "final", "counter_costs", True)),
-        ([checked(50, judge=1), checked(70, judge=0)], 1, ("better", "final", "counter_costs", True)),
+        ([rewarded(0, a=1), rewarded(1, a=0)], 1, ("worse", "initial", "drift", True)),
+        ([rewarded(0, a=1, b=0), rewarded(1, a=0, b=1)], 1, ("better", "final", "drift", True)),
+        ([checked(50, judge=1), checked(70, judge=0)], 1, ("better", "final", "drift", True)),
         ([rewarded(0, a=1), rewarded(2, a=0), rewarded(-1, a=0)], 1, ("worse", "initial", "smaller_steps", True)),
         # Too few prompts, and responses that have lost their score.
         ([checked(0, num=9), checked(9, num=9)], 1, ("unknown", "final", "chat", False)),
@@ -104,17 +105,30 @@ def test_few_held_out_prompts_warn_of_a_loss_if_the_training_samples_show_it_too
     assert loss_warning(tmp_path).startswith("Training made the model worse, it seems.")
 
 
-def test_a_run_that_adapts_its_rate_is_repeated_with_a_smaller_target(tmp_path, monkeypatch):
+def test_only_a_run_with_a_fixed_rate_is_repeated_with_a_lower_one(tmp_path, monkeypatch):
+    def advice(**options):
+        stored_run(Path("run"), checked(50), checked(30), **options)
+        return page_of(Path("run"))["runs"][0]["verdict"]
+
     monkeypatch.chdir(tmp_path)
-    adapted = {"last_metrics": {"step_size/target": 1.3}, "settings": {"target_step": 2.0}}
-    stored_run(Path("run"), checked(50), checked(30), **adapted)
     Path("run_2").mkdir()
-    command = page_of(Path("run"))["runs"][0]["verdict"]["command"]
-    assert command == "raft align --config run/config.yaml --target_step 1 --learning_rate 0.00025 --output_dir run_3"
-    stored_run(Path("run"), checked(50), checked(30), settings={"dataset_path": "python:dataset_path"})
-    assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == "raft drift run"  # a shell lacks those rows
-    stored_run(Path("run"), checked(50), checked(30), settings={"learning_rate": None})
-    assert page_of(Path("run"))["runs"][0]["verdict"]["command"] == "raft drift run"
+    assert advice()["command"] == "raft align --config run/config.yaml --learning_rate 0.0001 --output_dir run_3"
+    assert advice(last_metrics={"step_size/target": 1.3})["command"] == "raft drift run"
+    assert advice(settings={"learning_rate": None})["command"] == "raft drift run"
+    in_python = advice(settings={"dataset_path": "python:dataset_path"})  # a shell lacks those rows
+    assert in_python["command"] == "raft chat run/final"
+    assert "learning_rate=0.0001" in in_python["purpose"]
+
+
+@pytest.mark.parametrize(
+    ("step", "command"),
+    [("longer", "chat"), ("counter_costs", "drift"), ("smaller_steps", "drift"), ("larger_steps", "drift")],
+)
+def test_a_stored_verdict_without_flags_still_has_a_command(tmp_path, step, command):
+    run = stored_run(tmp_path, checked(50), checked(70))
+    verdict = {key: value for key, value in run.verdict.items() if key != "flags"} | {"next_step": step}
+    write_json(tmp_path / "summary.json", run.summary | {"verdict": verdict})
+    assert page_of(tmp_path)["runs"][0]["verdict"]["command"].split()[1] == command
 
 
 @pytest.mark.parametrize("num_correct_at_first", [0, 1])
@@ -181,9 +195,9 @@ def test_a_run_that_gets_worse_says_so_and_its_next_command_runs(tiny_model, tmp
     command = "raft align --config 'my run/config.yaml' --learning_rate 2e-05 --output_dir 'my run_2'"
     assert printed.splitlines()[-5:] == [
         "verdict: worse. The held-out accuracy fell from 100.0% to 16.7%.",
-        "warning: my run/final is worse than the model that the run started from",
+        "warning: final/ is worse than the model that the run started from",
         f"use:     {tiny_model}, the model that the run started from",
-        "next:    train again with smaller steps:",
+        "next:    train again with --learning_rate 2e-05:",
         f"         {command}",
     ]
     assert json.loads(Path("my run/summary.json").read_text())["verdict"]["outcome"] == "worse"

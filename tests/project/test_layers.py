@@ -84,7 +84,7 @@ def test_no_path_starts_with_an_underscore() -> None:
 
 def test_reading_a_run_or_a_disk_does_not_import_the_hub() -> None:
     """The hub's client goes offline only at its import, and `raft doctor` must work with a broken transformers."""
-    code = "import sys, raft.evaluation.verdict.text, raft.evaluation.page.page, raft.stages.planning.machine\n"
+    code = "import sys, raft.evaluation.verdict.finished_run, raft.evaluation.page.page, raft.stages.planning.machine\n"
     code += "assert not {'huggingface_hub', 'transformers'} & sys.modules.keys()"
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, check=True)
 

@@ -22,8 +22,7 @@ from typing import Any
 from raft import __version__
 from raft.core.progress import tqdm
 from raft.evaluation.charts import charts
-from raft.evaluation.offline_summary import examples_of
-from raft.evaluation.page.headline import comparison_table, cost_cards, headline, verdict_box
+from raft.evaluation.examples import cost_cards, examples_of
 from raft.evaluation.page.records import (
     MAX_CRITERION,
     FileSamples,
@@ -40,15 +39,16 @@ from raft.evaluation.page.records import (
     read_runs,
     rounded,
 )
+from raft.evaluation.page.run_comparison import compare_algorithms, compare_runs, same_rewards
 from raft.evaluation.page.summary import (
     FACT_LABELS,
     RESULT_LABELS,
     alarm_count,
-    comparison,
+    comparison_table,
     facts,
-    methods,
+    headline,
     results,
-    same_rewards,
+    verdict_box,
 )
 from raft.evaluation.unsolved import UNSOLVED_OF_RUN, advice_on_unsolved, column_text, latest_unsolved
 from raft.functional.statistics import MIN_PAIRS, evenly_spaced
@@ -145,9 +145,9 @@ def _overview(runs: Sequence[Records]) -> dict[str, Any]:
     data = imprint(title) | {
         "runs": [describe(run) for run in runs],
         "labels": {"results": RESULT_LABELS, "facts": FACT_LABELS},
-        "comparison": comparison(runs),
+        "comparison": compare_runs(runs),
         "same_rewards": same_rewards(runs),
-        "methods": methods(runs),
+        "methods": compare_algorithms(runs),
         "min_pairs": MIN_PAIRS,
         "charts": [asdict(chart) for chart in charts(_chartable_keys(runs))],
     }
@@ -173,7 +173,7 @@ def describe(run: Records) -> dict[str, Any]:
         "facts": facts(run),
         "results": results(run),
         "measures": comparison_table(run.balance, skills=_skills(run)) if run.pairs else None,
-        "costs": cost_cards(run.balance, settings=run.config),
+        "costs": cost_cards(run.balance),
         "alarms": _latest_alarms(alarms),
         "num_alarms": alarm_count(alarms),
         "watched": bool(run.drift_files()),

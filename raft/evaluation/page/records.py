@@ -28,9 +28,10 @@ from raft.evaluation.accuracy import Label, labels_of_run
 from raft.evaluation.changes import Pair, paired
 from raft.evaluation.charts import REWARD
 from raft.evaluation.metrics_log import Metrics, number, read_metrics
+from raft.evaluation.verdict.comparison import Sources
 from raft.evaluation.verdict.costs import Balance
-from raft.evaluation.verdict.onpolicy import Verdict, verdict_of_run
-from raft.evaluation.verdict.sources import Sources
+from raft.evaluation.verdict.decision import Verdict
+from raft.evaluation.verdict.onpolicy import verdict_of_run
 from raft.functional.diversity import diversity_report
 from raft.functional.words import tokenize
 from raft.rollout.samples import POLICY, Sample, read_samples

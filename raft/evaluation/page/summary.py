@@ -1,41 +1,55 @@
-"""The summary section of the HTML report: settings and results of each run, and a comparison of runs."""
+"""The part of the HTML report that sums up one run: its result in a sentence, its verdict, figures and settings."""
 
-import json
-from collections import Counter, defaultdict
+import math
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime
-from statistics import mean
+from pathlib import PurePath
+from statistics import fmean
 from typing import Any
 
-from raft.evaluation.changes import same_rows
-from raft.evaluation.metrics_log import learning_curve
-from raft.evaluation.page.records import Prompt, Records, Row, messages, rounded
-from raft.functional.statistics import MIN_PAIRS, mean_interval, score_interval, value_per_cluster
-from raft.rollout.samples import Sample, read_samples
+from raft.algorithms.loop.metrics import reward_is_verdict
+from raft.evaluation.accuracy import describe_constant, mistakes_in
+from raft.evaluation.changes import change_table, skill_rows
+from raft.evaluation.document import Document, counted, for_page
+from raft.evaluation.examples import typical_example
+from raft.evaluation.page.records import Records, Row, rounded
+from raft.evaluation.run_warnings import held_out_warning, training_warning
+from raft.evaluation.verdict.costs import Balance
+from raft.evaluation.verdict.finished_run import run_document
+from raft.evaluation.verdict.offline import seen_caveat, steps_to_average
+from raft.functional.statistics import MIN_PAIRS, describe_interval, wilson_interval
 
-Fact = tuple[str, str]
-
-# Label and flags of each displayed setting.
-_SETTINGS: tuple[tuple[str, tuple[str, ...]], ...] = (
-    ("Model", ("model_name_or_path",)),
-    ("Reward", ("reward",)),
-    ("Reward combination", ("reward_combination",)),
-    ("Held-out judges", ("judge",)),
-    ("Data", ("dataset_path",)),
-    ("Held-out data", ("eval_dataset_path",)),
-    ("Algorithm", ("algorithm",)),
-    ("Selection", ("collection_strategy",)),
-    ("Responses kept (b)", ("raft_batch_size",)),
-    ("Samples per prompt (k)", ("num_samples_per_prompt",)),
-    ("Temperature", ("temperature",)),
-    ("Maximum response length", ("output_max_length",)),
-    ("Learning rate", ("learning_rate", "lr_scheduler_type")),
-    ("Epochs", ("num_train_epochs",)),
-    ("Precision", ("dtype",)),
-    ("LoRA rank", ("lora_r",)),
-    ("Seed", ("seed",)),
-)
-# Labels of the displayed results, most important first.
+# The metrics that can state a run's result, most informative first.
+_HEADLINE_METRICS = {
+    "held_out/accuracy": "held-out accuracy",
+    "held_out/reward_mean": "held-out reward",
+    "eval/accuracy": "accuracy on held-out pairs",
+    "eval/loss": "held-out loss",
+    "train/loss": "training loss",
+}
+_ON_TRAINING_SAMPLES = {"held_out/accuracy": "samples/accuracy", "held_out/reward_mean": "reward/all_mean"}
+# The label and the flags of each displayed setting.
+_SETTINGS = {
+    "Model": ["model_name_or_path"],
+    "Reward": ["reward"],
+    "Reward combination": ["reward_combination"],
+    "Held-out judges": ["judge"],
+    "Data": ["dataset_path"],
+    "Held-out data": ["eval_dataset_path"],
+    "Algorithm": ["algorithm"],
+    "Selection": ["collection_strategy"],
+    "Responses kept (b)": ["raft_batch_size"],
+    "Samples per prompt (k)": ["num_samples_per_prompt"],
+    "Temperature": ["temperature"],
+    "Maximum response length": ["output_max_length"],
+    "Learning rate": ["learning_rate", "lr_scheduler_type"],
+    "Epochs": ["num_train_epochs"],
+    "Precision": ["dtype"],
+    "LoRA rank": ["lora_r"],
+    "Seed": ["seed"],
+}
+# The labels of the displayed results, most important first.
 _RESULTS = {
     "held_out/accuracy": "Correct held-out answers",
     "held_out/reward_mean": "Held-out reward",
@@ -49,319 +63,236 @@ _RESULTS = {
     "train/loss": "Training loss",
 }
 RESULT_LABELS = tuple(_RESULTS.values())
-FACT_LABELS = (*(label for label, _ in _SETTINGS), "Stopped early", "Last log entry", "Duration", "Hardware",
-               "Versions", "Commit")  # fmt: skip
+FACT_LABELS = (*_SETTINGS, "Stopped early", "Last log entry", "Duration", "Hardware", "Versions", "Commit")
 
 
-def facts(records: Records) -> list[Fact]:
-    """Return the recorded settings and environment as labels and texts."""
-    settings = []
-    for label, flags in _SETTINGS:
-        if label == "LoRA rank" and not records.config.get("use_lora"):
-            continue
-        if label == "Reward combination" and records.config.get("reward_combination") == "sum":
-            continue
-        if label == "Reward" and not _list_setting(records.config, "reward"):
-            flags = ("reward_model_or_path",)
-        values = [
-            _format_setting(records.config[flag]) for flag in flags if records.config.get(flag) not in (None, "", [])
-        ]
-        if values:
-            settings.append((label, ", ".join(values)))
-    return settings + _environment(records)
+def headline(run: Records) -> dict[str, Any]:
+    """Return the result's ``sentence``, its ``details``, the ``key`` of its metric, and an ``example``."""
+    main, pairs = run.balance.main, run.pairs
+    if not main.num_prompts:
+        return _headline_from_metrics(run) | {"example": None}
+    key = "held_out/accuracy" if main.key == "accuracy" else "held_out/reward_mean"
+    iterations = [*run.held_out_files()]
+    duration = counted(iterations[-1] - iterations[0], "iteration")
+    sentence = _sentence(run, f"{_HEADLINE_METRICS[key]} {main.describe()} in {duration}{run.balance.joined_costs}")
+
+    prompts = counted(main.num_prompts, "held-out prompt")
+    details = [f"Against {_initial_model(run)}, on {prompts}: {main.describe_difference()}."]
+    if run.labels:
+        details.append(describe_constant({label.name: label.num_prompts for label in run.labels}))
+    before, after = mistakes_in(old for old, _ in pairs), mistakes_in(new for _, new in pairs)
+    if before or after:
+        details.append(f"Mistakes before: {before or 'none'}. After: {after or 'none'}.")
+    example = typical_example(pairs, ("Before", "After"), shows_reward=not reward_is_verdict(run.balance.samples))
+    return {"sentence": sentence, "details": " ".join(details), "key": key, "example": example}
 
 
-def _environment(records: Records) -> list[Fact]:
-    environment, packages = records.environment, records.environment.get("packages")
-    packages = packages if isinstance(packages, dict) else {}
-    versions = [f"raft {environment['raft']}"] if environment.get("raft") else []
-    versions += [f"{name} {packages[name]}" for name in ("torch", "transformers", "deepspeed") if packages.get(name)]
-    gpus = environment.get("gpus")
-    hardware = ", ".join(map(str, gpus)) if isinstance(gpus, list) and gpus else ""
-    if not hardware and environment.get("cpu_count"):
-        hardware = f"{environment['cpu_count']} CPU cores"
-    if hardware and environment.get("world_size", 1) != 1:
-        hardware += f", {environment['world_size']} processes"
-    times = [float(row["time"]) for axis in ("iterations", "steps") for row in getattr(records.metrics, axis).values()
-             if rounded(row.get("time")) is not None]  # fmt: skip
-    seconds = records.summary.get("seconds")
-    total = seconds.get("total") if isinstance(seconds, dict) else None
-    stopped = records.summary.get("stopped")
-    return [
-        (label, text)
-        for label, text in (
-            ("Stopped early", str(stopped.get("reason") or "") if isinstance(stopped, dict) else ""),
-            (
-                "Last log entry",
-                f"{datetime.fromtimestamp(max(times), UTC):%Y-%m-%d %H:%M} UTC" if times else "",
-            ),
-            (
-                "Duration",
-                _duration(total if rounded(total) is not None else max(times, default=0) - min(times, default=0)),
-            ),
-            ("Hardware", hardware),
-            ("Versions", ", ".join(versions)),
-            ("Commit", str(environment.get("commit") or "")[:12]),
-        )
-        if text
+def _headline_from_metrics(run: Records) -> dict[str, Any]:
+    """State the result from the logged metrics, for a run without held-out responses from before and after."""
+    key = next((key for key in _HEADLINE_METRICS if _curve(run, key)), None)
+    if key is None:
+        return {"sentence": "The run has no measurements yet.", "details": "", "key": None}
+    subject, curve = _HEADLINE_METRICS[key], _curve(run, key)
+    unit = "iteration" if key.startswith("held_out/") else "step"
+    end, value = curve[-1]
+    if len(curve) == 1:
+        when = f"at {unit} {end}" if end else "before training"
+        sentence = f"The {subject} was {value:{_number_format(key)}} {when}."
+    elif key == "eval/accuracy":  # the initial accuracy means nothing: the head is random, or all DPO pairs tie
+        sentence = _sentence(run, f"{subject} is {value:.1%} after {counted(end, unit)}")
+    else:
+        sentence = _sentence(run, f"{subject} {_trend(run, key)} in {counted(end, unit)}")
+    details = _limits_of_metric(run, key)
+    task_result = run.summary.get("evaluation")  # of `raft evaluate` after SFT
+    if key == "eval/loss" and len(curve) > 1 and isinstance(task_result, str):
+        sentence, details = task_result, f"{sentence} The responses are in the run's evaluation/report.html."
+    return {"sentence": sentence, "details": f"{details} {seen_caveat(run.summary)}".strip(), "key": key}
+
+
+def _limits_of_metric(run: Records, key: str) -> str:
+    """Say what the metric of the headline can and cannot show."""
+    curve = _curve(run, key)
+    (start, _), (_, value) = curve[0], curve[-1]
+    if key == "train/loss":
+        text = "Nothing was held out, so this does not show how well the model generalises."
+        num_averaged = steps_to_average(len(curve))
+        return f"{text} Each figure is the mean of {num_averaged} logged steps." if num_averaged > 1 else text
+    num_pairs = int(rounded(run.summary.get("num_held_out_pairs")) or 0)
+    if key == "eval/accuracy" and num_pairs > 0 and 0 <= value <= 1:
+        interval = wilson_interval(value * num_pairs, num_pairs)
+        level = "above chance" if interval[0] > 0.5 else "not measurably above chance"
+        return f"That is {level}: {describe_interval(interval, num_pairs, form='.1%')} on {counted(num_pairs, 'pair')}."
+    if len(curve) == 1:
+        text, training_key = "There is no later evaluation.", _ON_TRAINING_SAMPLES.get(key)
+        if training_key and len(_curve(run, training_key)) > 1:
+            text += f" On the training samples, it {_trend(run, training_key)}."
+        return text
+    if key == "eval/loss" and run.command == "sft":
+        text = "A loss does not show how many responses are right."
+        text += " raft evaluate measures that, and writes its own page."
+        return f"The first value is that of {_initial_model(run)}. {text}" if start == 0 else text
+    return ""
+
+
+def _curve(run: Records, key: str) -> list[tuple[int, float]]:
+    """Return a metric's finite values, each with its step or iteration."""
+    positions, values = run.metrics.series("steps" if key.startswith(("eval/", "train/")) else "iterations", key)
+    return [(position, value) for position, value in zip(positions, values, strict=True) if math.isfinite(value)]
+
+
+def _trend(run: Records, key: str) -> str:
+    values = [value for _, value in _curve(run, key)]
+    count = steps_to_average(len(values)) if key == "train/loss" else 1
+    return f"went from {fmean(values[:count]):{_number_format(key)}} to {fmean(values[-count:]):{_number_format(key)}}"
+
+
+def _number_format(key: str) -> str:
+    return ".1%" if key.endswith("accuracy") else ".3f"
+
+
+def _sentence(run: Records, text: str) -> str:
+    return f"The {text}." if run.summary else f"So far, the {text}."
+
+
+def _initial_model(run: Records) -> str:
+    parts = [part for part in PurePath(str(run.config.get("model_name_or_path") or "")).parts if part != "final"]
+    return f"{parts[-1]} before this run" if parts else "the model before this run"
+
+
+def verdict_box(run: Records) -> dict[str, str] | None:
+    """Render a finished run's verdict. An unfinished run has at most a warning."""
+    if run.verdict is None:
+        num_evaluations = len(run.held_out_files()) - 1
+        warning = held_out_warning(run.pairs, num_evaluations) or training_warning(run.metrics.iterations)
+        return for_page(Document(warning=warning)) if warning else None
+    document = run_document(run.path, run.verdict)
+    if run.pairs:  # the headline already states the finding
+        document = replace(document, finding="")
+    return for_page(document)
+
+
+def comparison_table(
+    balance: Balance,
+    names: Sequence[str] = ("before", "after"),
+    skills: Mapping[str, Mapping[str, float]] | None = None,
+) -> dict[str, Any]:
+    """Return the table's ``head`` and ``rows``. Each row has its ``cells`` and the flag ``is_cost``."""
+    changes = [*balance.as_json(), *skill_rows(skills or {})]
+    head, *body = change_table(changes, names=names).rows
+    rows = [
+        {"cells": cells, "is_cost": change["part"] is None and balance.has_cost_in(change["key"])}
+        for change, cells in zip(changes, body, strict=True)
     ]
+    return {"head": head, "rows": rows}
 
 
-def results(records: Records) -> list[Row]:
-    """Return the first and last value of every main metric, in the order of the page.
+def results(run: Records) -> list[Row]:
+    """Return the first and the last value of every main metric, in the order of the page.
 
-    A row has ``key, label, before, after, axis`` and ``where`` (the first and last iteration or step); the held-out
+    A row has ``key, label, before, after, axis`` and ``where`` (the first and last iteration or step). The held-out
     reward of a finished run also has ``difference, ci95, num_prompts``.
     """
-    rows: list[Row] = []
+    rows = []
     for key, label in _RESULTS.items():
-        repeats_accuracy = key == "held_out/reward_mean" and records.summary.get("reward_is_verdict")
-        if repeats_accuracy or key in records.idle_metrics:
+        repeats_accuracy = key == "held_out/reward_mean" and run.summary.get("reward_is_verdict")
+        if repeats_accuracy or key in run.idle_metrics:
             continue
         for axis in ("iterations", "steps"):
-            positions, values = records.metrics.series(axis, key)
-            points = [(position, value) for position, value in zip(positions, values, strict=True) if value == value]
-            if points and not (axis == "steps" and any(row["key"] == key for row in rows)):
+            points = [point for point in zip(*run.metrics.series(axis, key), strict=True) if not math.isnan(point[1])]
+            if points:
                 (first, before), (last, after) = points[0], points[-1]
                 row = {"key": key, "label": label, "before": before, "after": after, "where": [first, last]}
-                rows.append(row | {"axis": axis})
-    reward = records.summary.get("held_out_reward")
-    reward_row = next((i for i, row in enumerate(rows) if row["key"] == "held_out/reward_mean"), None)
-    if isinstance(reward, dict) and reward_row is not None:
-        rows[reward_row] |= {name: reward[name] for name in ("difference", "ci95", "num_prompts") if name in reward}
-        if any(map(records.summary.get, ("held_out_prompts_changed", "num_unscored"))):  # means of the paired prompts
-            rows[reward_row] |= {"before": reward.get("initial"), "after": reward.get("final")}
-        if rounded(reward.get("num_prompts")) is not None and reward["num_prompts"] < MIN_PAIRS:
-            rows[reward_row]["ci95"] = None  # older runs may have stored an interval for too few prompts
+                paired_figures = _paired_reward(run.summary) if key == "held_out/reward_mean" else {}
+                rows.append(row | {"axis": axis} | paired_figures)
+                break
     return rows
 
 
-def comparison(runs: Sequence[Records]) -> dict[str, Any] | None:
-    """Compare the held-out rewards of runs on their common prompts; None if fewer than two runs have any.
-
-    Returns:
-        ``num_prompts``, and ``rows`` with each run's mean reward ``before`` and ``after``, and ``versus``: other run ->
-        mean paired difference to its final reward, with 95% interval.
-    """
-    if len(runs) < 2:
-        return None
-    by_run = {i: _first_and_last(run) for i, run in enumerate(runs) if run.held_out_files()}
-    common = (
-        sorted(set.intersection(*(set(before) & set(after) for before, after in by_run.values()))) if by_run else []
-    )
-    if len(by_run) < 2 or not common:
-        return None
-    rows = []
-    for i, (before, after) in by_run.items():
-        versus = {}
-        for j, (_, other_after) in by_run.items():
-            if j != i:
-                differences = value_per_cluster(
-                    (key[0], after[key] - other_after[key]) for key in common
-                )  # prompts may repeat
-                versus[j] = {"difference": _mean(differences), "ci95": mean_interval(differences)}
-        rows.append({"run": i, "before": _mean([before[key] for key in common]),
-                     "after": _mean([after[key] for key in common]), "versus": versus})  # fmt: skip
-    return {"num_prompts": len(common), "rows": rows}
+def _paired_reward(summary: Mapping[str, Any]) -> Row:
+    """Read the change in the held-out reward from a summary, if the run has finished."""
+    reward = summary.get("held_out_reward")
+    if not isinstance(reward, dict):
+        return {}
+    figures = {name: reward[name] for name in ("difference", "ci95", "num_prompts") if name in reward}
+    if summary.get("held_out_prompts_changed") or summary.get("num_unscored"):  # the logged means cover other prompts
+        figures |= {"before": reward.get("initial"), "after": reward.get("final")}
+    num_prompts = rounded(reward.get("num_prompts"))
+    if num_prompts is not None and num_prompts < MIN_PAIRS:
+        figures["ci95"] = None  # an older run may have stored an interval for too few prompts
+    return figures
 
 
-def same_rewards(runs: Sequence[Records]) -> bool:
-    """Whether the held-out rewards of all runs have the same scale.
-
-    With ``batch`` normalisation, the responses before training set the scale. Runs with the same seed must then have
-    equal initial rewards. Runs with different seeds only need the same policy and the same prompts.
-    """
-    if len(runs) < 2:
-        return True
-    scales, by_seed = set(), defaultdict(set)
-    for run in runs:
-        if run.held_out_files():
-            before = _first_and_last(run)[0]
-            scales.add(_reward_scale(run.config, []))
-            by_seed[run.config.get("seed")].add(_reward_scale(run.config, [before[key] for key in sorted(before)]))
-    return max(map(len, (scales, *by_seed.values()))) < 2
+def alarm_count(alarms: Sequence[Mapping[str, Any]]) -> int:
+    """Count the distinct features that have raised a drift alarm."""
+    return len({(str(alarm.get("kind")), str(alarm.get("feature"))) for alarm in alarms})
 
 
-def _reward_scale(config: Mapping[str, Any], initial_rewards: Sequence[float]) -> str:
-    """Describe the scale of a run's held-out rewards: sources, weights and normalisation.
-
-    Args:
-        config: settings of the run, of any version.
-        initial_rewards: held-out rewards before training, whose mean and std ``batch`` normalisation uses.
-    """
-    sources = _list_setting(config, "reward") or [config.get("reward_model_or_path")]
-    weights = _list_setting(config, "reward_weights") or [1.0] * len(sources)
-    normalizations = _list_setting(config, "reward_normalization") or ["none"]
-    normalizations = normalizations * len(sources) if len(normalizations) == 1 else normalizations
-    other_settings = [config.get("reward_combination") or "sum"]
-    other_settings += [config.get(flag) for flag in ("reward_base_model", "reward_contract")]
-    if "batch" in normalizations:
-        other_settings += [config.get(flag) for flag in ("model_name_or_path", "eval_dataset_path", "eval_temperature")]
-        other_settings += initial_rewards
-    parts = (sources, weights, normalizations, other_settings)
-    return "; ".join(_format_setting(list(part)) for part in parts)
+def facts(run: Records) -> list[tuple[str, str]]:
+    """Return the label and the text of each recorded setting, and of the run's duration, hardware and versions."""
+    config = dict(run.config)
+    if not config.get("use_lora"):
+        config["lora_r"] = None
+    if config.get("reward_combination") == "sum":
+        config["reward_combination"] = None
+    config["reward"] = list_setting(config, "reward") or config.get("reward_model_or_path")
+    texts = {}
+    for label, flags in _SETTINGS.items():
+        values = [config[flag] for flag in flags if config.get(flag) not in (None, "", [])]
+        texts[label] = format_setting(values)
+    texts |= _timing(run) | _environment(run.environment)
+    return [(label, text) for label, text in texts.items() if text]
 
 
-def _list_setting(config: Mapping[str, Any], flag: str) -> list[Any]:
+def list_setting(config: Mapping[str, Any], flag: str) -> list[Any]:
+    """Return the values of a flag that takes several; [] if a stored config has something else."""
     value = config.get(flag)
     return value if isinstance(value, list) else []
 
 
-Rewards = dict[tuple[Prompt, int], float]  # by prompt and its occurrence in the file
-
-
-def _first_and_last(run: Records) -> tuple[Rewards, Rewards]:
-    files = list(run.held_out_files().values())
-    before, after = ([*read_samples(file)] for file in (files[0], files[-1]))
-    prompts = [messages([*sample.prompt.messages]) for sample in (*before, *after)]
-    # An environment's reset can vary the prompts, so match episodes by row.
-    if same_rows(before, after) and prompts[: len(before)] != prompts[len(before) :]:
-        prompts = [(("", sample.prompt.prompt_id),) for sample in (*before, *after)]
-    return _rewards(before, prompts), _rewards(after, prompts[len(before) :])
-
-
-def _rewards(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> Rewards:
-    rewards: Rewards = {}
-    counts: Counter[Prompt] = Counter()
-    for sample, prompt in zip(samples, prompts, strict=False):
-        counts[prompt] += 1
-        if sample.reward is not None:
-            rewards[prompt, counts[prompt]] = float(sample.reward)
-    return rewards
-
-
-def _mean(values: Sequence[float]) -> float:
-    return sum(values) / len(values)
-
-
-def _format_setting(value: Any) -> str:
+def format_setting(value: Any) -> str:
     """Format a setting as on the command line."""
     if isinstance(value, list):
-        return ", ".join(map(_format_setting, value))
+        return ", ".join(map(format_setting, value))
     if isinstance(value, float):
         return f"{value:g}"
     return str(value).lower() if isinstance(value, bool) or value is None else str(value)
 
 
-def _duration(seconds: Any) -> str:
-    minutes, rest = divmod(round(seconds), 60)
+def _timing(run: Records) -> dict[str, str]:
+    rows = [*run.metrics.iterations.values(), *run.metrics.steps.values()]
+    times = [float(row["time"]) for row in rows if rounded(row.get("time")) is not None]
+    seconds: Any = _dict_at(run.summary, "seconds").get("total")
+    if rounded(seconds) is None:
+        seconds = max(times, default=0) - min(times, default=0)
+    return {
+        "Stopped early": str(_dict_at(run.summary, "stopped").get("reason") or ""),
+        "Last log entry": f"{datetime.fromtimestamp(max(times), UTC):%Y-%m-%d %H:%M} UTC" if times else "",
+        "Duration": _duration(round(seconds)),
+    }
+
+
+def _environment(environment: Mapping[str, Any]) -> dict[str, str]:
+    installed = _dict_at(environment, "packages") | {"raft": environment.get("raft")}
+    packages = ("raft", "torch", "transformers", "deepspeed")
+    versions = [f"{name} {installed[name]}" for name in packages if installed.get(name)]
+    hardware = ", ".join(map(str, list_setting(environment, "gpus")))
+    if not hardware and environment.get("cpu_count"):
+        hardware = f"{environment['cpu_count']} CPU cores"
+    if hardware and environment.get("world_size", 1) != 1:
+        hardware += f", {environment['world_size']} processes"
+    return {"Hardware": hardware, "Versions": ", ".join(versions), "Commit": str(environment.get("commit") or "")[:12]}
+
+
+def _dict_at(record: Mapping[str, Any], key: str) -> dict[str, Any]:
+    value = record.get(key)
+    return value if isinstance(value, dict) else {}
+
+
+def _duration(total_seconds: int) -> str:
+    minutes, seconds = divmod(total_seconds, 60)
     hours, minutes = divmod(minutes, 60)
     if hours:
         return f"{hours} h {minutes} min"
-    return f"{minutes} min {rest} s" if minutes else f"{rest} s" if rest else ""
-
-
-def alarm_count(alarms: Sequence[Mapping[str, Any]]) -> int:
-    """Number of distinct features with an alarm."""
-    return len({(str(alarm.get("kind")), str(alarm.get("feature"))) for alarm in alarms})
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Compare algorithms. Runs that differ only by seed form one group, whose results are averaged.
-
-PER_RUN = ("seed", "output_dir", "resume", "origins")
-"""Settings that may differ between the runs of a group."""
-MEASURES = ("distinct_2", "entropy", "length", "eos_share", "kl", "peak_GiB")
-Evaluation = Mapping[str, Any]
-
-
-def methods(runs: Sequence[Records]) -> list[dict[str, Any]]:
-    """Group runs of ``raft align`` and ``raft ppo`` by algorithm; [] unless two of them have held-out rewards.
-
-    Returns:
-        For each group its ``name``, the number of its ``runs``, its ``curves``, ``finals`` and ``measures``.
-    """
-    evaluated = [(run, curve) for run in runs if (curve := learning_curve(run.metrics.iterations))]
-    if len(evaluated) < 2:
-        return []
-    groups: dict[str, list[tuple[Records, list[dict[str, Any]]]]] = defaultdict(list)
-    for run, curve in evaluated:
-        settings = {key: value for key, value in run.config.items() if key not in PER_RUN}
-        groups[json.dumps([algorithm(run), settings], sort_keys=True, default=str)].append((run, curve))
-    name_counts = Counter(algorithm(group[0][0]) for group in groups.values())
-    return [
-        {
-            "name": label if name_counts[label := algorithm(group[0][0])] == 1 else f"{label}, {group[0][0].name}",
-            "runs": len(group),
-            "curves": curves([curve for _, curve in group]),
-            "finals": finals([run for run, _ in group]),
-            "measures": measures([curve[-1] for _, curve in group]),
-        }
-        for group in groups.values()
-    ]
-
-
-def algorithm(run: Records) -> str:
-    """Name a run's algorithm, such as ``raft top`` or ``grpo``."""
-    if run.command == "ppo":
-        return "ppo"
-    name = str(run.config.get("algorithm") or "raft")
-    return f"{name} {run.config.get('collection_strategy') or ''}".strip() if name == "raft" else name
-
-
-def curves(seeds: Sequence[Sequence[Evaluation]]) -> list[dict[str, Any]]:
-    """Average the evaluations that all seeds have: reward and judges over samples, seconds and KL.
-
-    Each curve has its ``score``, its x axis (``over``), and ``points``: x, and the mean, min and max over the seeds.
-    """
-    common = set.intersection(*({row["iteration"] for row in rows} for rows in seeds))
-    evaluations = list(zip(*([row for row in rows if row["iteration"] in common] for rows in seeds), strict=True))
-    names = {"reward": "reward"} | {
-        key: key.removeprefix("held_out_judge/").removesuffix("_mean")
-        for key in seeds[0][0]
-        if key.startswith("held_out_judge/") and key.endswith("_mean")
-    }
-    result = []
-    for key, score in names.items():
-        for x_axis in ("samples", "seconds", "kl"):
-            points = []
-            for rows in evaluations:
-                coordinates = [(_measure_of(row, x_axis), rounded(row.get(key))) for row in rows]
-                complete = [(x, y) for x, y in coordinates if x is not None and y is not None]
-                if len(complete) == len(coordinates):
-                    values = [y for _, y in complete]
-                    point = (mean(x for x, _ in complete), mean(values), min(values), max(values))
-                    points.append([rounded(value) for value in point])
-            if points:
-                result.append({"score": score, "over": x_axis, "points": points})
-    return result
-
-
-def measures(evaluations: Sequence[Evaluation]) -> dict[str, float | None]:
-    """Average ``MEASURES`` and the seconds over the seeds' last evaluations. Peak memory takes the maximum."""
-    averages: dict[str, float | None] = {}
-    for name in (*MEASURES, "seconds"):
-        values = [_measure_of(row, name) for row in evaluations]
-        logged = [value for value in values if value is not None]
-        averages[name] = (
-            (max if name == "peak_GiB" else mean)(logged) if logged and len(logged) == len(values) else None
-        )
-    return averages
-
-
-def _measure_of(row: Evaluation, name: str) -> float | None:
-    return sum(row["seconds"].values()) if name == "seconds" else rounded(row.get(name))
-
-
-def finals(runs: Sequence[Records]) -> list[dict[str, Any]]:
-    """Average the last held-out scores over prompts and seeds.
-
-    A row has the ``score``, its ``mean``, the interval over prompts ``ci95``, and the lowest and highest per-seed mean
-    (``low``, ``high``). Prompts without a score in one of the runs are skipped.
-    """
-    scores: dict[str, dict[Any, list[float]]] = defaultdict(lambda: defaultdict(list))
-    for run in runs:
-        for path in list(run.held_out_files().values())[-1:]:
-            for sample in read_samples(path):
-                for name, value in {"reward": sample.reward, **sample.judges}.items():
-                    if value is not None and rounded(value) is not None:
-                        scores[name][sample.sample_id].append(float(value))
-    rows = []
-    for name, by_prompt in scores.items():
-        complete = [values for values in by_prompt.values() if len(values) == len(runs)]
-        if complete:
-            means = [mean(values) for values in complete]
-            seed_means = [mean(values) for values in zip(*complete, strict=True)]
-            rows.append({"score": name, "mean": mean(means), "ci95": score_interval(means), "low": min(seed_means),
-                         "high": max(seed_means), "num_prompts": len(means)})  # fmt: skip
-    return rows
+    if minutes:
+        return f"{minutes} min {seconds} s"
+    return f"{seconds} s" if seconds else ""

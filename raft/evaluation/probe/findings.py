@@ -1,31 +1,139 @@
-"""Compute the statistics of ``raft probe`` from its trials. The fields are the keys of probe.json (docs/probe.md)."""
+"""Compute the statistics of `raft probe` from its trials. The fields of :class:`Findings` are keys of probe.json.
+
+A *trial* is a set of scored responses that were sampled with one setting. *Help* is the extra system message or
+examples of ``--sampling_system`` and ``--sampling_examples``.
+"""
 
 import math
-from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import cached_property
 
 import numpy as np
-from numpy.typing import NDArray
 
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.correctness import PASS_OR_FAIL
 from raft.algorithms.loop.metrics import episode_metrics
 from raft.data.other_columns import choices_of
-from raft.evaluation.probe.trials import Trial, Trials
+from raft.evaluation.accuracy import Constant
 from raft.functional import selection
-from raft.functional.selection import (
-    Estimate,
-    Floats,
-    difference_estimate,
-    mean_estimate,
-    predict_selection,
-    share_estimate,
-)
-from raft.rollout.samples import Sample, rewards_of
+from raft.functional.selection import Estimate, Floats, best_of, difference_estimate, mean_estimate, share_estimate
+from raft.rewards.decoys import Exploit
+from raft.rollout.samples import Sample
 
 FEW_CUT_OFF = 0.05  # a length limit suffices if at most this fraction of the responses exceeds it
-MARGIN = 1.25  # safety factor on a length limit that is estimated from a few responses
+_LENGTH_MARGIN = 1.25  # safety factor on a length limit that is estimated from a few responses
+
+
+@dataclass(frozen=True)
+class Trial:
+    """Responses that were sampled with one setting, and scored as a run would.
+
+    Attributes:
+        rewards: each sample's reward before penalties and discard rules; NaN if it has no score.
+    """
+
+    temperature: float
+    max_tokens: int
+    samples: Sequence[Sample]
+    rewards: Sequence[float]
+
+    @cached_property
+    def groups(self) -> dict[int, list[int]]:
+        """The indices of each prompt's samples, by prompt index."""
+        groups = defaultdict(list)
+        for index, sample in enumerate(self.samples):
+            groups[sample.prompt_index].append(index)
+        return dict(groups)
+
+    @property
+    def num_per_prompt(self) -> int:
+        """The largest number of responses to any prompt."""
+        return max(map(len, self.groups.values()))
+
+    @cached_property
+    def ranks(self) -> Floats:
+        """The order of selection, (num_samples,): by reward, with discarded samples below all others."""
+
+        def sort_key(sample: Sample, raw_reward: float) -> tuple[bool, float]:
+            if sample.reward is not None:
+                return True, sample.reward
+            return False, -math.inf if math.isnan(raw_reward) else raw_reward
+
+        keys = [*map(sort_key, self.samples, self.rewards, strict=True)]
+        rank = {key: number for number, key in enumerate(sorted(set(keys)))}
+        return np.array([rank[key] for key in keys], np.float64)
+
+    def values(self, read: Callable[[Sample], float]) -> Floats:
+        """Return one number for each sample."""
+        return np.array([read(sample) for sample in self.samples], np.float64)
+
+    def best_of(self, k: int, values: Floats, first: int | None = None) -> Floats:
+        """Return each prompt's expected value for the best of k. ``first`` limits the samples used per prompt."""
+        return np.array(
+            [best_of(k, self.ranks[indices[:first]], values[indices[:first]]) for indices in self.groups.values()]
+        )
+
+    @property
+    def cut_off(self) -> list[Sample]:
+        """The samples that reached the maximum length."""
+        return [sample for sample in self.samples if sample.finish_reason == "length"]
+
+    @property
+    def distinct_share(self) -> float:
+        """The fraction of responses that are not duplicates within their prompt, excluding each prompt's first."""
+        texts = {(sample.prompt_index, sample.text) for sample in self.samples}
+        num_later = len(self.samples) - len(self.groups)
+        return (len(texts) - len(self.groups)) / num_later if num_later else 1.0
+
+
+@dataclass(frozen=True)
+class Trials:
+    """All trials of a probe, and facts about its task. The additional trials use the first prompts of ``main``.
+
+    Attributes:
+        main: with the settings of the run.
+        other_temperature: the same settings at another temperature.
+        unaided: without the help, if the run has any.
+        longer: some of the responses that were truncated in ``main``, sampled again with a higher limit.
+        num_prompts: the number of prompts in the training data.
+        max_new_tokens: the most response tokens that fit into the context after the longest prompt.
+        at_chance: a warning with each reward model's accuracy, if all sources are reward models at chance level.
+        constant_sources: the score of each reward source that gave every response the same low score.
+        rule_judges: the names of the judges that are rules. Their scores count violations, so lower is better.
+        checking_judges: the ``rule_judges`` that check answers against a reference.
+        may_be_checker: whether the reward is a single function or server that does not say which score means correct.
+        in_data: the data's own responses to ``num_checked`` prompts, by column.
+        constant: the answer that most training prompts accept.
+        about_labels: sentences on the labels of the training prompts, if they have any.
+        holes: the kinds of decoy responses that cannot be correct, but score like the best responses of ``main``.
+        greedy: one response to each prompt, at temperature 0.
+        endpoint_usage: sentences that forecast the run's usage of endpoints.
+    """
+
+    main: Trial
+    other_temperature: Trial | None = None
+    unaided: Trial | None = None
+    longer: Trial | None = None
+    num_prompts: int = 0
+    max_new_tokens: int = 10**9
+    at_chance: Sequence[str] = ()
+    constant_sources: Mapping[str, float] = field(default_factory=dict)
+    rule_judges: Sequence[str] = ()
+    checking_judges: Sequence[str] = ()
+    may_be_checker: bool = False
+    in_data: Mapping[str, Trial] = field(default_factory=dict)
+    num_checked: int = 0
+    constant: Constant | None = None
+    holes: Sequence[Exploit] = ()
+    about_labels: Sequence[str] = ()
+    greedy: Trial | None = None
+    endpoint_usage: Sequence[str] = ()
+
+    def by_name(self) -> dict[str, Trial]:
+        """Return the trials that were made on the probed prompts."""
+        return {name: trial for name, trial in vars(self).items() if isinstance(trial, Trial)}
 
 
 @dataclass(frozen=True)
@@ -94,7 +202,7 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class Judged:
+class JudgeEffect:
     """The effect of selection according to a held-out judge, with signs such that higher is better.
 
     Attributes:
@@ -148,12 +256,10 @@ class Findings:
     Attributes:
         is_binary: the reward only tells solved from unsolved.
         needs_solved: training gains nothing from unsolved responses.
-        selected_reward, num_selected: predicted for the first iteration; None unless the run is plain RAFT.
         discarded, unscored: fractions of the responses; ``discarded`` has one fraction per reason.
         ended_unsolved: at least twenty responses ended, and under a tenth of those are solved.
         guessing: the accuracy of a random choice, for questions with choices.
         calling: the fraction of episodes with a tool call.
-        seconds: the projected time per iteration for sampling and for scoring.
         greedy: the greedy responses to the probed prompts; None for recorded responses.
         headroom: for each k of the main curve, the best of k minus the greedy response, paired by prompt.
     """
@@ -163,16 +269,13 @@ class Findings:
     needs_solved: bool
     settings: dict[str, Setting]
     sources: dict[str, SourceScores]
-    judges: dict[str, Judged]
+    judges: dict[str, JudgeEffect]
     lengths: Lengths
-    selected_reward: Estimate | None
-    num_selected: float | None
     discarded: dict[str, float]
     unscored: float
     ended_unsolved: bool
     guessing: float | None
     calling: float | None
-    seconds: dict[str, float]
     greedy: Point | None = None
     headroom: dict[str, Estimate] = field(default_factory=dict)
 
@@ -191,27 +294,29 @@ class Findings:
         """Whether the model has tools, but answers without them most of the time."""
         return self.calling is not None and self.calling < 0.5
 
-    def supply(self, point: Point) -> float:
+    def trainable_fraction(self, point: Point) -> float:
         """Return the fraction of prompts that have a response worth training on."""
         return min(point.usable, point.solved.mean) if self.is_binary and point.solved else point.usable
 
-    def headline(self, point: Point) -> Estimate:
+    def score(self, point: Point) -> Estimate:
         """Return the main score of a point: the accuracy for a binary reward, or else the reward."""
         return point.solved if self.is_binary and point.solved else point.reward
 
-    def _described(self, difference: Estimate) -> str:
-        """Format a difference in the :meth:`headline` score, with its interval if it has one."""
+    def describe_difference(self, difference: Estimate) -> str:
+        """Format a difference in the :meth:`score` score, with its interval if it has one."""
         scale, form, unit = (100, "+.0f", " points") if self.is_binary else (1, "+.3g", "")
-        mean, low, high = (round(scale * x, 9) + 0.0 for x in (difference.mean, difference.low, difference.high))
-        return f"{mean:{form}}{unit}" + f" (95% interval {low:{form}} to {high:{form}})" * (low < high)
+        values = difference.mean, difference.low, difference.high
+        mean, low, high = (round(scale * value, 9) + 0.0 for value in values)  # adding 0.0 turns -0.0 into 0.0
+        interval = f" (95% interval {low:{form}} to {high:{form}})" if low < high else ""
+        return f"{mean:{form}}{unit}{interval}"
 
-    def _per_prompt(self, trial: Trial, k: int) -> dict[int, float]:
-        """Return the :meth:`headline` score of the best of k responses, by prompt index."""
+    def scores_by_prompt(self, trial: Trial, k: int) -> dict[int, float]:
+        """Return the :meth:`score` score of the best of k responses, by prompt index."""
         values = self.solving.of(trial) if self.is_binary and self.solving else np.asarray(trial.rewards)
         return dict(zip(trial.groups, trial.best_of(k, values).tolist(), strict=True))
 
 
-def find(trials: Trials, config: AlignConfig) -> Findings:
+def compute_findings(trials: Trials, config: AlignConfig) -> Findings:
     """Compute the figures of a probe."""
     main = trials.main
     k = config.raft.k
@@ -224,7 +329,6 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
     wanted_ks = {k} | {trial.num_per_prompt for trial in compared.values()}
     settings = {name: _trial_statistics(trial, main, wanted_ks, solving, is_binary) for name, trial in compared.items()}
     curve_ks = [point.k for point in settings["main"].curve]
-    selected_reward, num_selected = _predict_first_iteration(main, config)
 
     ended_verdicts = []
     if solving is not None:
@@ -232,7 +336,6 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
         ended_verdicts = solving.of(main)[has_ended].tolist()
     discard_reasons = Counter(sample.discarded for sample in main.samples if sample.discarded)
     num_choices = [len(choices_of(sample.prompt.extra)) for sample in main.samples]
-    trials_per_iteration = config.raft.raft_batch_size * k / len(main.samples)
     findings = Findings(
         solving=solving,
         is_binary=is_binary,
@@ -241,33 +344,32 @@ def find(trials: Trials, config: AlignConfig) -> Findings:
         sources=_source_scores(main),
         judges={name: _judge_effect(trials, name, k, curve_ks) for name in _judge_names(main)},
         lengths=_lengths(main, trials.longer),
-        selected_reward=selected_reward,
-        num_selected=num_selected,
         discarded={reason: count / len(main.samples) for reason, count in discard_reasons.most_common()},
         unscored=_mean(math.isnan(reward) for reward in main.rewards),
         ended_unsolved=len(ended_verdicts) >= 20 and _mean(ended_verdicts) < 0.1,
         guessing=_mean(1 / count for count in num_choices) if all(num_choices) else None,
         calling=episode_metrics(main.samples, "").get("calling_share") if config.acting.tools else None,
-        seconds={phase: seconds * trials_per_iteration for phase, seconds in main.seconds.items()},
     )
     return _with_greedy(findings, main, trials.greedy) if trials.greedy else findings
 
 
 def _with_greedy(findings: Findings, main: Trial, greedy: Trial) -> Findings:
     """Compare the best of k with greedy decoding, the baseline that needs no training."""
-    baseline = findings._per_prompt(greedy, 1)
-    headroom = {
-        str(point.k): difference_estimate(
-            np.round(paired_differences(findings._per_prompt(main, point.k), baseline), 12)
-        )
-        for point in findings.main.curve
-    }
-    (point,) = _trial_statistics(greedy, greedy, set(), findings.solving, findings.is_binary).curve
-    return replace(findings, greedy=point, headroom=headroom)
+    baseline = findings.scores_by_prompt(greedy, 1)
+    headroom = {}
+    for point in findings.main.curve:
+        differences = _differences(findings.scores_by_prompt(main, point.k), baseline)
+        headroom[str(point.k)] = difference_estimate(np.round(differences, 12))  # rounding errors are no headroom
+    (greedy_point,) = _trial_statistics(greedy, greedy, set(), findings.solving, findings.is_binary).curve
+    return replace(findings, greedy=greedy_point, headroom=headroom)
 
 
-def paired_differences(scores: dict[int, float], baseline: dict[int, float]) -> list[float]:
-    """Subtract the baseline from the scores of the prompts that both have."""
+def paired_difference(scores: dict[int, float], baseline: dict[int, float]) -> Estimate:
+    """Estimate the lead of some scores over a baseline, on the prompts that both have."""
+    return difference_estimate(_differences(scores, baseline))
+
+
+def _differences(scores: dict[int, float], baseline: dict[int, float]) -> list[float]:
     return [score - baseline[index] for index, score in scores.items() if index in baseline]
 
 
@@ -295,7 +397,7 @@ def _is_binary(trial: Trial, solving: Solving) -> bool:
 
 
 def _tie_fraction(trial: Trial, scores: Sequence[float]) -> float:
-    """The fraction of prompts with equal scores; a missing score differs from all others."""
+    """Compute the fraction of prompts whose responses have equal scores. A missing score differs from all others."""
     scores_or_none = [None if math.isnan(score) else score for score in scores]
     return 1 - selection.differ_share(scores_or_none, [sample.prompt_index for sample in trial.samples])
 
@@ -379,10 +481,10 @@ def _judge_scores(trial: Trial, name: str) -> Floats:
     return trial.values(lambda sample: sample.judges.get(name, math.nan))
 
 
-def _judge_effect(trials: Trials, name: str, k: int, ks: list[int]) -> Judged:
+def _judge_effect(trials: Trials, name: str, k: int, ks: list[int]) -> JudgeEffect:
     """Measure what selection gains according to one judge, for the run's ``k`` and the curve's ascending ``ks``."""
     main = trials.main
-    is_rate = name in trials.rates
+    is_rate = name in trials.rule_judges
     scores = -_judge_scores(main, name) if is_rate else _judge_scores(main, name)
     scores_by_k = {curve_k: main.best_of(curve_k, scores) for curve_k in ks}
 
@@ -392,7 +494,7 @@ def _judge_effect(trials: Trials, name: str, k: int, ks: list[int]) -> Judged:
 
     advised_k = k if exploited_above is None else min(k, exploited_above)
     advised_k = max(2, advised_k)  # the best of 1 is a random response
-    return Judged(
+    return JudgeEffect(
         gain=difference_estimate(main.best_of(advised_k, scores) - scores_by_k[1]),
         exploited_above=exploited_above,
         is_rate=is_rate,
@@ -429,7 +531,7 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
             needed_tokens = ended_lengths[num_must_end - 1]
         else:
             needed_tokens = longer.max_tokens
-        with_margin = MARGIN * max(needed_tokens, main.max_tokens)
+        with_margin = _LENGTH_MARGIN * max(needed_tokens, main.max_tokens)
         rounded_up = 8 * math.ceil(with_margin / 8)
         sufficient = min(longer.max_tokens, rounded_up)
     return Lengths(
@@ -440,37 +542,6 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
         num_tried=num_tried,
         still_cut_off=still_cut_off,
     )
-
-
-def _predict_first_iteration(main: Trial, config: AlignConfig) -> tuple[Estimate | None, float | None]:
-    """Predict the selected reward and the number of selected responses, with the selection of the run."""
-    raft_config = config.raft
-    group_sizes = [len(indices) for indices in main.groups.values()]
-    adds_samples = config.rounds.exceeds_b_times_k or config.rounds.max_samples_per_prompt
-    is_plain_raft = config.needs.selects and not adds_samples and not config.pool.candidates
-    if not is_plain_raft or raft_config.deduplicate_responses or min(group_sizes) < raft_config.samples_per_prompt:
-        return None, None
-    rewards = np.array(rewards_of(main.samples))
-    texts = [sample.text for sample in main.samples]
-    generator = np.random.default_rng(0)
-
-    def select(numbers: NDArray[np.intp]) -> Floats:
-        """Return the selected rewards of a simulated iteration. ``numbers``: sample indices, (num_prompts, k)."""
-        num_prompts, k = numbers.shape
-        prompts = np.repeat(np.arange(num_prompts), k).tolist()
-        drawn = numbers.flatten()
-        selected = selection.select(
-            raft_config.collection_strategy,
-            rewards[drawn],
-            prompts,
-            raft_config.raft_batch_size * raft_config.num_kept,
-            generator,
-            texts=[(prompt, texts[index]) for prompt, index in zip(prompts, drawn.tolist(), strict=True)],
-            per_prompt=raft_config.num_kept,
-        )
-        return rewards[drawn[selected]]
-
-    return predict_selection(group_sizes, raft_config.num_prompts, raft_config.samples_per_prompt, select)
 
 
 def _mean(values: Iterable[float]) -> float:

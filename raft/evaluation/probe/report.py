@@ -1,121 +1,138 @@
-"""The screen output and the plot of ``raft probe``. The verdict comes last, so that it stays on the screen."""
+"""The output of `raft probe`: its document, with the tables and the verdict, and the plot probe.png."""
 
 import math
 import shlex
 import textwrap
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.core.terminal import visible, without_passwords
+from raft.core.terminal import without_passwords
 from raft.evaluation import plots
 from raft.evaluation.accuracy import as_text, expected_in
-from raft.evaluation.offline_summary import shortened
-from raft.evaluation.probe.advice import DATA, compare
-from raft.evaluation.probe.findings import FEW_CUT_OFF, Findings, Point, Setting
-from raft.evaluation.probe.trials import Trial, Trials
+from raft.evaluation.document import WIDTH, Block, Document, Table, counted, for_terminal
+from raft.evaluation.examples import shortened
+from raft.evaluation.probe.baselines import DATA, ExampleSearch, WorkedExamples
+from raft.evaluation.probe.findings import FEW_CUT_OFF, Findings, Point, Setting, Trial, Trials
 from raft.evaluation.probe.verdict import Proposal
 from raft.functional.selection import Estimate
-from raft.functional.statistics import MIN_PAIRS
+from raft.functional.statistics import MIN_PAIRS, describe_number
 from raft.rewards.discard_rules import BELOW, WRONG
 from raft.rewards.references import answer_column
 
-WIDTH, EXCERPT, NUM_EXAMPLES = 110, 300, 3
+_NUM_EXAMPLES, _EXCERPT_LENGTH = 3, 300
+_PURPOSES = {"align": "train with RAFT", "sft": "train with SFT", "probe": "probe again"}
+_COLOURS = {"main": plots.BLUE, "other_temperature": plots.ORANGE, "unaided": plots.ALL}
+_PANEL_HEIGHT = 2.6  # inches
 
 
-def describe(
-    found: Findings, trials: Trials, config: AlignConfig, proposals: Sequence[Proposal], directory: Path
-) -> str:
-    """Return the whole output; the first of the ``proposals`` is the recommended one."""
-    best, *others = proposals
-    remarks = [*map(str, trials.holes), *trials.about_labels, *_constant_remarks(trials)]
-    remarks += [*_judge_remarks(found), *_length_remarks(found)]
-    remarks += _run_remarks(found, config, will_train=best.verdict.step == "align")
-    remarks += trials.bill
-    parts = (
-        [*_example_lines(examples(trials.main, config))],
-        [*_best_of_k_table(found)],
-        [*_settings_table(found)],
-        [*_reward_table(found)],
-        [line for remark in remarks for line in _wrapped(remark)],
-        [*_worked_example_lines(found, trials, directory)],
-        [f"All responses and figures, and the picture probe.png: {directory}"],
-        *([*_alternative(proposal)] for proposal in others),
-        [*_proposal_lines(best, "Verdict:", "Next:", is_unnamed=not config.run.output_dir)],
-    )
-    return visible("".join("\n" + "\n".join(lines) + "\n" for lines in parts if lines).rstrip())
+@dataclass(frozen=True)
+class ProbeResults:
+    """Everything that a probe has measured, and the ``directory`` of its files."""
+
+    config: AlignConfig
+    directory: Path
+    trials: Trials
+    findings: Findings
+    search: ExampleSearch
+    worked_examples: WorkedExamples | None
+
+    @property
+    def examples_file(self) -> Path | None:
+        """The file of the best worked examples, if any were tried."""
+        if self.worked_examples is None:
+            return None
+        return self.directory / self.search.sets[self.worked_examples.best].file_name
 
 
-def _alternative(proposal: Proposal) -> Iterator[str]:
-    """Describe RAFT as the alternative to a better method. Omit remedies, which would distract from that method."""
-    if proposal.verdict.step == "align":
-        yield from _proposal_lines(proposal, "RAFT alone:", "Its command:")
-    else:
-        yield from _wrapped(f"RAFT alone: {proposal.verdict.sentence}")
+def probe_document(results: ProbeResults, proposals: Sequence[Proposal], commands: Sequence[str | None]) -> Document:
+    """Build the whole output. The first proposal is the verdict, and a second one is RAFT as the alternative to SFT."""
+    findings, trials = results.findings, results.trials
+    details: list[Block] = ["\n".join(_example_lines(best_and_worst(trials.main, results.config)))]
+    details += [*_best_of_k_table(findings), _settings_table(findings)]
+    if len(findings.sources) > 1:
+        details.append(_reward_table(findings))
+    details += [_wrapped(*_remarks(findings, trials)), "\n".join(_worked_example_lines(results))]
+    details.append(f"All responses and figures, and the picture probe.png: {results.directory}")
+    if len(proposals) > 1:
+        raft = proposals[1]
+        # If RAFT cannot run, its remedies would distract from SFT.
+        alternative = _conclusion(raft, commands[1]) if raft.step == "align" else _bare_conclusion(raft)
+        details.append(for_terminal(replace(alternative, title="RAFT alone")))
+    conclusion = _conclusion(proposals[0], commands[0])
+    if proposals[0].step in ("align", "sft") and not results.config.run.output_dir:
+        hint = "To name the trained model, add --output_dir output_models/NAME. Otherwise it is named after the time."
+        conclusion = replace(conclusion, notes=[*conclusion.notes, hint])
+    return replace(conclusion, details=details)
 
 
-def _proposal_lines(proposal: Proposal, title: str, command_title: str, *, is_unnamed: bool = False) -> Iterator[str]:
-    verdict, advice = proposal.verdict, proposal.advice
-    yield from _wrapped(f"{title} {verdict.sentence} {verdict.remedy}")
-    yield from (line for caution in verdict.cautions for line in _wrapped(f"Note: {caution}"))
-    yield from ["Changed in the next command:"] * bool(advice.reasons)
-    yield from (f"  --{flag} {advice.flags[flag]}: {reason}" for flag, reason in advice.reasons.items())
-    if "model_name_or_path" in advice.flags:
-        teacher = " The probed one is its teacher; if they are the same, drop --candidates."
-        yield from _wrapped("Replace YOUR_MODEL by the model to train." + teacher * ("candidates" in advice.flags))
-    if is_unnamed and verdict.step in ("align", "sft"):
-        yield "To name the trained model, add --output_dir output_models/NAME. Otherwise it is named after the time."
-    if verdict.step:
-        flags = "".join(f", {flag}={value!r}" for flag, value in advice.chosen.items())
-        yield from (command_title, "  " + without_passwords(proposal.command or f"raft.{verdict.step}(...{flags})"))
+def _bare_conclusion(proposal: Proposal) -> Document:
+    return Document(outcome=proposal.kind.replace("_", " "), finding=proposal.sentence)
 
 
-def _worked_example_lines(found: Findings, trials: Trials, directory: Path) -> Iterator[str]:
+def _conclusion(proposal: Proposal, command: str | None) -> Document:
+    """Describe a proposal with its next step. Without a ``command``, that step is a call of the Python API."""
+    notes, flags = [proposal.remedy, *proposal.cautions], proposal.flags
+    notes += [f"The command sets --{flag} {flags[flag]}: {reason}." for flag, reason in proposal.reasons.items()]
+    if "model_name_or_path" in flags:
+        notes.append("Replace YOUR_MODEL by the model to train.")
+    if "candidates" in flags:
+        notes.append("The probed one is its teacher; if they are the same, drop --candidates.")
+    document = replace(_bare_conclusion(proposal), notes=notes)
+    if proposal.step is None:
+        return document
+    keywords = "".join(f", {flag}={value!r}" for flag, value in flags.items())
+    command = without_passwords(command or f"raft.{proposal.step}(...{keywords})")
+    return replace(document, purpose=_PURPOSES[proposal.step], command=command)
+
+
+def _worked_example_lines(results: ProbeResults) -> Iterator[str]:
     """Report the best set of examples, and warn that the best of several noisy trials is optimistic."""
-    if not (trials.search and (worked := compare(trials.search, found))):
-        if trials.search:
-            yield from _wrapped(f"No worked examples were chosen: {trials.search.skipped or 'no set got a score'}.")
+    findings, worked = results.findings, results.worked_examples
+    if worked is None:
+        yield _wrapped(f"No worked examples were chosen: {results.search.skipped or 'no set got a score'}.")
         return
-    best, form = worked.sets[worked.best], ".0%" if found.is_binary else ".3f"
+    best = worked.best_set
+    verb, form = ("solves", ".0%") if findings.is_binary else ("has a reward of", ".3f")
     source = "the data" if best.source == DATA else "the model's own responses"
     opening = "The prompt to beat" if best.gain.mean > 0 else "Worked examples did not beat your own prompt"
-    yield from _wrapped(
-        f"{opening}: on {worked.num_prompts} other training prompts, greedy decoding "
-        f"{'solves' if found.is_binary else 'has a reward of'} {worked.plain:{form}}, and {best.score:{form}} with "
-        f"{best.num_examples} worked example{'s' * (best.num_examples > 1)} from {source}: "
-        f"{found._described(best.gain)}."
+    yield _wrapped(
+        f"{opening}: on {worked.num_prompts} other training prompts, greedy decoding {verb} {worked.plain:{form}}, and "
+        f"{best.score:{form}} with {counted(best.num_examples, 'worked example')} from {source}: "
+        f"{findings.describe_difference(best.gain)}."
     )
-    other_scores = " and ".join(f"{tried.score:{form}}" for tried in worked.sets if tried is not best)
-    if other_scores:
+    if other_scores := " and ".join(f"{other.score:{form}}" for other in worked.sets if other is not best):
         yield f"That is the best of {len(worked.sets)} sets (otherwise {other_scores}), so the figure is optimistic."
-    first_messages = (sample.prompt.messages[0] for sample in trials.main.samples)
-    if len({str(message["content"]) if message["role"] == "system" else "" for message in first_messages}) > 1:
+    first_messages = [sample.prompt.messages[0] for sample in results.trials.main.samples]
+    system_texts = {str(message["content"]) if message["role"] == "system" else "" for message in first_messages}
+    if len(system_texts) > 1:
         yield "Your prompts have different system messages, but examples have none, so they may not suit every prompt."
     yield "raft evaluate measures these examples on held-out prompts. To use them yourself:"
-    yield f"  --sampling_examples {shlex.quote(str(directory / trials.search.sets[worked.best].file_name))}"
+    yield f"  --sampling_examples {shlex.quote(str(results.examples_file))}"
 
 
-def _constant_remarks(trials: Trials) -> Iterator[str]:
-    if (constant := trials.constant) and constant.num_correct > 1:
-        yield f"Always answering '{_excerpt(constant.answer, 60)}' would score {constant.accuracy:.0%}."
-
-
-def examples(trial: Trial, config: AlignConfig | None = None) -> list[dict[str, Any]]:
+def best_and_worst(trial: Trial, config: AlignConfig) -> list[dict[str, Any]]:
     """Choose the prompts whose rewards differ most, each with its best and its worst response."""
 
-    def response(place: int) -> dict[str, Any]:
-        sample = trial.samples[place]
-        verdict = [] if sample.correct is None else ["correct" if sample.correct else "wrong"]
-        remarks = [*(sample.failures.values() or verdict), *["cut off"] * (sample.finish_reason == "length")]
-        return {"text": sample.shown, "reward": trial.rewards[place], "remarks": remarks}
+    def response(index: int) -> dict[str, Any]:
+        sample = trial.samples[index]
+        remarks = [*sample.failures.values()]
+        if not remarks and sample.correct is not None:
+            remarks.append("correct" if sample.correct else "wrong")
+        if sample.finish_reason == "length":
+            remarks.append("cut off")
+        return {"text": sample.shown, "reward": trial.rewards[index], "remarks": remarks}
 
-    column = answer_column(vars(config.reward)) if config else None
-    pairs = [
-        (max(indices, key=trial.ranks.item), min(indices[::-1], key=trial.ranks.item))
-        for indices in trial.groups.values()
-    ]
-    pairs.sort(key=lambda pair: -gap if (gap := trial.rewards[pair[0]] - trial.rewards[pair[1]]) > 0 else 0)
+    def reward_gap(extremes: tuple[int, int]) -> float:
+        gap = trial.rewards[extremes[0]] - trial.rewards[extremes[1]]
+        return gap if gap > 0 else 0.0  # also if a reward is NaN
+
+    rank, column = trial.ranks.item, answer_column(vars(config.reward))
+    # If all responses tie, the first is shown as the best and the last as the worst.
+    extremes = [(max(indices, key=rank), min(reversed(indices), key=rank)) for indices in trial.groups.values()]
     return [
         {
             "prompt": trial.samples[best].prompt.messages[-1]["content"],
@@ -123,193 +140,172 @@ def examples(trial: Trial, config: AlignConfig | None = None) -> list[dict[str, 
             "best": response(best),
             "worst": response(worst),
         }
-        for best, worst in pairs[:NUM_EXAMPLES]
+        for best, worst in sorted(extremes, key=reward_gap, reverse=True)[:_NUM_EXAMPLES]
     ]
 
 
-def judge_label(name: str, found: Findings) -> str:
-    """Label a judge. A rule is labelled ``fails NAME``, because its score counts violations."""
-    return f"fails {name}" if name in found.judges and found.judges[name].is_rate else f"judge {name}"
-
-
-def title_of(name: str, found: Findings) -> str:
-    """Name a trial."""
-    titles = {"main": "as in the run", "unaided": "without the help"}
-    return titles.get(name) or f"temperature {found.settings[name].temperature:g}"
-
-
-def solved_label(found: Findings) -> str:
-    """Name the fraction of solved responses."""
-    threshold = found.solving and found.solving.threshold
-    return "correct" if threshold is None else f"reward >= {threshold:g}"
-
-
-def _example_lines(chosen_examples: Sequence[dict[str, Any]]) -> Iterator[str]:
-    for example in chosen_examples:
+def _example_lines(examples: Sequence[dict[str, Any]]) -> Iterator[str]:
+    for example in examples:
         yield f"prompt: {_excerpt(example['prompt'])}"
         if example["answer"] is not None:
-            yield f"  expected: {_excerpt(as_text(example['answer']), EXCERPT // 2)}"
+            yield f"  expected: {_excerpt(as_text(example['answer']), _EXCERPT_LENGTH // 2)}"
         is_tie = example["best"]["reward"] == example["worst"]["reward"]
-        for name in ("best",) if example["best"] == example["worst"] else ("best", "worst"):
+        names = ["best"] if example["best"] == example["worst"] else ["best", "worst"]
+        for name in names:
             response = example[name]
-            facts = [
-                _excerpt(fact, 120) for fact in (_number(response["reward"], ".3g", "no score"), *response["remarks"])
-            ]
-            yield f"  {'response' if is_tie else name} ({', '.join(facts)}): {_excerpt(response['text'])}"
+            reward = "no score" if math.isnan(response["reward"]) else f"{response['reward']:.3g}"
+            facts = ", ".join([reward, *(_excerpt(remark, 120) for remark in response["remarks"])])
+            yield f"  {'response' if is_tie else name} ({facts}): {_excerpt(response['text'])}"
 
 
-def _excerpt(text: str, length: int = EXCERPT) -> str:
+def _excerpt(text: str, length: int = _EXCERPT_LENGTH) -> str:
     """Shorten a text to one line with its start and its end, where the answer usually is."""
     return shortened(" ".join(text.split()), length)
 
 
-def _best_of_k_table(found: Findings) -> Iterator[str]:
-    main = found.main
+def _judge_label(name: str, findings: Findings) -> str:
+    """Label a judge. A rule is labelled "fails NAME", because its score counts violations."""
+    is_rule = name in findings.judges and findings.judges[name].is_rate
+    return f"fails {name}" if is_rule else f"judge {name}"
+
+
+def _trial_title(name: str, findings: Findings) -> str:
+    titles = {"main": "as in the run", "unaided": "without the help"}
+    return titles.get(name) or f"temperature {findings.settings[name].temperature:g}"
+
+
+def _solved_label(findings: Findings) -> str:
+    if findings.solving is None or findings.solving.threshold is None:
+        return "correct"
+    return f"reward >= {findings.solving.threshold:g}"
+
+
+def _best_of_k_table(findings: Findings) -> Iterator[Block]:
+    """Yield the caption and the table of the selected response's scores for each k."""
+    main = findings.main
 
     def cells(point: Point) -> dict[str, str]:
-        row = {} if found.is_binary else {"reward": _estimate(point.reward, ".3f")}
-        row |= {solved_label(found): _estimate(point.solved, ".0%")} if point.solved else {}
-        return row | {judge_label(name, found): _estimate(score, ".3f") for name, score in point.judges.items()}
+        row = {}
+        if not findings.is_binary:
+            row["reward"] = _estimate(point.reward, ".3f")
+        if point.solved:
+            row[_solved_label(findings)] = _estimate(point.solved, ".0%")
+        return row | {_judge_label(name, findings): _estimate(score, ".3f") for name, score in point.judges.items()}
 
     intervals = "95% intervals" if main.num_prompts >= MIN_PAIRS else f"intervals need {MIN_PAIRS} prompts"
     yield f"The response that is selected among k ({main.num_prompts} prompts x {main.num_per_prompt}; {intervals}):"
-    rows = [["k", *cells(main.curve[0])], *([str(point.k), *cells(point).values()] for point in main.curve)]
-    if found.greedy:
-        headrooms = [
-            "-" if math.isnan(headroom.mean) else found._described(headroom) for headroom in found.headroom.values()
-        ]
-        rows = [[*row, headroom] for row, headroom in zip(rows, ["minus greedy", *headrooms], strict=True)]
-        greedy = cells(found.greedy)
-        rows.append(["greedy", *(greedy.get(title, "") for title in rows[0][1:])])
-    yield from _table(rows)
+    rows = {str(point.k): cells(point) for point in main.curve}
+    if findings.greedy:
+        for k, headroom in findings.headroom.items():
+            rows[k]["minus greedy"] = "-" if math.isnan(headroom.mean) else findings.describe_difference(headroom)
+        rows["greedy"] = cells(findings.greedy)
+    titles = [*rows["1"]]
+    yield Table([["k", *titles], *([k, *(row.get(title, "") for title in titles)] for k, row in rows.items())])
 
 
-def _settings_table(found: Findings) -> Iterator[str]:
-    form, k = ".0%" if found.is_binary else ".3f", min(setting.num_per_prompt for setting in found.settings.values())
-    metric_name = solved_label(found) if found.is_binary else "reward"
+def _settings_table(findings: Findings) -> Table:
+    """Build a table with one column for each sampling setting."""
+    metric, form = (_solved_label(findings), ".0%") if findings.is_binary else ("reward", ".3f")
+    k = min(setting.num_per_prompt for setting in findings.settings.values())
 
     def cells(setting: Setting) -> dict[str, str]:
-        shares = {f"prompts {kind} solved": share for kind, share in (setting.prompts or {}).items()}
-        shares |= {"prompts whose responses tie": setting.ties, "responses cut off": setting.cut_off}
-        return {
-            "responses per prompt": str(setting.num_per_prompt),
-            f"one response, {metric_name}": _estimate(found.headline(setting.curve[0]), form),
-            **({f"best of {k}, {metric_name}": _estimate(found.headline(setting.at(k)), form)} if k > 1 else {}),
-            **{
-                f"one response, {judge_label(name, found)}": _number(estimate.mean, ".3f")
-                for name, estimate in setting.curve[0].judges.items()
-            },
-            **{name: _number(share, ".0%") for name, share in shares.items()},
-        }
+        column = {"responses per prompt": str(setting.num_per_prompt)}
+        column[f"one response, {metric}"] = _estimate(findings.score(setting.curve[0]), form)
+        if k > 1:
+            column[f"best of {k}, {metric}"] = _estimate(findings.score(setting.at(k)), form)
+        for name, score in setting.curve[0].judges.items():
+            column[f"one response, {_judge_label(name, findings)}"] = describe_number(score.mean)
+        fractions = {f"prompts {how_often} solved": fraction for how_often, fraction in (setting.prompts or {}).items()}
+        fractions |= {"prompts whose responses tie": setting.ties, "responses cut off": setting.cut_off}
+        return column | {label: describe_number(fraction, ".0%") for label, fraction in fractions.items()}
 
-    columns = {title_of(name, found): cells(setting) for name, setting in found.settings.items()}
-    rows = ([label, *(column.get(label, "-") for column in columns.values())] for label in cells(found.main))
-    yield from _table([["", *columns], *rows])
+    columns = {_trial_title(name, findings): cells(setting) for name, setting in findings.settings.items()}
+    rows = [[label, *(column.get(label, "-") for column in columns.values())] for label in cells(findings.main)]
+    return Table([["", *columns], *rows])
 
 
-def _judge_remarks(found: Findings) -> Iterator[str]:
-    for name, judged in found.judges.items():
-        if judged.exploited_above:
-            change = "rises" if judged.is_rate else "falls"
-            where = f"above k = {judged.exploited_above}"
-            yield f"The held-out judge {name} {change} {where}: selection exploits the reward there."
+def _reward_table(findings: Findings) -> Table:
+    rows = [["reward source", "mean score", "prompts whose responses tie"]]
+    for name, scores in findings.sources.items():
+        rows.append([name, describe_number(scores.mean), describe_number(scores.ties, ".0%")])
+    return Table(rows)
 
 
-def _reward_table(found: Findings) -> Iterator[str]:
-    rows = [[name, _number(scores.mean, ".3f"), _number(scores.ties, ".0%")] for name, scores in found.sources.items()]
-    yield from _table([["reward source", "mean score", "prompts whose responses tie"], *rows]) if rows[1:] else ()
+def _remarks(findings: Findings, trials: Trials) -> Iterator[str]:
+    """Yield the sentences below the tables."""
+    yield from map(str, trials.holes)
+    yield from trials.about_labels
+    if trials.constant and trials.constant.num_correct > 1:
+        yield f"Always answering '{_excerpt(trials.constant.answer, 60)}' would score {trials.constant.accuracy:.0%}."
+    for name, judge in findings.judges.items():
+        if judge.exploited_above:
+            change = f"{'rises' if judge.is_rate else 'falls'} above k = {judge.exploited_above}"
+            yield f"The held-out judge {name} {change}: selection exploits the reward there."
+    yield from _length_remarks(findings)
+    if findings.calling is not None:
+        yield f"{findings.calling:.0%} of the episodes call a tool."
+    reasons = [reason for reason in findings.discarded if not reason.startswith((WRONG, BELOW))]
+    if reasons:
+        yield "Discarded: " + ", ".join(f"{findings.discarded[reason]:.0%} {reason}" for reason in reasons[:4]) + "."
+    yield from trials.endpoint_usage
 
 
-def _length_remarks(found: Findings) -> Iterator[str]:
-    lengths = found.lengths
-    basis = f"Judging by {lengths.num_tried} longer attempt{'s' * (lengths.num_tried != 1)}"
+def _length_remarks(findings: Findings) -> Iterator[str]:
+    lengths = findings.lengths
+    basis = f"Judging by {counted(lengths.num_tried, 'longer attempt')}"
     if lengths.tried and lengths.sufficient:
         yield f"{basis}, a limit of {lengths.sufficient} tokens suffices for nearly all responses."
     elif lengths.tried:
         yield f"{basis}, {lengths.still_cut_off:.0%} of the responses would still be cut off at {lengths.tried} tokens."
-    elif found.main.cut_off > FEW_CUT_OFF:
+    elif findings.main.cut_off > FEW_CUT_OFF:
         yield "Longer responses were not tried: the model's context, your flags or the data fix their length."
     if not math.isnan(lengths.correlation):
         yield f"Among the responses to a prompt, reward and length have a correlation of {lengths.correlation:+.2f}."
 
 
-def _run_remarks(found: Findings, config: AlignConfig, *, will_train: bool) -> Iterator[str]:
-    if found.calling is not None:
-        yield f"{found.calling:.0%} of the episodes call a tool."
-    if discard_rates := {
-        reason: share for reason, share in found.discarded.items() if not reason.startswith((WRONG, BELOW))
-    }:
-        yield "Discarded: " + ", ".join(f"{share:.0%} {reason}" for reason, share in [*discard_rates.items()][:4]) + "."
-    num_samples = config.raft.raft_batch_size * config.raft.k
-    seconds = " and ".join(f"{value:.1f} s of {phase}" for phase, value in found.seconds.items())
-    is_small = 2 * found.main.num_prompts * found.main.num_per_prompt <= num_samples
-    remark = " It will be faster, because its batch is larger than this probe's." * is_small
-    yield f"As probed, an iteration of {num_samples} responses takes {seconds}, plus training.{remark}"
-    if will_train and (reward := found.selected_reward) and found.num_selected:
-        is_certain = found.is_binary and math.isnan(reward.low)
-        mean = "" if is_certain else f", with a mean reward of {_estimate(reward, '.3f')}"
-        yield f"The first iteration will select about {found.num_selected:.0f} responses{mean}."
-
-
-def _number(value: float, form: str, unknown: str = "-") -> str:
-    return unknown if math.isnan(value) else format(value, form)
-
-
 def _estimate(estimate: Estimate, form: str) -> str:
     interval = "" if math.isnan(estimate.low) else f" ({estimate.low:{form}} to {estimate.high:{form}})"
-    return _number(estimate.mean, form) + interval
+    return describe_number(estimate.mean, form) + interval
 
 
-def _table(rows: Sequence[Sequence[str]]) -> Iterator[str]:
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ("  " + "   ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows)
+def _wrapped(*sentences: str) -> str:
+    return "\n".join(textwrap.fill(sentence, WIDTH, break_on_hyphens=False) for sentence in sentences)
 
 
-def _wrapped(text: str) -> list[str]:
-    return textwrap.wrap(text, WIDTH, break_on_hyphens=False)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Plot probe.png: the selected response's reward and judges' scores against k, for each setting.
-
-COLOURS = {"main": plots.BLUE, "other_temperature": plots.ORANGE, "unaided": plots.ALL}
-HEIGHT = 2.6
-
-
-def draw_picture(found: Findings, path: Path) -> None:
-    """Draw one panel per score. A band shows the 95% interval for the run's own settings."""
+def draw_picture(findings: Findings, path: Path) -> None:
+    """Plot the selected response's scores against k, one panel per score. A band shows the main trial's interval."""
     from matplotlib.ticker import PercentFormatter
 
-    solved_title = f"Selected responses: {solved_label(found)}"
+    def judge_score(name: str, point: Point) -> Estimate | None:
+        return point.judges.get(name)
+
+    solved_title = f"Selected responses: {_solved_label(findings)}"
     panels: dict[str, Callable[[Point], Estimate | None]] = {}
-    panels |= {} if found.is_binary else {"Reward of the selected response": lambda point: point.reward}
-    panels |= {solved_title: lambda point: point.solved} if found.solving else {}
-    panels |= {
-        f"Selected responses: {judge_label(name, found)}".replace("$", r"\$"): _judge_getter(name)
-        for name in found.judges
-    }
-    figure, all_axes = plots.new_figure([HEIGHT] * len(panels))
-    for axes, (title, get_estimate) in zip(all_axes, panels.items(), strict=True):
-        for name, setting in found.settings.items():
-            points = {point.k: estimate for point in setting.curve if (estimate := get_estimate(point))}
-            means, lows, highs = (
-                [getattr(estimate, bound) for estimate in points.values()] for bound in ("mean", "low", "high")
-            )
-            axes.plot([*points], means, color=COLOURS[name], marker="o", markersize=4, label=title_of(name, found))
+    if not findings.is_binary:
+        panels["Reward of the selected response"] = lambda point: point.reward
+    if findings.solving:
+        panels[solved_title] = lambda point: point.solved
+    for name in findings.judges:
+        label = _judge_label(name, findings).replace("$", r"\$")  # matplotlib would read a formula
+        panels[f"Selected responses: {label}"] = partial(judge_score, name)
+    figure, all_axes = plots.new_figure([_PANEL_HEIGHT] * len(panels))
+    for axes, (title, score_at) in zip(all_axes, panels.items(), strict=True):
+        for name, setting in findings.settings.items():
+            scores = {point.k: score_at(point) for point in setting.curve}
+            curve = {k: score for k, score in scores.items() if score}
+            means, colour = [score.mean for score in curve.values()], _COLOURS[name]
+            axes.plot([*curve], means, color=colour, marker="o", markersize=4, label=_trial_title(name, findings))
             if name == "main":
-                axes.fill_between([*points], lows, highs, color=COLOURS[name], alpha=0.12, linewidth=0)
+                lows, highs = [score.low for score in curve.values()], [score.high for score in curve.values()]
+                axes.fill_between([*curve], lows, highs, color=colour, alpha=0.12, linewidth=0)
         plots.dress(axes, title)
         if title == solved_title:
             axes.set_ylim(-0.03, 1.03)
             axes.yaxis.set_major_formatter(PercentFormatter(1))
-    ks = [point.k for point in found.main.curve]
+    ks = [point.k for point in findings.main.curve]
     all_axes[0].legend(frameon=False, fontsize=9)
     all_axes[-1].set_xscale("log", base=2)
     all_axes[-1].set_xticks(ks, [*map(str, ks)])
     all_axes[-1].minorticks_off()
     all_axes[-1].set_xlabel("k, responses to select from")
     plots.save(figure, path)
-
-
-def _judge_getter(name: str) -> Callable[[Point], Estimate | None]:
-    return lambda point: point.judges.get(name)

@@ -1,33 +1,51 @@
-"""The conclusion of ``raft probe``: whether RAFT will help, and if not, what would.
+"""Decide the verdict of `raft probe`: whether RAFT can learn the task, and the command to run next.
 
 The figures are measured. The thresholds are rules of thumb, which benchmarks/examples.md compares with real runs.
+*Help* is the extra system message or examples of ``--sampling_system`` and ``--sampling_examples``. *Headroom* is the
+score of the best of k responses minus the score of greedy decoding.
 """
 
 import math
-from collections.abc import Iterator
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.evaluation.probe.advice import TOO_HARD, Advice, Known, WorkedExamples, cautions, doubts
-from raft.evaluation.probe.findings import Findings, Setting
-from raft.evaluation.probe.trials import Trials
+from raft.evaluation.probe.baselines import KnownResponses, WorkedExamples
+from raft.evaluation.probe.findings import FEW_CUT_OFF, Findings, Setting, Trials
 from raft.functional.selection import Estimate
+from raft.functional.statistics import MIN_PAIRS
 from raft.rewards.discard_rules import BELOW, WRONG
+from raft.rollout.samplers.kinds import names_model
 
-TOO_EASY = 0.9  # a task is too easy if at least this fraction of the responses solves it
-MOSTLY_TIES = 0.9  # ranking is useless if at least this fraction of the prompts has equal rewards for all responses
+_TOO_EASY = 0.9  # a task is too easy if at least this fraction of the responses solves it
+_TOO_HARD = 0.05  # a task is too hard if a smaller fraction of the responses solves it
+_MOSTLY_TIES = 0.9  # ranking is useless if at least this fraction of the prompts has equal rewards for all responses
+_FEW_DISTINCT = 0.25  # fraction of the responses that differ from the prompt's other responses
+_MANY_CUT_OFF = 1 / 3  # above this fraction of truncated responses, too many possibly correct answers are lost
+_MANY_UNSCORED = 0.05  # fraction of the responses
+_ENOUGH_RESPONSES = 64  # with fewer, caution that the verdict is uncertain
+_RISKY_CONSTANT = 0.25  # a constant answer is a risk if it solves at least this fraction of the prompts
+_HIGH_LENGTH_CORRELATION = 0.5  # between reward and length
+
+_MAKE_EASIER = (
+    "First read the responses above: if some are right, mend the reward. If they are wrong, give worked examples "
+    "(--sampling_examples), a teacher (--candidates) or easier prompts, run raft sft first, or take a larger model."
+)
+_CHECK_FOR_LUCK = "Read the accepted responses. If they are right by luck, RAFT has nothing to learn from."
+_OTHER_REWARD = "Use another reward, or train this one on more pairs; raft evaluate-reward measures it."
 
 
 @dataclass(frozen=True)
-class Verdict:
-    """A conclusion.
+class Proposal:
+    """A verdict of the probe, with its next step.
 
     Attributes:
-        kind: a machine-readable name, such as ``too_hard``.
-        step: the command to run next, align, sft or probe; None if the task must change first.
+        kind: a name for programs, such as ``too_hard``. docs/probe.md lists them.
+        step: the command to run next: align, sft or probe. None if the task must change first.
         remedy: what would help.
-        cautions: further findings to know before acting on it.
+        cautions: further findings to know before acting on the verdict.
+        flags: the flags that the next command changes. ``reasons`` says why, unless the verdict already does.
     """
 
     kind: str
@@ -35,258 +53,366 @@ class Verdict:
     sentence: str
     remedy: str = ""
     cautions: tuple[str, ...] = ()
+    flags: Mapping[str, Any] = field(default_factory=dict)
+    reasons: Mapping[str, str] = field(default_factory=dict)
 
 
-@dataclass(frozen=True)
-class Proposal:
-    """A verdict with the flags for its next step. ``command`` is None if the settings contain Python objects."""
-
-    verdict: Verdict
-    advice: Advice
-    command: str | None
-
-    def as_json(self) -> dict[str, Any]:
-        """Convert to keys of probe.json."""
-        advice = {"flags": dict(self.advice.flags), "reasons": dict(self.advice.reasons)}
-        return {"verdict": asdict(self.verdict), "command": self.command, **advice}
+def is_trainable(config: AlignConfig) -> bool:
+    """Whether the probed sampler is a model, and not an endpoint or a column."""
+    return names_model(config.model.model_name_or_path)
 
 
-def conclude(found: Findings, trials: Trials, config: AlignConfig, advice: Advice) -> Verdict:
-    """Return the first obstacle to learning, or else the improvement that selection gives with the advised settings."""
-    if found.main.num_per_prompt < 2:
-        return Verdict("unclear", None, "One response per prompt shows nothing about selection.", _MORE_SAMPLES)
-    obstacles = (
-        *_setting_obstacles(found, trials, config, advice),
-        *_response_obstacles(found, trials, config),
-        *_reward_obstacles(found, trials, config),
-    )
-    verdict = obstacles[0] if obstacles else _forecast(found, trials, advice.flags["num_samples_per_prompt"])
-    return replace(verdict, cautions=(*cautions(found, trials, config, will_train=verdict.step == "align"),))
+def propose_raft(findings: Findings, trials: Trials, config: AlignConfig, examples: WorkedExamples | None) -> Proposal:
+    """Return the first obstacle to learning, or else the gain that selection gives."""
+    if findings.main.num_per_prompt < 2:
+        sentence = "One response per prompt shows nothing about selection."
+        return Proposal("unclear", None, sentence, "Raise --probe_samples.")
+    flags, reasons = _training_flags(findings, config)
+    obstacles = [
+        *_setting_obstacles(findings, trials, config),
+        *_response_obstacles(findings, trials, config),
+        *_reward_obstacles(findings, trials, config),
+    ]
+    k = flags.get("num_samples_per_prompt", config.raft.k)
+    proposal = obstacles[0] if obstacles else _without_obstacle(findings, trials, k)
+    will_train = proposal.step == "align"
+    proposal = replace(proposal, cautions=(*_cautions(findings, trials, config, will_train=will_train),))
+    if will_train:
+        proposal = replace(proposal, flags=flags, reasons=reasons)
+    return _unless_examples_suffice(proposal, examples, findings) if examples else proposal
 
 
-def with_known(of_raft: Verdict, known: Known | None) -> Verdict:
-    """Recommend SFT instead of RAFT if the data's responses suffice. Otherwise add a caution about them."""
-    if known is None or of_raft.kind == "too_easy":
-        return of_raft
-    if known.suffice:
-        return Verdict("sft", "sft", f"Use SFT. {known.sentence}.", _SFT_FIRST)
-    if known.is_bare:
-        note = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
-    else:
-        note = f"{known.sentence}." + f" --candidates column:{known.column} adds them to a run." * bool(known.column)
-    return replace(of_raft, cautions=(note, *of_raft.cautions))
+def _training_flags(findings: Findings, config: AlignConfig) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the flags that the probe has measured to be wrong, with better values, and the reason for each."""
+    main, lengths, raft = findings.main, findings.lengths, config.raft
+    changes: dict[str, tuple[Any, str]] = {}
+    loses_answers = findings.is_binary and main.cut_off > _MANY_CUT_OFF
+    if main.cut_off > FEW_CUT_OFF and lengths.sufficient and (loses_answers or not _wants_brevity(config)):
+        changes["output_max_length"] = lengths.sufficient, f"{main.cut_off:.0%} of the responses are cut off now"
+    if findings.solving and findings.solving.is_inferred and config.discards_wrong:
+        reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
+        changes["discard_below"] = findings.solving.threshold, reason
+    # The figures of an endpoint say nothing about k for the model that it would teach.
+    if is_trainable(config) and raft.collection_strategy == "local" and raft.k <= main.num_per_prompt:
+        k = raft.k
+        if k == 1:
+            k = main.num_per_prompt
+            changes["num_samples_per_prompt"] = k, "one response per prompt leaves nothing to select"
+        for name, judge in findings.judges.items():
+            peak = judge.exploited_above or 0
+            if judge.rates_quality and min(raft.num_kept, raft.k) < peak < k:
+                k = peak
+                changes["num_samples_per_prompt"] = k, f"above it, the score of the held-out judge {name} falls"
+    flags = {flag: value for flag, (value, _) in changes.items()}
+    if "num_samples_per_prompt" in flags and raft.top_reward_percentage is not None:  # it would contradict the new k
+        flags["top_reward_percentage"] = None
+    return flags, {flag: reason for flag, (_, reason) in changes.items()}
 
 
-def with_examples(verdict: Verdict, worked: WorkedExamples | None) -> Verdict:
-    """Recommend worked examples for a hard task if they measurably help.
+def _wants_brevity(config: AlignConfig) -> bool:
+    return bool(config.discard.discard_unfinished) or config.raft.fixed_eos_penalty > 0
+
+
+def with_worked_examples(
+    proposal: Proposal, examples: WorkedExamples, file: str, findings: Findings, config: AlignConfig
+) -> Proposal:
+    """Recommend sampling with the worked examples in ``file``, if the task is hard and they measurably help.
 
     The model then lacks only the answer's form, which RAFT can teach.
     """
-    is_hard = verdict.kind == "too_hard" or verdict.remedy == _FEW_SUCCESSES
-    if not is_hard or worked is None or not (best := worked.sets[worked.best]).gain.low > 0:
-        return verdict
+    is_hard = proposal.kind == "too_hard" or proposal.remedy == _CHECK_FOR_LUCK
+    can_sample_with_examples = is_trainable(config) and not config.needs.ratios
+    if not (is_hard and can_sample_with_examples and examples.best_set.gain.low > 0):
+        return proposal
     sentence = "RAFT may help, but starts slowly: the model rarely succeeds by itself. With the worked examples, "
-    sentence += f"greedy decoding scores {best.score:.2g} instead of {worked.plain:.2g}."
-    return replace(verdict, kind="slow_start", step="align", sentence=sentence, remedy=_BEAT_THE_EXAMPLES)
+    sentence += f"greedy decoding scores {examples.best_set.score:.2g} instead of {examples.plain:.2g}."
+    remedy = "The command samples with them. Check with raft evaluate that training beats them."
+    flags: dict[str, Any] = {"sampling_examples": file}
+    # The other advice on flags holds only for responses without the examples.
+    other_flags, _ = _training_flags(findings, config)
+    if "discard_below" in other_flags:
+        flags["discard_below"] = other_flags["discard_below"]
+    return Proposal("slow_start", "align", sentence, remedy, proposal.cautions, flags)
 
 
-def unless_examples_suffice(verdict: Verdict, worked: WorkedExamples | None, found: Findings) -> Verdict:
+def _unless_examples_suffice(proposal: Proposal, examples: WorkedExamples, findings: Findings) -> Proposal:
     """Change the verdict ``helps`` to ``prompt_suffices`` if worked examples solve the task without training."""
-    if verdict.kind != "helps" or worked is None or not found.is_binary:
-        return verdict
-    best = worked.sets[worked.best]
-    if not (best.score >= TOO_EASY and best.gain.low > 0):
-        return verdict
+    best = examples.best_set
+    solve_the_task = findings.is_binary and best.score >= _TOO_EASY and best.gain.low > 0
+    if proposal.kind != "helps" or not solve_the_task:
+        return proposal
     sentence = f"A prompt may be enough: greedy decoding solves {best.score:.0%} of the prompts with the worked "
-    sentence += f"examples, and {worked.plain:.0%} without them."
-    return replace(verdict, kind="prompt_suffices", sentence=sentence, remedy=_WITHOUT_THE_EXAMPLES)
+    sentence += f"examples, and {examples.plain:.0%} without them."
+    remedy = "Keep them in your prompts, or train so that the model no longer needs them."
+    return replace(proposal, kind="prompt_suffices", sentence=sentence, remedy=remedy)
 
 
-def _help_matters(found: Findings) -> bool:
-    """Whether the sampling system message or examples help, which leaves something to learn despite ties."""
-    unaided_gain = unaided.versus_main if (unaided := found.settings.get("unaided")) else None
-    return bool(unaided_gain and (unaided_gain.high < 0 or (found.is_binary and unaided_gain.mean <= MOSTLY_TIES - 1)))
+def with_known_responses(raft: Proposal, known: KnownResponses | None, config: AlignConfig) -> list[Proposal]:
+    """Propose SFT before ``raft`` if the data's responses suffice. Otherwise add a caution about them to ``raft``."""
+    if known is None or raft.kind == "too_easy" or not is_trainable(config) or config.pool.candidates:
+        return [raft]
+    if known.suffice:
+        remedy = "SFT learns from every one of them, and needs no sampling."
+        return [Proposal("sft", "sft", f"Use SFT. {known.sentence}.", remedy, flags=_sft_flags(known, config)), raft]
+    caution = f"{known.sentence}."
+    if known.is_bare:
+        caution = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
+    elif known.column:
+        caution += f" --candidates column:{known.column} adds them to a run."
+    return [replace(raft, cautions=(caution, *raft.cautions))]
 
 
-def _is_too_hard(setting: Setting, found: Findings, k: int) -> bool:
+def _sft_flags(known: KnownResponses, config: AlignConfig) -> dict[str, Any]:
+    """Return the ``--columns`` with which `raft sft` reads the known responses as its targets."""
+    mappings = config.reading.columns  # each has the form ROLE=COLUMN
+    column_by_role = {role: column for role, _, column in (text.partition("=") for text in mappings)}
+    is_already_mapped = known.column == "response" and "response" in column_by_role
+    if not known.column or is_already_mapped:
+        return {}
+    other_mappings = [text for text in mappings if not text.startswith("response=")]
+    return {"columns": [*other_mappings, f"response={column_by_role.get(known.column, known.column)}"]}
+
+
+def _is_too_hard(findings: Findings, config: AlignConfig) -> bool:
     """Whether solved responses are rare, and most prompts have none to train on even among k."""
-    solved = setting.curve[0].solved
-    return bool(found.needs_solved and solved and solved.mean < TOO_HARD and found.supply(setting.at(k)) < 0.5)
+    solved = findings.main.curve[0].solved
+    if not findings.needs_solved or solved is None:
+        return False
+    return solved.mean < _TOO_HARD and findings.trainable_fraction(findings.main.at(config.raft.k)) < 0.5
 
 
-def _has_ties(setting: Setting, config: AlignConfig) -> bool:
-    """Whether the responses that the run compares have equal rewards."""
-    is_top = config.raft.collection_strategy == "top"
-    return setting.ties >= MOSTLY_TIES and (not is_top or len(setting.rewards) == 1)
+def _has_ties(main: Setting, config: AlignConfig) -> bool:
+    """Whether the responses that the run compares have equal rewards. ``top`` also compares across prompts."""
+    if config.raft.collection_strategy == "top" and len(main.rewards) != 1:
+        return False
+    return main.ties >= _MOSTLY_TIES
 
 
-def _is_constant(found: Findings, trials: Trials) -> bool:
-    """Whether different responses all got one reward in every trial, so that more variety would not help."""
-    texts = {sample.text for name in found.settings for sample in trials.by_name()[name].samples}
-    return len(texts) > 1 and len({reward for setting in found.settings.values() for reward in setting.rewards}) == 1
+def _help_matters(findings: Findings) -> bool:
+    """Whether the responses are clearly worse without the help, which leaves something to learn despite ties."""
+    unaided = findings.settings.get("unaided")
+    if unaided is None or unaided.versus_main is None:
+        return False
+    loses_solved_prompts = findings.is_binary and -unaided.versus_main.mean >= 1 - _MOSTLY_TIES
+    return unaided.versus_main.high < 0 or loses_solved_prompts
 
 
-def _setting_obstacles(found: Findings, trials: Trials, config: AlignConfig, advice: Advice) -> Iterator[Verdict]:
-    """Yield the obstacles that changing a flag would remove, and ``too_easy`` if the task is already solved."""
-    main, lengths, k = found.main, found.lengths, config.raft.k
-    is_stuck = _is_too_hard(main, found, k) or _has_ties(main, config) or main.curve[0].usable < TOO_HARD
+def _setting_obstacles(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
+    """Yield ``too_easy`` if the task is already solved, and the obstacles that changing a flag would remove."""
+    main, unaided = findings.main, findings.settings.get("unaided")
+    has_little_to_select = _is_too_hard(findings, config) or _has_ties(main, config) or main.curve[0].usable < _TOO_HARD
 
     def has_signal(setting: Setting) -> bool:
-        return found.supply(setting.curve[0]) >= 2 * TOO_HARD and 1 - setting.ties >= 2 * (1 - MOSTLY_TIES)
+        """Whether a setting clears the thresholds for "too hard" and for ties by a factor of two."""
+        has_good_responses = findings.trainable_fraction(setting.curve[0]) >= 2 * _TOO_HARD
+        return has_good_responses and 1 - setting.ties >= 2 * (1 - _MOSTLY_TIES)
 
-    unaided = found.settings.get("unaided")
-    if found.is_binary and (solved := (unaided or main).curve[0].solved) and solved.mean >= TOO_EASY:
+    solved = (unaided or main).curve[0].solved
+    if findings.is_binary and solved and solved.mean >= _TOO_EASY:
         sentence = f"RAFT has little to teach: the model already solves {solved.mean:.0%} of its attempts."
-        probed_all = main.num_prompts == trials.num_prompts
-        skips = probed_all and "skip_solved" in advice.flags
-        remedy = "train only on the other prompts" if skips else "use harder prompts" + _FIND_HARDER * (not probed_all)
-        yield Verdict("too_easy", "align" if skips else None, sentence, f"If the responses above are right, {remedy}.")
-    wants_brevity = config.discard.discard_unfinished or config.raft.fixed_eos_penalty > 0
-    fills_context = trials.room <= lengths.limit and config.sampling.output_min_length < lengths.limit
-    has_other_cause = (found.ended_unsolved or found.rarely_calls) and _is_too_hard(main, found, k)
-    is_too_short = main.cut_off > 0.5 and (is_stuck or not wants_brevity or main.cut_off > MOSTLY_TIES)
-    if is_too_short and not has_other_cause and (lengths.tried or fills_context):
-        sentence = f"RAFT cannot work yet: {main.cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
-        remedy = _ALLOW_LONGER if lengths.sufficient else _ALLOW_MORE_TURNS if config.acting.acts else _NEVER_STOPS
-        yield Verdict("cut_off", None if fills_context else "probe", sentence, remedy)
-    advantage = unaided.versus_main if unaided else None
-    if unaided and advantage and (advantage.low > 0 or (advantage.mean > 0 and is_stuck and has_signal(unaided))):
-        yield Verdict("harmful_help", "probe", "The help in the prompt does harm: the responses are better without it.")
-    other = found.settings.get("other_temperature")
-    if is_stuck and other and other.temperature and has_signal(other):
+        yield Proposal("too_easy", None, sentence, "If the responses above are right, use harder prompts.")
+    is_brevity_fine = _wants_brevity(config) and not has_little_to_select and main.cut_off <= _MOSTLY_TIES
+    if main.cut_off > 0.5 and not is_brevity_fine:
+        yield from _cut_off_obstacle(findings, trials, config)
+    if unaided and (gain_without_help := unaided.versus_main):
+        is_rescued = gain_without_help.mean > 0 and has_little_to_select and has_signal(unaided)
+        if gain_without_help.low > 0 or is_rescued:
+            sentence = "The help in the prompt does harm: the responses are better without it."
+            flags = {flag: None for flag, value in vars(config.guidance).items() if value}
+            yield Proposal("harmful_help", "probe", sentence, flags=flags)
+    other = findings.settings.get("other_temperature")
+    if has_little_to_select and other and other.temperature and has_signal(other):
         sentence = f"RAFT has little to select at temperature {main.temperature:g}, and more at {other.temperature:g}."
-        yield Verdict("temperature", "probe", sentence)
-    if is_stuck and config.pool.candidates:
+        yield Proposal("temperature", "probe", sentence, flags={"temperature": other.temperature})
+    if has_little_to_select and config.pool.candidates:
         sentence = "The model's own responses give RAFT little to select, so the run depends on --candidates."
-        yield Verdict("unclear", "align", sentence, "They were not probed. To probe one, name it as the model.")
+        yield Proposal("unclear", "align", sentence, "They were not probed. To probe one, name it as the model.")
 
 
-def _response_obstacles(found: Findings, trials: Trials, config: AlignConfig) -> Iterator[Verdict]:
+def _cut_off_obstacle(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
+    """Yield the verdict for mostly truncated responses, unless longer ones would not help or could not be tried."""
+    lengths = findings.lengths
+    has_other_cause = (findings.ended_unsolved or findings.rarely_calls) and _is_too_hard(findings, config)
+    fills_context = trials.max_new_tokens <= lengths.limit and config.sampling.output_min_length < lengths.limit
+    if has_other_cause or not (lengths.tried or fills_context):
+        return
+    cut_off = findings.main.cut_off
+    sentence = f"RAFT cannot work yet: {cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
+    if lengths.sufficient:
+        remedy = "Allow longer responses, or ask for short ones with --system, and probe again."
+    elif config.acting.acts:
+        remedy = "Raise --output_max_length, which counts all turns, or --max_turns."
+    else:
+        remedy = (
+            "Allow longer responses, or ask for short ones with --system. A model that thinks needs thousands of "
+            "tokens. A base model never stops: give it --stop, or run raft sft first. For continuations of a fixed "
+            "length, set --output_min_length to that length too."
+        )
+    if fills_context:
+        yield Proposal("cut_off", None, sentence, remedy)
+    else:
+        next_limit = lengths.sufficient or min(4 * (lengths.tried or 0), trials.max_new_tokens)
+        yield Proposal("cut_off", "probe", sentence, remedy, flags={"output_max_length": next_limit})
+
+
+def _response_obstacles(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
     """Yield the reasons why the model's responses leave nothing to select."""
-    main, at_k1, k = found.main, found.main.curve[0], config.raft.k
-    if at_k1.solved and _is_too_hard(main, found, k):
-        cutoff = config.discard.discard_below
-        if cutoff is not None and not found.is_binary and main.ties < MOSTLY_TIES:  # graded rewards are not luck
-            sentence = f"RAFT will start slowly: {at_k1.solved.mean:.1%} of the responses reach a reward of {cutoff:g}."
-            remedy = "Allow many iterations, or lower --discard_below to train on the best of the others."
-            yield Verdict("slow_start", "align" if at_k1.usable else None, sentence, remedy)
-        for name in trials.checking_judges:
-            if (passed := 1 - at_k1.judges[name].mean) >= 4 * TOO_HARD:
-                sentence = f"The reward accepts {at_k1.solved.mean:.0%} of the responses, "
-                sentence += f"the held-out judge {name} {passed:.0%}."
-                yield Verdict("strict_reward", None, sentence, "Mend the reward, or ask for its format with --system.")
-        yield _rare_success_verdict(found, at_k1.solved.mean)
-    if at_k1.usable < TOO_HARD and main.at(k).usable < 0.5:
-        reason = next((name for name in found.discarded if not name.startswith((WRONG, BELOW))), WRONG)
-        sentence = f"RAFT has nothing to train on: {1 - at_k1.usable:.0%} of the responses are discarded ({reason})."
-        yield Verdict("discarded", None, sentence, "Loosen that rule, or mend the reward if it gives no score.")
-    if _has_ties(main, config) and main.distinct < 0.25 and not (_help_matters(found) or _is_constant(found, trials)):
+    main, single = findings.main, findings.main.curve[0]
+    if single.solved and _is_too_hard(findings, config):
+        yield _hard_task(findings, trials, config, single.solved.mean)
+    if single.usable < _TOO_HARD and main.at(config.raft.k).usable < 0.5:
+        reason = next((name for name in findings.discarded if not name.startswith((WRONG, BELOW))), WRONG)
+        sentence = f"RAFT has nothing to train on: {1 - single.usable:.0%} of the responses are discarded ({reason})."
+        yield Proposal("discarded", None, sentence, "Loosen that rule, or mend the reward if it gives no score.")
+    are_duplicates = _has_ties(main, config) and main.distinct < _FEW_DISTINCT
+    if are_duplicates and not _help_matters(findings) and not _is_reward_constant(findings, trials):
         sentence = "RAFT has nothing to choose from: the responses to a prompt are nearly all the same text."
-        yield Verdict("no_variety", None, sentence, _more_variety(config))
+        wider = []
+        if config.sampling.top_k > 0:
+            wider.append("--top_k 0")
+        if config.sampling.top_p < 1:
+            wider.append("--top_p 1")
+        yield Proposal("no_variety", None, sentence, f"Probe again with {' '.join(wider) or 'a higher --temperature'}.")
 
 
-def _more_variety(config: AlignConfig) -> str:
-    """Name the settings that narrow the sampling. A higher ``--top_k`` than its default, 0, would narrow it further."""
-    limits = ["--top_k 0"] * (config.sampling.top_k > 0) + ["--top_p 1"] * (config.sampling.top_p < 1)
-    return f"Probe again with {' '.join(limits) or 'a higher --temperature'}."
+def _is_reward_constant(findings: Findings, trials: Trials) -> bool:
+    """Whether different responses all got one reward in every trial, so that more variety would not help."""
+    texts = {sample.text for name in findings.settings for sample in trials.by_name()[name].samples}
+    rewards = {reward for setting in findings.settings.values() for reward in setting.rewards}
+    return len(texts) > 1 and len(rewards) == 1
 
 
-def _rare_success_verdict(found: Findings, rate: float) -> Verdict:
+def _hard_task(findings: Findings, trials: Trials, config: AlignConfig, solve_rate: float) -> Proposal:
     """Judge a task that the model hardly ever solves. Long runs have learned from a start of 2%."""
-    if rate and found.main.curve[0].usable and not found.rarely_calls:
-        sentence = f"RAFT will start slowly, if at all: the reward accepts only {rate:.1%} of the attempts."
-        return Verdict("slow_start", "align", sentence, _FEW_SUCCESSES)
-    accepted = f"only {rate:.1%} of the attempts" if rate else "no attempt"
+    single, threshold = findings.main.curve[0], config.discard.discard_below
+    if threshold is not None and not findings.is_binary and findings.main.ties < _MOSTLY_TIES:  # grades are not luck
+        sentence = f"RAFT will start slowly: {solve_rate:.1%} of the responses reach a reward of {threshold:g}."
+        remedy = "Allow many iterations, or lower --discard_below to train on the best of the others."
+        return Proposal("slow_start", "align" if single.usable else None, sentence, remedy)
+    for name in trials.checking_judges:
+        pass_rate = 1 - single.judges[name].mean
+        if pass_rate >= 4 * _TOO_HARD:
+            sentence = f"The reward accepts {solve_rate:.0%} of the responses, "
+            sentence += f"the held-out judge {name} {pass_rate:.0%}."
+            return Proposal("strict_reward", None, sentence, "Mend the reward, or ask for its format with --system.")
+    if solve_rate and single.usable and not findings.rarely_calls:
+        sentence = f"RAFT will start slowly, if at all: the reward accepts only {solve_rate:.1%} of the attempts."
+        return Proposal("slow_start", "align", sentence, _CHECK_FOR_LUCK)
+    accepted = f"only {solve_rate:.1%} of the attempts" if solve_rate else "no attempt"
     sentence = f"RAFT has next to nothing to train on: the reward accepts {accepted}."
-    return Verdict("too_hard", None, sentence, _NO_CALLS if found.rarely_calls else _MAKE_EASIER)
+    if findings.rarely_calls:
+        remedy = "Show calls in worked examples (--sampling_examples), or run raft sft first."
+        return Proposal("too_hard", None, sentence, f"The model rarely calls a tool. {remedy}")
+    return Proposal("too_hard", None, sentence, _MAKE_EASIER)
 
 
-def _reward_obstacles(found: Findings, trials: Trials, config: AlignConfig) -> Iterator[Verdict]:
+def _reward_obstacles(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
     """Yield the reasons not to trust the reward's ranking."""
-    main, gains = found.main, found.judges_gains
-    is_confirmed = any(gain.low > 0 for gain in gains.values())
-    if _has_ties(main, config) and not (found.is_binary and _help_matters(found)):
+    main = findings.main
+    if _has_ties(main, config) and not (findings.is_binary and _help_matters(findings)):
         tie = f"for {main.ties:.0%} of the prompts, all responses get the same reward"
-        tie = f"every response gets the same reward, {main.rewards[0]:g}" if len(main.rewards) == 1 else tie
-        yield Verdict("ties", None, f"RAFT cannot rank: {tie}.", _MAKE_EASIER if found.is_binary else _REFINE_REWARD)
-    for name, gain in gains.items():
-        if gain.high < 0 and not is_confirmed:
+        if len(main.rewards) == 1:
+            tie = f"every response gets the same reward, {main.rewards[0]:g}"
+        remedy = "Read the responses above. If they differ in quality, mend the reward or use another reward."
+        yield Proposal("ties", None, f"RAFT cannot rank: {tie}.", _MAKE_EASIER if findings.is_binary else remedy)
+    if any(gain.low > 0 for gain in findings.judges_gains.values()):  # a judge confirms the reward
+        return
+    for name, gain in findings.judges_gains.items():
+        if gain.high < 0:
             sentence = f"RAFT would do harm: the held-out judge {name} rates the selected responses below random ones."
-            yield Verdict("misleading_reward", None, sentence, _OTHER_REWARD)
-    for doubt in () if is_confirmed else trials.at_chance:
-        yield Verdict("chance_reward", None, f"RAFT would learn noise: the reward model is {doubt}.", _OTHER_REWARD)
+            yield Proposal("misleading_reward", None, sentence, _OTHER_REWARD)
+    for doubt in trials.at_chance:
+        yield Proposal("chance_reward", None, f"RAFT would learn noise: the reward model is {doubt}.", _OTHER_REWARD)
 
 
-def _forecast(found: Findings, trials: Trials, k: int) -> Verdict:
-    """Describe the expected improvement on a task without obstacles.
-
-    Headroom is the best of k minus greedy decoding. Some runs have improved without headroom, and others have not
-    improved with it. So headroom changes the verdict, but neither promises an improvement nor rules out a run.
-    """
-    main, unaided = found.main, found.settings.get("unaided")
-    single, best = (found.headline(main.at(size)).mean for size in (1, k))
-    headroom = found.headroom.get(str(main.at(k).k), Estimate(math.nan))
-    gain = _figures(found, k, headroom)
-    if unaided and single - found.headline(unaided.curve[0]).mean > max(0.0, 2 * (best - single)):
+def _without_obstacle(findings: Findings, trials: Trials, k: int) -> Proposal:
+    """Describe what selection gains. Headroom did not predict the gain of real runs, so it never rules out a run."""
+    main, unaided, greedy = findings.main, findings.settings.get("unaided"), findings.greedy
+    single, best = findings.score(main.at(1)).mean, findings.score(main.at(k)).mean
+    headroom = findings.headroom.get(str(main.at(k).k), Estimate(math.nan))
+    gain = _describe_gain(findings, k, headroom)
+    if unaided and single - findings.score(unaided.curve[0]).mean > max(0.0, 2 * (best - single)):
         remedy = "Keep the help in your prompts, or train so that the model no longer needs it."
-        return Verdict("prompt_suffices", "align", f"A prompt gives most of what RAFT can: {gain}.", remedy)
-    if reasons := [*doubts(found, trials)]:
-        return Verdict("unclear", "align", f"RAFT may raise the reward without a real gain: {gain}.", " ".join(reasons))
-    if found.is_binary and found.greedy and found.headline(found.greedy).mean >= TOO_EASY:
-        return Verdict("unclear", "align", f"RAFT has little to add to greedy decoding: {gain}.", _GREEDY_SUFFICES)
+        return Proposal("prompt_suffices", "align", f"A prompt gives most of what RAFT can: {gain}.", remedy)
+    if doubts := " ".join(_doubts(findings, trials)):
+        return Proposal("unclear", "align", f"RAFT may raise the reward without a real gain: {gain}.", doubts)
+    if findings.is_binary and greedy and findings.score(greedy).mean >= _TOO_EASY:
+        remedy = "Train only if the model must do as well when it samples, or if the last few points matter."
+        return Proposal("unclear", "align", f"RAFT has little to add to greedy decoding: {gain}.", remedy)
     if headroom.mean <= 0:
-        return Verdict("unclear", "align", f"RAFT may not beat greedy decoding: {gain}.", _NO_HEADROOM)
-    remedy = _BY_CHANCE * (headroom.low <= 0) + _NO_PROMISE
-    if found.is_binary or found.judges_gains:
-        return Verdict("helps", "align", f"RAFT may help: {gain}.", remedy)
-    return Verdict("helps", "align", f"RAFT may raise the reward: {gain}.", f"{remedy} {_CHECK_QUALITY}")
+        remedy = "Some runs gain all the same, so try a short one, and check it with raft evaluate."
+        return Proposal("unclear", "align", f"RAFT may not beat greedy decoding: {gain}.", remedy)
+    remedy = "Some runs with headroom gain nothing, so check yours with raft evaluate."
+    if headroom.low <= 0:
+        remedy = f"That may be chance; more --probe_prompts would tell. {remedy}"
+    if findings.is_binary or findings.judges_gains:
+        return Proposal("helps", "align", f"RAFT may help: {gain}.", remedy)
+    remedy += " Read the responses above, or add a --judge, to see whether a higher reward is a better response."
+    return Proposal("helps", "align", f"RAFT may raise the reward: {gain}.", remedy)
 
 
-def _figures(found: Findings, k: int, headroom: Estimate) -> str:
-    """Compare the best of k with a single response and with greedy decoding, in words."""
-    main = found.main
-    single, best = (found.headline(main.at(size)).mean for size in (1, k))
-    form = ".0%" if found.is_binary else ".2f" if best - single >= 0.05 else ".4g"
-    text = f"the best of {main.at(k).k} responses "
-    text += f"solves {best:{form}} of the prompts" if found.is_binary else f"has a reward of {best:{form}}"
+def _describe_gain(findings: Findings, k: int, headroom: Estimate) -> str:
+    """Compare the best of k with a single response and with greedy decoding."""
+    main, unaided = findings.main, findings.settings.get("unaided")
+    single, best = findings.score(main.at(1)).mean, findings.score(main.at(k)).mean
+    if findings.is_binary:
+        form, greedy_verb = ".0%", "solves"
+        text = f"the best of {main.at(k).k} responses solves {best:{form}} of the prompts"
+    else:
+        form, greedy_verb = ".2f" if best - single >= 0.05 else ".4g", "gets"
+        text = f"the best of {main.at(k).k} responses has a reward of {best:{form}}"
     text += f", a single response {single:{form}}"
-    if unaided := found.settings.get("unaided"):
-        text += f", and {found.headline(unaided.curve[0]).mean:{form}} without the help in the prompt"
-    if found.greedy and not math.isnan(headroom.mean):
-        greedy = f"{'solves' if found.is_binary else 'gets'} {found.headline(found.greedy).mean:{form}}"
-        text += f". Greedy decoding{' with the help' * bool(unaided)} {greedy}"
-        text += f", so the headroom is {found._described(headroom)}"
+    if unaided:
+        text += f", and {findings.score(unaided.curve[0]).mean:{form}} without the help in the prompt"
+    if findings.greedy and not math.isnan(headroom.mean):
+        subject = "Greedy decoding with the help" if unaided else "Greedy decoding"
+        text += f". {subject} {greedy_verb} {findings.score(findings.greedy).mean:{form}}"
+        text += f", so the headroom is {findings.describe_difference(headroom)}"
     return text
 
 
-_BEAT_THE_EXAMPLES = "The command samples with them. Check with raft evaluate that training beats them."
-_WITHOUT_THE_EXAMPLES = "Keep them in your prompts, or train so that the model no longer needs them."
-_GREEDY_SUFFICES = "Train only if the model must do as well when it samples, or if the last few points matter."
-_NO_HEADROOM = "Some runs gain all the same, so try a short one, and check it with raft evaluate."
-_BY_CHANCE = "That may be chance; more --probe_prompts would tell. "
-_NO_PROMISE = "Some runs with headroom gain nothing, so check yours with raft evaluate."
-_CHECK_QUALITY = "Read the responses above, or add a --judge, to see whether a higher reward is a better response."
-_SFT_FIRST = "SFT learns from every one of them, and needs no sampling."
-_MORE_SAMPLES = "Raise --probe_samples."
-_FIND_HARDER = "; --probe_prompts all finds them among these"
-_ALLOW_LONGER = "Allow longer responses, or ask for short ones with --system, and probe again."
-_ALLOW_MORE_TURNS = "Raise --output_max_length, which counts all turns, or --max_turns."
-_NEVER_STOPS = (
-    "Allow longer responses, or ask for short ones with --system. A model that thinks needs thousands of tokens. A "
-    "base model never stops: give it --stop, or run raft sft first. For continuations of a fixed length, set "
-    "--output_min_length to that length too."
-)
-_MAKE_EASIER = (
-    "First read the responses above: if some are right, mend the reward. If they are wrong, give worked examples "
-    "(--sampling_examples), a teacher (--candidates) or easier prompts, run raft sft first, or take a larger model."
-)
-_FEW_SUCCESSES = (
-    "Read the accepted responses. If they are right by luck, RAFT has nothing to learn from: give worked examples "
-    "(--sampling_examples) or a teacher (--candidates), or take a larger model. If not, allow many iterations."
-)
-_NO_CALLS = "The model rarely calls a tool. Show calls in worked examples (--sampling_examples), or run raft sft first."
-_REFINE_REWARD = (
-    "Read the responses above. If they differ in quality, mend the reward or use another reward. If all are bad, give "
-    "worked examples (--sampling_examples) or run raft sft first. If all are good, use harder prompts."
-)
-_OTHER_REWARD = "Use another reward, or train this one on more pairs; raft evaluate-reward measures it."
+def _doubts(findings: Findings, trials: Trials) -> Iterator[str]:
+    """Yield the reasons why a higher reward may not be a better response."""
+    main, single, gains = findings.main, findings.main.curve[0], findings.judges_gains
+    for name, score in trials.constant_sources.items():
+        message = f"{name} gave every response {score:g}, so it has no part in the selection"
+        yield f"{message}. Check it, unless it is a penalty."
+    if trials.may_be_checker and not findings.solving and len(main.rewards) == 2:
+        low, high = main.rewards
+        yield f"The reward was only ever {low:g} or {high:g}. If a right answer earns more, the model wrote none."
+    if findings.needs_solved and single.solved and single.solved.mean < _TOO_HARD:
+        yield f"Only {single.solved.mean:.1%} of the checked responses are solved: read whether that is luck."
+    if findings.is_binary and findings.guessing and not findings.score(single).low > findings.guessing:
+        yield f"That is not measurably above a random choice, {findings.guessing:.0%}."
+    if trials.constant and single.solved and trials.constant.accuracy >= max(_RISKY_CONSTANT, single.solved.mean):
+        yield "The model does no better than a constant answer, and training may teach it just that answer."
+    if falling := [name for name, gain in gains.items() if gain.high < 0]:
+        yield f"The held-out judge {falling[0]} rates the selected responses below random ones."
+    elif gains and not any(gain.low > 0 for gain in gains.values()):
+        yield "No held-out judge confirms a gain yet; more --probe_prompts would tell."
+
+
+def _cautions(findings: Findings, trials: Trials, config: AlignConfig, *, will_train: bool) -> Iterator[str]:
+    """Yield the findings that do not rule out a run, but that the user must know."""
+    main, correlation = findings.main, findings.lengths.correlation
+    if trials.holes:
+        yield (
+            "The reward also accepts responses that solve nothing, as shown above. Make it stricter before you train, "
+            "or exclude such responses with --discard_rule."
+        )
+    if will_train and config.discard.discard_unfinished and not findings.is_binary and main.cut_off > 0.5:
+        yield (
+            f"{main.cut_off:.0%} of the responses are cut off and discarded, so the best of k is only the best "
+            "of the others. Raise --output_max_length, unless you want shorter responses."
+        )
+    if findings.unscored > _MANY_UNSCORED:
+        unsolved = ", and count as not solved" if findings.solving else ""
+        yield f"{findings.unscored:.0%} of the responses got no score{unsolved}. Check the reward and your columns."
+    if will_train and abs(correlation) >= _HIGH_LENGTH_CORRELATION:
+        yield f"The reward follows length: training will make responses {'longer' if correlation > 0 else 'shorter'}."
+    if will_train and config.raft.collection_strategy == "random":
+        yield "This run selects at random. The best of k is what --collection_strategy local would select."
+    num_responses = len(trials.main.samples)
+    if num_responses < _ENOUGH_RESPONSES or main.num_prompts < MIN_PAIRS:
+        remedy = "--probe_prompts 32" if main.num_prompts < trials.num_prompts else "a higher --probe_samples"
+        yield f"The verdict rests on only {num_responses} responses; {remedy} measures more."

@@ -1,435 +1,107 @@
-"""Find the costs (regressions) of training, and weigh them against the improvement to decide the outcome.
+"""List the costs of training: the regressions that are measurable, large enough to notice, and not what the task wants.
 
-A cost is a change that is measurable, large enough for a reader to notice, and not what the task asks for.
-"The verdict" in docs/run_directory.md lists the costs.
+:class:`Balance` finds them in a comparison of scored responses, and :func:`writing_costs` in the checks after SFT or
+DPO. "The verdict" in docs/run_directory.md lists the thresholds, which rest on only a few runs.
 
-A checker is a reward that marks each response correct or wrong. A stock reply is an answer that the model gives to
-many different prompts.
+A *checker* is a reward that marks each response correct or wrong. A *stock reply* is an answer that a model gives to
+many different prompts, such as "No idea.". A model has *collapsed* if a third more of its responses are degenerate.
 """
 
 import math
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, replace
 from functools import cached_property
-from pathlib import Path
 from statistics import fmean, pstdev
 from typing import Any
 
 from raft.algorithms.loop.anchoring import scaled_budget
-from raft.algorithms.loop.metrics import MAX_CHARACTERS
-from raft.evaluation.changes import change_by, paired
-from raft.evaluation.metrics_log import number, read_metrics
-from raft.evaluation.verdict.facts import Measured, growth, has_other_length, learned_gain
-from raft.evaluation.verdict.measures import (
-    AT_EQUAL_LENGTH,
-    MAX_REPEATED,
-    REPEATED_N,
-    Measure,
-    course,
-    is_repeating,
-    is_stuck,
-    rise_in_training,
-)
-from raft.evaluation.verdict.sources import Source, Sources
-from raft.functional.statistics import BETTER, MIN_PAIRS, UNKNOWN, WORSE, outcome_of, random_subset
-from raft.rewards.rules.penalties import Repetition
-from raft.rollout.samples import Sample, read_samples
-from raft.runs.files import json_safe
-from raft.runs.stored_run import settings_and_sources
-
-# Thresholds from which a change is a cost, and from which the model has collapsed. They are based on only a few runs.
-# Rises in the fraction of responses that repeat themselves, that are stock replies, and that mean a collapse.
-_MORE_REPEATING, _MORE_ALIKE, MOSTLY = 0.05, 0.1, 1 / 3
-_OFTEN = 0.2  # fraction that suffices for a collapse if both held-out and training responses show it
-_LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # fractions of the initial distinct-2
-_FEWER_FINISHED = 0.1  # fraction of the responses
-_LOWER_SCORE = 0.2  # standard deviations of the initial scores of a reward
-_INDISCRIMINATE = 2 / 3  # fraction of the prompts that get the most frequent answer, among those that need another
-FAR, FAR_PER_TOKEN = 15.0, 0.1  # nats of KL per response, and per token, since long responses add up small changes
-_LESS_FLUENT, _MUCH_LESS_FLUENT, _HARDLY_FLUENT = 1.25, 1.5, 2.0  # times the initial perplexity
-
-
-@dataclass(frozen=True)
-class Cost:
-    """A change for the worse.
-
-    Attributes:
-        measure: the row of the comparison that shows the cost.
-        text: a clause that describes the cost.
-        is_severe: whether the cost overrules a higher reward.
-        details: extra JSON keys, which ``remedy_for`` needs to choose a remedy.
-    """
-
-    measure: Measure
-    text: str
-    is_severe: bool = False
-    details: Mapping[str, Any] = field(default_factory=dict)
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the entry of a verdict's ``costs``."""
-        return {"key": self.measure.key, "difference": self.measure.difference, "text": self.text, **self.details}
-
-
-def find_costs(measured: Measured) -> list[Cost]:
-    """List the costs, severe ones first."""
-    # One answer to many prompts also lowers distinct-2, and a loop is also a repetition, so each pair counts once.
-    less_variety = _more_severe(_same_answer(measured), _less_varied_wording(measured))
-    repetition = _more_severe(_repeated_phrases(measured, has_lost_variety=bool(less_variety)), _loops(measured))
-    return _severe_first(
-        *_fallen_judges(measured),
-        *_fallen_rewards(measured),
-        less_variety,
-        repetition,
-        _fewer_finished(measured),
-        _length_cost(measured),
-        _kl_or_perplexity_cost(measured),
-    )
-
-
-def _severe_first(*costs: Cost | None) -> list[Cost]:
-    return sorted(filter(None, costs), key=lambda cost: not cost.is_severe)
-
-
-def _more_severe(first: Cost | None, second: Cost | None) -> Cost | None:
-    costs = _severe_first(first, second)
-    return costs[0] if costs else None
-
-
-# ---------------------------------------------------------------- scores
-
-
-def _fallen_judges(measured: Measured) -> Iterator[Cost]:
-    """Yield a cost for each held-out judge whose score got worse.
-
-    The cost is severe for a judge of quality, unless another such judge improved. It is never severe for a rule that
-    counts one kind of violation.
-    """
-    rows = {judge: measured.get(f"judge/{judge.name}") for judge in measured.sources.judges_in(measured.samples)}
-    quality_judges = [judge for judge in rows if not judge.lower_is_better]
-    is_disputed = any(rows[judge].direction == BETTER for judge in quality_judges)
-    for judge, row in rows.items():
-        if row.direction == WORSE:
-            is_severe = judge in quality_judges and not is_disputed
-            yield Cost(row, f"{_name_of_score(judge)} {course(row)}", is_severe)
-
-
-def _name_of_score(judge: Source) -> str:
-    name = f"the held-out judge {judge.name}"
-    if judge.lower_is_better:
-        return f"violations of {name}"
-    if judge.counts_correct:
-        return f"the accuracy by {name}"
-    return name
-
-
-def _fallen_rewards(measured: Measured) -> Iterator[Cost]:
-    for source in measured.rewards:
-        row = measured.get(f"reward/{source.name}")
-        if row.direction != WORSE:
-            continue
-        initial_scores = (source.score(before) for before, _ in measured.pairs)
-        std = pstdev([score for score in initial_scores if score is not None])
-        if abs(row.difference) >= _LOWER_SCORE * std:
-            yield Cost(row, f"the reward {source.name} {course(row)}")
-
-
-# ---------------------------------------------------------------- variety
-
-
-def _same_answer(measured: Measured) -> Cost | None:
-    """Detect a collapse onto a few answers that the prompts do not ask for. Distinct-2 misses one-word answers.
-
-    The cost never quotes an answer, which may be the user's data, because its text goes into the model card.
-    """
-    pairs = measured.same_answer.pairs
-    has_changed = any(before.text != after.text for before, after in pairs)
-    if len(pairs) < MIN_PAIRS or not has_changed:
-        return None
-    if measured.is_label:
-        return _label_collapse(measured)
-    return _stock_reply_cost(measured)
-
-
-def _label_collapse(measured: Measured) -> Cost | None:
-    num_right, num_wrong = measured.same_answer.counts()
-    if not _ignores_prompts(measured, num_right, num_wrong):
-        return None
-    count, total = num_right + num_wrong, len(measured.same_answer.pairs)
-    text = f"{count} of {total} prompts get the same answer, {num_wrong} of them wrongly"
-    return Cost(_row_of_answers(measured, count), text, details={"is_label": True})
-
-
-def _stock_reply_cost(measured: Measured) -> Cost | None:
-    same_answer, replies = measured.same_answer, measured.stock_replies.counts
-    ignores_prompts = _ignores_prompts(measured, num_right=0, num_wrong=same_answer.after[same_answer.text])
-    if not ignores_prompts and not _have_replies_spread(measured):
-        return None
-    row = _row_of_answers(measured, replies.total(), are_several=len(replies) > 1)
-    text = f"{replies.total()} of {len(same_answer.pairs)} responses are {_name_of_replies(replies)}"
-    return Cost(row, text, _are_replies_severe(measured), {"is_empty": not any(replies)})
-
-
-def _ignores_prompts(measured: Measured, num_right: int, num_wrong: int) -> bool:
-    """Whether most prompts that need another answer get the most frequent answer, and this is new or was rewarded."""
-    same_answer = measured.same_answer
-    num_needing_another = len(same_answer.pairs) - num_right
-    if num_wrong < max(1, _INDISCRIMINATE * num_needing_another):
-        return False
-    is_new = same_answer.after[same_answer.text] - same_answer.before[same_answer.text] >= _min_prompt_count(measured)
-    return is_new or measured.main.rose
-
-
-def _have_replies_spread(measured: Measured) -> bool:
-    rose_enough = measured.stock_replies.rise >= _min_prompt_count(measured)
-    if not measured.needs_variety:
-        return rose_enough and measured.more_alike >= MOSTLY
-    if measured.more_alike < _MORE_ALIKE:
-        return False
-    return rose_enough or _has_collapsed(measured)
-
-
-def _are_replies_severe(measured: Measured) -> bool:
-    if not measured.is_rated or measured.may_be_labels:
-        return False
-    had_variety = measured.has_wording or measured.same_answer.were_distinct
-    return had_variety and _has_collapsed(measured)
-
-
-def _has_collapsed(measured: Measured) -> bool:
-    return measured.more_degenerate >= MOSTLY
-
-
-def _min_prompt_count(measured: Measured) -> float:
-    """Return how many more prompts must get the same answer before the rise counts."""
-    total = len(measured.same_answer.pairs)
-    return max(min(MIN_PAIRS, total / 2), _MORE_ALIKE * total)
-
-
-def _row_of_answers(measured: Measured, count: int, *, are_several: bool = False) -> Measure:
-    """Return the row to show for ``count`` frequent answers: distinct-2 in an open-ended task, or else a new row."""
-    if measured.needs_variety:
-        return measured.get("distinct_2")
-    same_answer, replies = measured.same_answer, measured.stock_replies.counts
-    before, after = math.nan, count / len(same_answer.pairs)
-    if count == replies.total():  # otherwise `count` covers several wordings of a label
-        before = sum(same_answer.before[text] for text in replies) / len(same_answer.pairs)
-    label = "the most frequent answers" if are_several else "the most frequent answer"
-    return Measure("same_answer", label, before, after, after - before, is_fraction=True)
-
-
-def _name_of_replies(replies: Counter[str]) -> str:
-    if len(replies) > 1:
-        return f"one of {len(replies)} texts"
-    return "the same text" if any(replies) else "empty"
-
-
-def _less_varied_wording(measured: Measured) -> Cost | None:
-    if not measured.needs_variety or measured.get("distinct_2").num_prompts < MIN_PAIRS:
-        return None
-    lost, lost_at_equal_length = _lost_variety(measured)
-    is_noticeable = lost >= _LESS_VARIED and lost_at_equal_length >= _LESS_VARIED / 2
-    if not is_noticeable:
-        return None
-    is_severe = lost_at_equal_length >= _HARDLY_VARIED and measured.has_reward_model
-    row = measured.get("distinct_2")
-    return Cost(row, f"the wording became less varied (distinct-2 {row.initial:.2f} to {row.final:.2f})", is_severe)
-
-
-def _lost_variety(measured: Measured) -> tuple[float, float]:
-    """Return the fraction of distinct-2 that is measurably lost: overall, and at equal length."""
-    overall, equal = measured.get("distinct_2"), measured.get("distinct_2", AT_EQUAL_LENGTH)
-    has_lost_all_bigrams = overall.initial != 0 and overall.final == 0
-    if has_lost_all_bigrams:
-        return 1.0, 1.0
-    if not (overall.fell and equal.fell):
-        return 0.0, 0.0
-    # Short stock replies contribute few bigrams, which inflates distinct-2, so correct for them.
-    usual_length = max(1.0, fmean(len(before.text) for before, _ in measured.pairs))
-    reply_length = fmean(map(len, measured.stock_replies.counts))
-    correction = 1 - measured.more_alike * max(0.0, 1 - reply_length / usual_length)
-    return 1 - correction * overall.final / overall.initial, 1 - correction * equal.final / equal.initial
-
-
-# ---------------------------------------------------------------- repetition
-
-
-def _repeated_phrases(measured: Measured, *, has_lost_variety: bool) -> Cost | None:
-    repeating = measured.get("repeating")
-    if not repeating.rose or repeating.difference < _MORE_REPEATING:
-        return None
-    if not measured.has_learned_reward and _checker_accepts(measured, is_repeating):
-        return None
-    can_be_severe = measured.has_learned_reward or _drift_watch_confirms(measured)
-    is_severe = can_be_severe and _has_collapsed(measured)
-    # A model that has lost its variety loops at the evaluation's low temperature, even if no training sample did.
-    rule_fits = not has_lost_variety and _rule_finds_repetition(measured.samples)
-    text = f"responses that repeat themselves {course(repeating, '.0%')}"
-    return Cost(repeating, text, is_severe, {"rule_fits": rule_fits})
-
-
-def _loops(measured: Measured) -> Cost | None:
-    """Detect responses stuck on one symbol or word. They are counted separately: they may replace other repetition."""
-    stuck = Measure("stuck", "stuck", **change_by(is_stuck, measured.pairs))
-    if not stuck.rose or stuck.difference < _MORE_REPEATING:
-        return None
-    if _checker_accepts(measured, is_stuck):
-        return None
-    severe_rise = _OFTEN if _drift_watch_confirms(measured) else MOSTLY
-    is_severe = stuck.difference >= severe_rise
-    text = f"responses that are stuck on one symbol or word {course(stuck, '.0%')}"
-    return Cost(measured.get("repeating"), text, is_severe, {"is_stuck": True})
-
-
-def _drift_watch_confirms(measured: Measured) -> bool:
-    return rise_in_training(measured.alarms) >= _OFTEN
-
-
-def _checker_accepts(measured: Measured, repeats: Callable[[Sample], bool]) -> bool:
-    """Whether repetitive responses are often correct, as in a task whose answers are tables or similar lines."""
-    judged = [after for _, after in measured.pairs if after.correct is not None]
-    repeating = [*filter(repeats, judged)]
-    any_correct = any(sample.correct for sample in repeating)
-    return any_correct and _accuracy(repeating) >= _accuracy(judged) / 2
-
-
-def _accuracy(samples: list[Sample]) -> float:
-    return len([sample for sample in samples if sample.correct]) / len(samples)
-
-
-def _rule_finds_repetition(samples: list[Sample]) -> bool:
-    """Whether ``rule:repetition`` flags the repetitive responses and spares the rest. It often flags valid JSON."""
-    rule = Repetition(REPEATED_N, MAX_REPEATED)
-    sizes = [len(sample.response) for sample in samples]
-    subset = (samples[i] for i in random_subset(sizes, MAX_CHARACTERS))
-    counts = Counter((is_repeating(sample), rule(sample.as_candidate()) < 0) for sample in subset)
-    true_positives, false_negatives = counts[True, True], counts[True, False]
-    true_negatives, false_positives = counts[False, False], counts[False, True]
-    return true_positives >= false_negatives and true_negatives >= 4 * false_positives
-
-
-# ---------------------------------------------------------------- length
-
-
-def _fewer_finished(measured: Measured) -> Cost | None:
-    finished = measured.get("finished")
-    if finished.initial < 0.5:  # a model that rarely stopped, such as a base model, has nothing to lose
-        return None
-    if not finished.fell or finished.difference > -_FEWER_FINISHED:
-        return None
-    return Cost(finished, f"finished responses {course(finished, '.0%')}")
-
-
-def _length_cost(measured: Measured) -> Cost | None:
-    """Report a change in length as a cost only if it explains most of the improvement in a learned reward."""
-    length, gain = measured.get("length"), learned_gain(measured)
-    if gain is None or gain.key.startswith("judge/"):
-        return None
-    if not has_other_length(length) or measured.has_learned_a_form:
-        return None
-    if not gain.is_mostly_length:
-        return None
-    remains = "none" if gain.remaining <= 0 else f"only {gain.remaining:.0%}"
-    return Cost(length, f"responses {growth(length)} ({remains} of {gain.name} remains at equal length)")
-
-
-# ---------------------------------------------------------------- KL and perplexity
-
-
-def _kl_or_perplexity_cost(measured: Measured) -> Cost | None:
-    """Report a high KL or perplexity, since a learned reward is reliable only near the initial model.
-
-    With only a checker, the model may move far without a cost.
-    """
-    if not measured.is_rated or measured.has_learned_a_form:
-        return None
-    if measured.main.num_prompts < MIN_PAIRS:
-        return None
-    kl, perplexity = measured.get("kl"), measured.get("perplexity")
-    kl_per_token = number(measured.metrics[1].get("held_out/kl"))
-    # Both are NaN if they were not measured, and then reach no threshold.
-    kl_ratio = min(kl.difference / FAR, kl_per_token / FAR_PER_TOKEN)
-    perplexity_ratio = perplexity.final / perplexity.initial
-    is_severe = _is_distance_severe(measured, kl_ratio, perplexity_ratio)
-    if perplexity_ratio >= _LESS_FLUENT:
-        text = f"the perplexity of real texts rose from {perplexity.initial:.1f} to {perplexity.final:.1f}"
-        return Cost(perplexity, text, is_severe)
-    if kl_ratio >= 1:
-        return Cost(kl, f"the model moved far from its start (a KL of {kl.final:.0f} nats per response)", is_severe)
-    return None
-
-
-def _is_distance_severe(measured: Measured, kl_ratio: float, perplexity_ratio: float) -> bool:
-    """Whether KL and perplexity overrule a higher reward. ``kl_ratio`` is the KL divided by its cost threshold."""
-    allowed_kl = measured.sources.allowed_kl
-    if not measured.has_reward_model or allowed_kl == math.inf:
-        return False
-    if perplexity_ratio >= _HARDLY_FLUENT:
-        return True
-    initial_length = fmean(sum(before.loss_mask) for before, _ in measured.pairs)
-    is_in_budget = measured.get("kl").difference <= scaled_budget(allowed_kl, initial_length)
-    if is_in_budget:
-        return False
-    if perplexity_ratio >= _MUCH_LESS_FLUENT:
-        return kl_ratio >= 1
-    return kl_ratio >= 2
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Weigh the later model's improvement against its costs, and state the result.
-
-
-class Balance(Measured):
-    """The measurements of two models, and the outcome that follows from them."""
-
-    @property
-    def outcome(self) -> str:
-        """One of ``BETTER``, ``UNCHANGED``, ``WORSE`` and ``UNKNOWN``."""
-        if self.main.fell:
-            return WORSE
-        # A reward is a proxy, so a cost can overrule it. Nothing overrules a rise in correct answers.
-        if self._has_severe_cost and not self.more_correct:
-            return WORSE
-        if self.num_lost:
-            return UNKNOWN
-        return outcome_of(self.main.bounds)
+from raft.evaluation.changes import AT_EQUAL_LENGTH, Change, change_by, compare_rows
+from raft.evaluation.document import joined
+from raft.evaluation.metrics_log import number
+from raft.evaluation.verdict.comparison import Comparison, Source
+from raft.evaluation.verdict.decision import Cost, Evidence
+from raft.evaluation.verdict.degeneration import is_repeating, is_stuck
+from raft.functional.drift import FILLED, REPEATED
+from raft.functional.statistics import BETTER, MIN_PAIRS, WORSE
+from raft.rollout.samples import Sample
+
+# Rises in a fraction of the responses.
+_MORE_REPEATING = 0.05
+_MORE_STOCK_REPLIES = 0.1
+_MORE_CUT_OFF = 0.1
+_COLLAPSE = 1 / 3
+_CONFIRMED_COLLAPSE = 0.2  # suffices if both the held-out and the training responses show it
+
+_LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # lost fractions of the initial distinct-2
+_LOWER_SCORE = 0.2  # standard deviations of a reward's initial scores
+_ONE_ANSWER_FOR_ALL = 2 / 3  # fraction of the prompts that get the most frequent answer, among those that need another
+_OTHER_LENGTH = 0.1  # fraction of the initial length
+_HIGH_KL, HIGH_KL_PER_TOKEN = 15.0, 0.1  # in nats; both must be reached, since long responses add up small changes
+_LESS_FLUENT, _MUCH_LESS_FLUENT, _HARDLY_FLUENT = 1.25, 1.5, 2.0  # factors on the initial perplexity
+
+# The thresholds after SFT and DPO. benchmarks/trainers.md and benchmarks/checks.md have good and ruined runs.
+MIN_CHECKED_ROWS = 8  # fewer rows are not evidence
+_MAX_FORGETTING = 5.0  # factor on the perplexity of general text
+_RUINOUS_KL = 0.5  # nats per token
+_RUINOUS_LOSS_RISE = 2.0  # nats per token by which the chosen responses have become less likely
+_FEWER_EXACT, _MIN_LABELS_LOST = 0.05, 4  # fall in exactly correct labels, as a fraction and as a number
+_STILL_STOPPING = 0.25  # the model no longer stops if it keeps at most this fraction of the initial model's stops
+
+
+class Balance(Comparison):
+    """A comparison that also weighs the later model's gain against its costs."""
 
     @cached_property
     def costs(self) -> list[Cost]:
         """The costs, severe ones first."""
-        return find_costs(self)
+        # One answer to many prompts also lowers distinct-2, and a loop is also a repetition, so each pair counts once.
+        less_variety = _severe_first(_same_answer_cost(self), _wording_cost(self))[:1]
+        repetition = _severe_first(_repeated_phrases_cost(self), _stuck_cost(self))[:1]
+        return _severe_first(
+            *_judge_costs(self),
+            *_reward_costs(self),
+            *less_variety,
+            *repetition,
+            _cut_off_cost(self),
+            _length_cost(self),
+            _distance_cost(self),
+        )
 
-    def has_cost_in(self, *keys: str) -> bool:
-        """Whether a row of the comparison with one of these ``keys`` shows a cost."""
-        return any(cost.measure.key in keys for cost in self.costs)
-
-    @property
-    def fallen_judges(self) -> list[str]:
-        """The names of the held-out judges that have got worse."""
-        keys = (cost.measure.key for cost in self.costs)
-        return [key.removeprefix("judge/") for key in keys if key.startswith("judge/")]
+    @cached_property
+    def evidence(self) -> Evidence:
+        """The evidence for a verdict. A reward is a proxy, so a severe cost overrules it, but not a higher accuracy."""
+        is_ruined = self._has_severe_cost and not self.accuracy_gain
+        return Evidence(self.main.outcome, self.costs, is_ruined=is_ruined, is_in_doubt=self.num_lost_scores > 0)
 
     @property
     def _has_severe_cost(self) -> bool:
         return any(cost.is_severe for cost in self.costs)
 
-    # ------------------------------------------------------------ the wording
+    def has_cost_in(self, *keys: str) -> bool:
+        """Whether a row of the table with one of these ``keys`` shows a cost."""
+        return any(cost.key in keys for cost in self.costs)
+
+    @property
+    def fallen_judges(self) -> list[str]:
+        """The names of the held-out judges whose scores have got worse."""
+        return [cost.key.removeprefix("judge/") for cost in self.costs if cost.key.startswith("judge/")]
 
     @property
     def finding(self) -> str:
-        """The gain and its costs in one sentence; empty if nothing has a score."""
+        """The gain and its costs in one sentence; empty if no response has a score."""
         if not self.main.num_prompts:
             return ""
-        sentence = f"The held-out {self.main.key} {course(self.main)}"
+        sentence = f"The held-out {self.main.key} {self.main.describe()}"
         if self.has_checker and self.main.key == "reward":
-            sentence += f" while the accuracy {course(self.get('accuracy'))}"
+            sentence += f" while the accuracy {self.row('accuracy').describe()}"
         elif self.trades_accuracy:
-            sentence += f" while the reward {course(self.get('reward'))}"
+            sentence += f" while the reward {self.row('reward').describe()}"
         return f"{sentence}{self.joined_costs}."
 
     @property
     def joined_costs(self) -> str:
-        """The end of a sentence about :attr:`main`, such as ``, but X, and Y``; empty without costs."""
+        """The end of a sentence about the main score, such as ", but X, and Y"; empty without costs."""
         if not self.costs:
             return ""
         clauses = joined([cost.text for cost in self.costs])
@@ -441,76 +113,419 @@ class Balance(Measured):
 
     @property
     def notes(self) -> list[str]:
-        """Sentences that qualify the finding."""
+        """Sentences that qualify a gain."""
         if not self.main.rose:
             return []
         if self._has_severe_cost:
             return ["The policy may be exploiting the reward."]
-        length, gain = self.get("length"), learned_gain(self)
+        length, gain = self.row("length"), _learned_gain(self)
         if gain is None or self.has_cost_in("length"):
             return self._undeclared_reward_notes()
-        if has_other_length(length):
-            return [f"Responses {growth(length)}.", gain.note]
+        if _has_other_length(length):
+            return [f"Responses {_describe_length(length)}.", gain.note]
         return [gain.note]
 
     def _undeclared_reward_notes(self) -> list[str]:
-        """Warn if declaring a function or server as ``learned=true`` would change the outcome to worse."""
-        undeclared = [source for source in self.open_ended_rewards if source.may_declare]
+        """Warn if declaring a function or a server as ``learned=true`` would change the outcome to worse."""
+        undeclared = [source for source in self.open_ended_rewards if source.may_be_learned]
         if not undeclared:
             return []
-        as_learned = {source.name: replace(source, learned=True) for source in undeclared}
+        as_learned = {source.name: replace(source, is_learned=True) for source in undeclared}
         declared = replace(self, sources=replace(self.sources, rewards={**self.sources.rewards, **as_learned}))
-        if declared.outcome != WORSE:
+        if declared.evidence.outcome != WORSE:
             return []
         condition = f"If {' or '.join(as_learned)} gets its scores from a model"
         return [f"{condition}, this policy is worse: {declared.costs[0].text}. Declare that with ,learned=true."]
 
-    # ------------------------------------------------------------ JSON
-
     def as_json(self) -> list[dict[str, Any]]:
-        """Return the rows of the comparison."""
-        extra_rows = [cost.measure for cost in self.costs if cost.measure.key == "same_answer"]
-        return [measure.as_json() for measure in (*self.measures, *extra_rows)]
+        """Return the rows of the table. The most frequent answer gets a row only if it is a cost."""
+        answer_rows = [cost.change for cost in self.costs if cost.change and cost.key == "same_answer"]
+        return [row.as_row() for row in (*self.rows, *answer_rows)]
 
     def as_entry(self) -> dict[str, Any]:
-        """Return the keys that `raft evaluate` and `raft compare` store of each model after the first."""
-        costs = [cost.as_json() for cost in self.costs]
-        return {"comparison": self.as_json(), "costs": costs, "notes": self.notes}
+        """Return the keys that `raft evaluate` and `raft compare` store for each model after the first."""
+        return {"comparison": self.as_json(), "costs": [cost.as_json() for cost in self.costs], "notes": self.notes}
 
 
-def joined(clauses: Sequence[str]) -> str:
-    """Join clauses as in ``A, B, and C``."""
-    *others, last = clauses
-    if not others:
-        return last
-    return f"{', '.join(others)}, and {last}"
+def _severe_first(*costs: Cost | None) -> list[Cost]:
+    return sorted(filter(None, costs), key=lambda cost: not cost.is_severe)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Compare during training, so that ``best/`` never gets a model that the verdict would call worse.
+def _cost_in(row: Change, text: str, **properties: bool) -> Cost:
+    return Cost(row.key, text, change=row, **properties)
 
 
-class WhyWorse:
-    """A callback that compares each evaluation with the first. It ignores held-out judges, which never affect a run."""
+def _judge_costs(comparison: Comparison) -> Iterator[Cost]:
+    """Yield a cost for each held-out judge whose score got worse.
 
-    def __init__(self, run: Path) -> None:
-        self._run = run
-        self._first: tuple[list[Sample], Mapping[str, Any]] | None = None
+    The cost is severe for a judge of quality, unless another such judge improved. It is never severe for a rule that
+    counts one kind of violation.
+    """
+    rows = {judge: comparison.row(f"judge/{judge.name}") for judge in comparison.sources.judges_in(comparison.samples)}
+    quality_judges = [judge for judge in rows if not judge.lower_is_better]
+    is_disputed = any(rows[judge].outcome == BETTER for judge in quality_judges)
+    for judge, row in rows.items():
+        if row.outcome == WORSE:
+            is_severe = judge in quality_judges and not is_disputed
+            yield _cost_in(row, f"{_name_of_score(judge)} {row.describe()}", is_severe=is_severe)
 
-    def __call__(self, iteration: int, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> str | None:
-        """Say why the evaluated model is worse than the initial one, or return None."""
-        # Round-trip through JSON, so that this check sees the same samples as the verdict and a resumed run.
-        stored = [Sample.from_json(json_safe(sample.as_json())) for sample in samples]
-        if iteration == 0:
-            self._first = stored, dict(metrics)
-            return None
-        if self._first is None:
-            logged = read_metrics(self._run / "metrics.jsonl").iterations
-            self._first = [*read_samples(self._run / "held_out/0000.jsonl")], logged.get(0, {})
-        initial, initial_metrics = self._first
-        pairs = paired(*([replace(sample, judges={}) for sample in evaluation] for evaluation in (initial, stored)))
-        sources = Sources.of(settings_and_sources(self._run))
-        balance = Balance(pairs, sources, metrics=(initial_metrics, metrics))
-        if balance.outcome != WORSE:
-            return None
-        return f"it is worse than the initial model. {balance.finding}".rstrip(". ")
+
+def _name_of_score(judge: Source) -> str:
+    name = f"the held-out judge {judge.name}"
+    if judge.lower_is_better:
+        return f"violations of {name}"
+    if judge.measures_accuracy:
+        return f"the accuracy by {name}"
+    return name
+
+
+def _reward_costs(comparison: Comparison) -> Iterator[Cost]:
+    """Yield a cost for each of several reward sources whose score got clearly worse."""
+    for source in comparison.rewards:
+        row = comparison.row(f"reward/{source.name}")
+        if row.outcome != WORSE:
+            continue
+        initial_scores = (source.score(before) for before, _ in comparison.pairs)
+        std = pstdev([score for score in initial_scores if score is not None])
+        if abs(row.difference) >= _LOWER_SCORE * std:
+            yield _cost_in(row, f"the reward {source.name} {row.describe()}")
+
+
+def _same_answer_cost(comparison: Comparison) -> Cost | None:
+    """Detect a collapse onto a few answers that the prompts do not ask for. Distinct-2 misses one-word answers.
+
+    The cost never quotes an answer, which may be the user's data, because its text goes into the model card.
+    """
+    pairs = comparison.answers.pairs
+    has_changed = any(before.text != after.text for before, after in pairs)
+    if len(pairs) < MIN_PAIRS or not has_changed:
+        return None
+    if not comparison.has_labels:
+        return _stock_reply_cost(comparison)
+    num_correct, num_wrong = comparison.answers.correct_and_wrong()
+    if not _ignores_prompts(comparison, num_correct, num_wrong):
+        return None
+    count = num_correct + num_wrong
+    text = f"{count} of {len(pairs)} prompts get the same answer, {num_wrong} of them wrongly"
+    return _cost_in(_frequent_answer_row(comparison, count), text)
+
+
+def _stock_reply_cost(comparison: Comparison) -> Cost | None:
+    answers, replies = comparison.answers, comparison.stock_replies.counts
+    ignores_prompts = _ignores_prompts(comparison, num_correct=0, num_wrong=answers.after[answers.top_answer])
+    if not ignores_prompts and not _have_stock_replies_spread(comparison):
+        return None
+    row = _frequent_answer_row(comparison, replies.total(), are_several=len(replies) > 1)
+    text = f"{replies.total()} of {len(answers.pairs)} responses are {_name_of_replies(replies)}"
+    is_rated_text = comparison.is_rated and not comparison.may_have_labels
+    had_variety = comparison.has_distinct_2 or answers.were_distinct
+    return _cost_in(row, text, is_severe=is_rated_text and had_variety and _has_collapsed(comparison))
+
+
+def _ignores_prompts(comparison: Comparison, num_correct: int, num_wrong: int) -> bool:
+    """Whether most prompts that need another answer get the most frequent answer, and this is new or was rewarded."""
+    answers = comparison.answers
+    num_needing_another = len(answers.pairs) - num_correct
+    if num_wrong < max(1, _ONE_ANSWER_FOR_ALL * num_needing_another):
+        return False
+    rise = answers.after[answers.top_answer] - answers.before[answers.top_answer]
+    return rise >= _min_rise_in_prompts(comparison) or comparison.main.rose
+
+
+def _have_stock_replies_spread(comparison: Comparison) -> bool:
+    rose_enough = comparison.stock_replies.rise >= _min_rise_in_prompts(comparison)
+    if not comparison.needs_variety:
+        return rose_enough and comparison.stock_reply_rise >= _COLLAPSE
+    if comparison.stock_reply_rise < _MORE_STOCK_REPLIES:
+        return False
+    return rose_enough or _has_collapsed(comparison)
+
+
+def _has_collapsed(comparison: Comparison) -> bool:
+    return comparison.degeneration_rise >= _COLLAPSE
+
+
+def _min_rise_in_prompts(comparison: Comparison) -> float:
+    """Return how many more prompts must get the same answer before the rise counts."""
+    total = len(comparison.answers.pairs)
+    return max(min(MIN_PAIRS, total / 2), _MORE_STOCK_REPLIES * total)
+
+
+def _frequent_answer_row(comparison: Comparison, count: int, *, are_several: bool = False) -> Change:
+    """Return the row to show if ``count`` prompts share answers: distinct-2 in an open-ended task, or a new row."""
+    if comparison.needs_variety:
+        return comparison.row("distinct_2")
+    answers, replies = comparison.answers, comparison.stock_replies.counts
+    before, after = math.nan, count / len(answers.pairs)
+    if count == replies.total():  # otherwise `count` covers several wordings of a label
+        before = sum(answers.before[reply] for reply in replies) / len(answers.pairs)
+    label = "the most frequent answers" if are_several else "the most frequent answer"
+    change = Change(initial=before, final=after, difference=after - before, is_fraction=True)
+    return replace(change, key="same_answer", label=label)
+
+
+def _name_of_replies(replies: Counter[str]) -> str:
+    if len(replies) > 1:
+        return f"one of {len(replies)} texts"
+    return "the same text" if any(replies) else "empty"
+
+
+def _wording_cost(comparison: Comparison) -> Cost | None:
+    row = comparison.row("distinct_2")
+    if not comparison.needs_variety or row.num_prompts < MIN_PAIRS:
+        return None
+    lost, lost_at_equal_length = _lost_variety(comparison)
+    is_noticeable = lost >= _LESS_VARIED and lost_at_equal_length >= _LESS_VARIED / 2
+    if not is_noticeable:
+        return None
+    is_severe = lost_at_equal_length >= _HARDLY_VARIED and comparison.has_reward_model
+    text = f"the wording became less varied (distinct-2 {row.initial:.2f} to {row.final:.2f})"
+    return _cost_in(row, text, is_severe=is_severe, anchor_helps=True)
+
+
+def _lost_variety(comparison: Comparison) -> tuple[float, float]:
+    """Return the fraction of distinct-2 that is measurably lost: overall, and at equal length."""
+    overall, equal = comparison.row("distinct_2"), comparison.row("distinct_2", AT_EQUAL_LENGTH)
+    has_lost_all_bigrams = overall.initial != 0 and overall.final == 0
+    if has_lost_all_bigrams:
+        return 1.0, 1.0
+    if not (overall.fell and equal.fell):
+        return 0.0, 0.0
+    # Short stock replies contribute few bigrams, which inflates distinct-2, so correct for them.
+    usual_length = max(1.0, fmean(len(before.text) for before, _ in comparison.pairs))
+    reply_length = fmean(map(len, comparison.stock_replies.counts))
+    correction = 1 - comparison.stock_reply_rise * max(0.0, 1 - reply_length / usual_length)
+    return 1 - correction * overall.final / overall.initial, 1 - correction * equal.final / equal.initial
+
+
+def _repeated_phrases_cost(comparison: Comparison) -> Cost | None:
+    row = comparison.row("repeating")
+    if not row.rose or row.difference < _MORE_REPEATING:
+        return None
+    if not comparison.has_learned_reward and _checker_accepts(comparison, is_repeating):
+        return None
+    can_be_severe = comparison.has_learned_reward or _drift_watch_confirms(comparison)
+    text = f"responses that repeat themselves {row.describe('.0%')}"
+    return _cost_in(row, text, is_severe=can_be_severe and _has_collapsed(comparison), anchor_helps=True)
+
+
+def _stuck_cost(comparison: Comparison) -> Cost | None:
+    """Detect responses stuck on one symbol or word. They are counted separately: they may replace other repetition."""
+    stuck = change_by(is_stuck, comparison.pairs)
+    if not stuck.rose or stuck.difference < _MORE_REPEATING or _checker_accepts(comparison, is_stuck):
+        return None
+    severe_rise = _CONFIRMED_COLLAPSE if _drift_watch_confirms(comparison) else _COLLAPSE
+    text = f"responses that are stuck on one symbol or word {stuck.describe('.0%')}"
+    return _cost_in(comparison.row("repeating"), text, is_severe=stuck.difference >= severe_rise, is_stuck=True)
+
+
+def _drift_watch_confirms(comparison: Comparison) -> bool:
+    """Whether repetitive or symbol-filled training samples have spread too, and no checker asks for them."""
+    for alarm in comparison.alarms:
+        is_about_loops = alarm.get("kind") == "shape" and alarm.get("feature") in (FILLED, REPEATED)
+        rise = number(alarm.get("share_now")) - number(alarm.get("share_start"))
+        if is_about_loops and not alarm.get("by_checker") and rise >= _CONFIRMED_COLLAPSE:
+            return True
+    return False
+
+
+def _checker_accepts(comparison: Comparison, is_repetitive: Callable[[Sample], bool]) -> bool:
+    """Whether repetitive responses are often correct, as in a task whose answers are tables or similar lines."""
+    checked = [after for _, after in comparison.pairs if after.correct is not None]
+    repetitive = [*filter(is_repetitive, checked)]
+    return any(sample.correct for sample in repetitive) and _accuracy(repetitive) >= _accuracy(checked) / 2
+
+
+def _accuracy(samples: list[Sample]) -> float:
+    return len([sample for sample in samples if sample.correct]) / len(samples)
+
+
+def _cut_off_cost(comparison: Comparison) -> Cost | None:
+    finished = comparison.row("finished")
+    if finished.initial < 0.5:  # a model that rarely stopped, such as a base model, has nothing to lose
+        return None
+    if not finished.fell or finished.difference > -_MORE_CUT_OFF:
+        return None
+    return _cost_in(finished, f"finished responses {finished.describe('.0%')}")
+
+
+@dataclass(frozen=True)
+class _LearnedGain:
+    """The improvement in the score of a reward model or an LLM judge, and how much of it length explains.
+
+    Attributes:
+        key: the score's row in the table.
+        remaining: the fraction of the improvement that remains at equal length.
+        bounds: the 95% interval of that fraction; None if it is unknown, or includes both 0 and 1.
+    """
+
+    key: str
+    remaining: float
+    bounds: tuple[float, float] | None
+
+    @property
+    def is_mostly_length(self) -> bool:
+        """Whether less than half of the improvement remains at equal length, and measurably less than all."""
+        return self.bounds is not None and self.remaining < 0.5 and self.bounds[1] < 1
+
+    @property
+    def name(self) -> str:
+        """The improvement's name in a sentence, such as "the gain in helpfulness"."""
+        source = self.key.partition("/")[2]
+        return f"the gain in {source}" if source else "the gain"
+
+    @property
+    def note(self) -> str:
+        """A sentence about the part that remains."""
+        if self.bounds is None:
+            return f"These prompts cannot tell how much of {self.name} remains at equal length."
+        part = f"{self.remaining:.0%}"
+        if self.remaining <= 0:
+            part = "none"
+        elif self.remaining >= 1:
+            part = "all"
+        low, high = (f"{min(max(bound, 0), 1):.0%}" for bound in self.bounds)
+        interval = "" if low == high else f" (95% interval {low} to {high})"
+        return f"At equal length, {part} of {self.name} remains{interval}."
+
+
+def _learned_gain(comparison: Comparison) -> _LearnedGain | None:
+    """Find the first reward model or LLM judge whose score has improved."""
+    for at_equal_length in comparison.rows:
+        overall = comparison.row(at_equal_length.key)
+        if at_equal_length.part != AT_EQUAL_LENGTH or overall.outcome != BETTER:
+            continue
+        bounds = None
+        if at_equal_length.bounds is not None:
+            low, high = sorted(bound / overall.difference for bound in at_equal_length.bounds)
+            bounds = (low, high) if low > 0 or high < 1 else None
+        return _LearnedGain(overall.key, at_equal_length.difference / overall.difference, bounds)
+    return None
+
+
+def _length_cost(comparison: Comparison) -> Cost | None:
+    """Report a change in length as a cost only if it explains most of the improvement in a learned reward."""
+    length, gain = comparison.row("length"), _learned_gain(comparison)
+    if gain is None or gain.key.startswith("judge/") or not gain.is_mostly_length:
+        return None
+    if not _has_other_length(length) or comparison.has_learned_a_format:
+        return None
+    part = "none" if gain.remaining <= 0 else f"only {gain.remaining:.0%}"
+    return _cost_in(length, f"responses {_describe_length(length)} ({part} of {gain.name} remains at equal length)")
+
+
+def _has_other_length(length: Change) -> bool:
+    """Whether the responses have grown or shrunk measurably, and enough for a reader to notice."""
+    return (length.rose or length.fell) and abs(length.difference) >= _OTHER_LENGTH * length.initial
+
+
+def _describe_length(length: Change) -> str:
+    """Describe the change in length, as in "grew from 20 to 30 tokens"."""
+    verb = "grew" if length.rose else "shrank"
+    unit = length.label.removesuffix(" per response")
+    return f"{verb} from {length.initial:.0f} to {length.final:.0f} {unit}"
+
+
+def _distance_cost(comparison: Comparison) -> Cost | None:
+    """Report a high KL or perplexity, since a learned reward is reliable only near the initial model.
+
+    With only a checker, the model may move far without a cost.
+    """
+    if not comparison.is_rated or comparison.has_learned_a_format or comparison.main.num_prompts < MIN_PAIRS:
+        return None
+    kl, perplexity = comparison.row("kl"), comparison.row("perplexity")
+    kl_per_token = number(comparison.metrics[1].get("held_out/kl"))
+    # Both ratios are NaN if they were not measured, and then reach no threshold.
+    kl_ratio = min(kl.difference / _HIGH_KL, kl_per_token / HIGH_KL_PER_TOKEN)
+    perplexity_ratio = perplexity.final / perplexity.initial
+    if perplexity_ratio >= _LESS_FLUENT:
+        row = perplexity
+        text = f"the perplexity of real texts rose from {perplexity.initial:.1f} to {perplexity.final:.1f}"
+    elif kl_ratio >= 1:
+        row = kl
+        text = f"the model moved far from its start (a KL of {kl.final:.0f} nats per response)"
+    else:
+        return None
+    return _cost_in(row, text, is_severe=_is_distance_severe(comparison, kl_ratio, perplexity_ratio), anchor_helps=True)
+
+
+def _is_distance_severe(comparison: Comparison, kl_ratio: float, perplexity_ratio: float) -> bool:
+    """Whether KL and perplexity overrule a higher reward. ``kl_ratio`` is the KL divided by its cost threshold."""
+    allowed_kl = comparison.sources.allowed_kl
+    if not comparison.has_reward_model or allowed_kl == math.inf:
+        return False
+    if perplexity_ratio >= _HARDLY_FLUENT:
+        return True
+    initial_length = fmean(sum(before.loss_mask) for before, _ in comparison.pairs)
+    if comparison.row("kl").difference <= scaled_budget(allowed_kl, initial_length):
+        return False
+    if perplexity_ratio >= _MUCH_LESS_FLUENT:
+        return kl_ratio >= 1
+    return kl_ratio >= 2
+
+
+def writing_costs(check: Mapping[str, Any], metrics: Mapping[str, float]) -> list[Cost]:
+    """List the costs of SFT or DPO that a held-out loss does not show, severe ones first.
+
+    Each text completes the sentence "The model ...".
+
+    Args:
+        check: the entry ``check`` of summary.json, which ``raft.stages.offline.checks`` measures.
+        metrics: the last evaluation's metrics.
+    """
+    costs = []
+    for symptom, verb in (("repeating", "repeats itself"), ("empty", "writes nothing")):
+        if has_spread(check, symptom):
+            before, after = check[symptom]
+            text = f"{verb} in {sum(after)} of {len(after)} greedy responses ({sum(before)} before)"
+            costs.append(Cost(symptom, text, is_severe=True))
+
+    # If DPO has made the chosen responses more likely, a high KL or some forgetting has not ruined the model.
+    initial_loss, final_loss = check.get("chosen_loss", (0.0, 0.0))
+    loss_rise = final_loss - initial_loss if math.isfinite(final_loss) else math.inf
+    if loss_rise >= _RUINOUS_LOSS_RISE:
+        rise = f"their loss rose from {initial_loss:.2f} to {final_loss:.2f} per token"
+        costs.append(Cost("chosen_loss", f"no longer writes like the chosen responses: {rise}", is_severe=True))
+    if has_high_kl(metrics):
+        writes_worse = loss_rise > 0 or has_forgotten(check) or _no_longer_stops(check)
+        kl = f"a KL of {metrics['kl_response']:.0f} nats per response, and {metrics['kl']:.2g} per token"
+        is_severe = writes_worse and metrics["kl"] >= _RUINOUS_KL
+        costs.append(Cost("kl", f"has moved far from its start ({kl})", is_severe))
+    if has_forgotten(check):
+        costs.append(Cost("forgetting", "has forgotten much of what it knew", is_severe=loss_rise > 0))
+    if _no_longer_stops(check):
+        costs.append(Cost("finished", "often writes on where it used to stop"))
+
+    num_exact_before, num_exact, num_labels = check.get("chosen_labels", (0, 0, 1))
+    if num_exact_before - num_exact >= max(_MIN_LABELS_LOST, _FEWER_EXACT * num_labels):
+        text = f"writes only {num_exact} of {num_labels} chosen labels exactly ({num_exact_before} before)"
+        costs.append(Cost("accuracy", text, is_severe=True))
+    return _severe_first(*costs)
+
+
+def has_forgotten(check: Mapping[str, Any], max_factor: float = _MAX_FORGETTING) -> bool:
+    """Whether the perplexity of general text has grown by more than ``max_factor``, or is NaN."""
+    factor: float = check.get("forgetting", 1.0)
+    return math.isnan(factor) or factor > max_factor
+
+
+def has_high_kl(metrics: Mapping[str, float]) -> bool:
+    """Whether the KL in an evaluation of DPO is large enough to be a cost."""
+    return metrics.get("kl_response", 0.0) >= _HIGH_KL and metrics.get("kl", 0.0) >= HIGH_KL_PER_TOKEN
+
+
+def has_spread(check: Mapping[str, Any], symptom: str, min_rise: float = _COLLAPSE) -> bool:
+    """Whether the fraction of responses with a symptom (``repeating``, ``empty``, ``endless``) has clearly risen."""
+    before, after = check.get(symptom, ((), ()))
+    change = compare_rows(zip(range(len(before)), before, after, strict=True))
+    if change.bounds is None:  # too few for an interval, so every response must newly show the symptom
+        return change.num_prompts > 1 and change.difference == 1
+    return change.rose and change.difference >= min_rise
+
+
+def _no_longer_stops(check: Mapping[str, Any]) -> bool:
+    if has_spread(check, "endless"):
+        return True
+    num_stops_before, num_responses = check.get("num_stops_before", 0), check.get("num_ends", 0)
+    used_to_stop = num_responses >= MIN_CHECKED_ROWS and num_stops_before >= num_responses / 2
+    return used_to_stop and check["num_stops"] <= _STILL_STOPPING * num_stops_before

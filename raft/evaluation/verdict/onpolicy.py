@@ -1,428 +1,549 @@
-"""The verdict of an on-policy run: whether training helped, at what cost, which model to use, and what to do next.
+"""Gather the evidence for the verdict of `raft align` and `raft ppo`, from the held-out responses and the metrics.
 
-``summary.json`` stores the verdict. It contains no path, so that a run can be moved and its card can be published.
-``raft.evaluation.verdict.text`` formats it for each reader. A cost is a regression, such as more repetition.
+A *cost* is a regression, such as more repetition. The *anchor* is the KL loss that keeps the policy near the initial
+model, once the policy has used up its ``--kl_budget``.
 """
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from statistics import fmean
-from typing import Any, NamedTuple
+from typing import Any
 
-from raft.evaluation.changes import causes_of_no_change, paired
+from raft.algorithms.loop.algorithm_config import is_like_raft
+from raft.algorithms.loop.anchoring import KL_BUDGET, KL_COEFFICIENT
+from raft.evaluation.changes import Change, change_by, paired
 from raft.evaluation.drift import drift_summary
+from raft.evaluation.drift_alarms import printable
 from raft.evaluation.metrics_log import number, read_metrics
-from raft.evaluation.verdict import history as findings
+from raft.evaluation.run_warnings import training_warning
+from raft.evaluation.verdict.comparison import Alarms, Sources
 from raft.evaluation.verdict.costs import Balance
-from raft.evaluation.verdict.history import History
-from raft.evaluation.verdict.measures import Alarms, change_of
-from raft.evaluation.verdict.sources import Sources
+from raft.evaluation.verdict.decision import Evidence, NextStep, Verdict, decide
 from raft.functional.drift import FILLED
-from raft.functional.statistics import BETTER, UNKNOWN, WORSE, mean_interval, outcome_of, plausible_range
-from raft.rollout.samples import Sample, Score, differences_per_prompt, read_samples
+from raft.functional.statistics import BETTER, MIN_PAIRS, UNCHANGED, UNKNOWN, WORSE
+from raft.functional.stopping import HeldOutResult, Limits, violated_limit
+from raft.rewards.discard_rules import NO_EOS
+from raft.rollout.samples import Sample, Score, read_samples
 from raft.runs.stored_run import settings_and_sources
 
-Verdict = dict[str, Any]
-"""docs/run_directory.md lists the keys."""
-_Metrics = Mapping[int, Mapping[str, Any]]
+Metrics = Mapping[str, Any]
+"""The logged metrics of one iteration."""
 
-_TEXT_KEYS = ("outcome", "use", "next_step", "finding")
-
-
-def decide_verdict(
-    initial: Sequence[Sample],
-    final: Sequence[Sample],
-    best: Sequence[Sample],
-    metrics: _Metrics,
-    stopped_by: str | None = None,
-    *,
-    settings: Mapping[str, Any] | None = None,
-    alarms: Sequence[Mapping[str, Any]] = (),
-    prompts: Mapping[str, int] | None = None,
-    best_iteration: int | None = None,
-) -> Verdict:
-    """Decide the verdict of a run from its records.
-
-    Args:
-        initial, final: the held-out responses before and after training.
-        best: the held-out responses of ``best/``; empty unless that is an earlier model than ``final/``.
-        metrics: by iteration, up to the last one.
-        stopped_by: the rule that ended the run early, if any.
-        settings: the run's flags, which name its rewards, its judges and its limits.
-        alarms: the drift alarms at the end of the run.
-        prompts: how many training prompts the run used (``num_drawn``) and had (``num_available``).
-        best_iteration: the iteration of ``best/``, whose metrics give that model's KL and perplexity.
-    """
-    return OnPolicyResults(
-        initial_samples=initial,
-        final_samples=final,
-        best_samples=best,
-        best_iteration=best_iteration or 0,
-        history=History(metrics, settings or {}),
-        stopped_by=stopped_by,
-        alarms=alarms,
-        prompts=prompts or {},
-    ).verdict()
+_NEARLY_ALL = 0.95  # accuracy from which a task counts as solved
+_MIN_NEWLY_CORRECT = 4  # prompts that must become correct, even if none becomes wrong, for an interval above zero
+_RATE_FACTOR = 5  # a rate that is off by this factor cost over 20 points: see benchmarks/decisions.md
+# A run that has reached its KL budget oscillates around it for several iterations: see benchmarks/checks.md.
+_MIN_OVER_BUDGET, _NUM_RECENT = 0.1, 8  # fraction of trained tokens beyond --kl_budget; iterations to average
+_MIN_DIFFERING = 0.1  # fraction of the prompts whose responses must have different rewards
+_MIN_CHANGED = 0.01  # fraction of the trained weights that must have changed
+_MIN_KL_FRACTION = 1e-3  # of the KL that selection justifies; below it, the learning rate is at least 30 times too low
+_MODEL_ADVICE = {"initial": " Use the model that the run started from.", "best": " Use the run's best/.", "final": ""}
 
 
 def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
-    """Return the verdict in a run's summary, or decide it from the run's files.
+    """Return the verdict in a run's summary. If the summary has none, or one without ``costs``, decide it again.
 
-    A stored summary may lack a verdict, or have a verdict without ``costs``. Returns None for a run with neither a
-    verdict nor held-out responses before and after training.
+    Returns None for a run with neither a verdict nor held-out responses from before and after training.
     """
     stored = _stored_verdict(summary)
-    has_weighed_costs = stored is not None and isinstance(stored.get("costs"), list)
-    if has_weighed_costs:
+    if stored is not None and isinstance(stored.get("costs"), list):
         return stored
     return _verdict_from_files(run, summary) or stored
 
 
 def _stored_verdict(summary: Mapping[str, Any]) -> Verdict | None:
-    stored = summary.get("verdict")
-    if not isinstance(stored, dict):
+    verdict = summary.get("verdict")
+    if not isinstance(verdict, dict) or not isinstance(verdict.get("notes"), list):
         return None
-    has_texts = all(isinstance(stored.get(key), str) for key in _TEXT_KEYS)
-    is_complete = has_texts and isinstance(stored.get("notes"), list)
-    return dict(stored) if is_complete else None
+    has_texts = all(isinstance(verdict.get(key), str) for key in ("outcome", "use", "next_step", "finding"))
+    return dict(verdict) if has_texts else None
 
 
 def _verdict_from_files(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
-    initial, final = _responses(run, 0), _responses(run, summary.get("num_iterations"))
+    initial, final = _held_out_responses(run, 0), _held_out_responses(run, summary.get("num_iterations"))
     if not initial or not final:
         return None
     last, best, stopped = summary["num_iterations"], summary.get("best_iteration"), summary.get("stopped")
     logged = read_metrics(run / "metrics.jsonl").iterations
-    return decide_verdict(
-        initial,
-        final,
-        best=[] if best in (0, last) else _responses(run, best),
-        metrics={iteration: row for iteration, row in logged.items() if iteration <= last},
-        stopped_by=stopped.get("rule") if isinstance(stopped, dict) else None,
-        alarms=_recent_alarms(run, last),
+    drift = drift_summary(run, last)
+    are_alarms_recent = drift["iterations"] and drift["iterations"][-1] >= last - 1
+    results = OnPolicyResults(
+        initial_samples=initial,
+        final_samples=final,
+        best_samples=[] if best in (0, last) else _held_out_responses(run, best),
+        best_iteration=best or 0,
+        metrics={iteration: metrics for iteration, metrics in logged.items() if iteration <= last},
         settings=settings_and_sources(run),
-        prompts=summary.get("prompts"),
-        best_iteration=best,
+        has_stopped_early=isinstance(stopped, dict) and bool(stopped.get("rule")),
+        alarms=drift["alarms"] if are_alarms_recent else [],
+        prompts=summary.get("prompts") or {},
     )
+    return decide(results)
 
 
-def _responses(run: Path, iteration: object) -> list[Sample]:
+def _held_out_responses(run: Path, iteration: object) -> list[Sample]:
     if not isinstance(iteration, int):
         return []
     file = run / f"held_out/{iteration:04d}.jsonl"
     return list(read_samples(file)) if file.is_file() else []
 
 
-def _recent_alarms(run: Path, last_iteration: int) -> Sequence[Mapping[str, Any]]:
-    drift = drift_summary(run, last_iteration)
-    is_recent = drift["iterations"] and drift["iterations"][-1] >= last_iteration - 1
-    return drift["alarms"] if is_recent else []
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Decide the outcome, the model to use, and the next step.
-
-
-class _Step(NamedTuple):
-    """A verdict's ``next_step``, and the sentences that justify it."""
-
-    name: str
-    reasons: Sequence[str] = ()
-
-
 @dataclass(frozen=True)
 class OnPolicyResults:
-    """The records of a finished run, which :func:`decide_verdict` describes."""
+    """The records of a finished run. This is a ``TrainingRun``, which documents the public members.
+
+    Attributes:
+        initial_samples, final_samples: the held-out responses before and after training.
+        best_samples: the held-out responses of best/; empty unless that is an earlier model than final/.
+        metrics: by iteration, up to the last one.
+        settings: the run's flags.
+        alarms: the drift alarms at the end of the run.
+        prompts: how many training prompts the run has used (``num_drawn``) and had (``num_available``).
+    """
 
     initial_samples: Sequence[Sample]
     final_samples: Sequence[Sample]
-    best_samples: Sequence[Sample]
-    best_iteration: int
-    history: History
-    stopped_by: str | None
-    alarms: Alarms
-    prompts: Mapping[str, int]
+    best_samples: Sequence[Sample] = ()
+    best_iteration: int = 0
+    metrics: Mapping[int, Metrics] = field(default_factory=dict)
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    has_stopped_early: bool = False
+    alarms: Alarms = ()
+    prompts: Mapping[str, int] = field(default_factory=dict)
 
-    def verdict(self) -> dict[str, Any]:
-        """Build the verdict. Its outcome, change and costs describe ``final/``, whichever model it recommends."""
-        final, step = self._final, self._next_step()
-        return {
-            "outcome": self._outcome,
-            "use": self._model_to_use,
-            "next_step": step.name,
-            "metric": final.main.key,
-            "change": change_of(final.main),
-            "smallest_gain": findings.smallest_gain(final.main),
-            "fallen_judges": final.fallen_judges,
-            "costs": [cost.as_json() for cost in final.costs],
-            "finding": final.finding,
-            "notes": [*self._notes(), *step.reasons],
-            "warning": self._warning(),
-        }
-
-    @property
-    def _outcome(self) -> str:
-        if self._doubts:
-            return UNKNOWN
-        return self._final.outcome
-
-    @cached_property
-    def _model_to_use(self) -> str:
-        if self._recommends_best:
-            return "best"
-        if self._final_seems_good and not self._broken_limit:
-            return "final"
-        return "initial"
-
-    def _next_step(self) -> _Step:
-        if self._gain_has_costs:
-            return _Step("counter_costs", self._unexplained_habit)
-        if self._model_to_use == "best":
-            return _Step("chat")
-        step = self._step_after_gain() if self._model_to_use == "final" else self._step_without_gain()
-        trains_more = step.name in ("longer", "larger_steps")
-        if trains_more and self.history.weak_reward:  # more training cannot mend the reward
-            step = _Step("drift")
-        only_inspects = step.name in ("drift", "chat")
-        if only_inspects and self._final.outcome != BETTER and self.history.had_no_correct_sample:
-            return _Step("probe", [*step.reasons, findings.NONE_CORRECT])
-        return step
-
-    # ------------------------------------------------------------ the conditions of the model to use
-
-    @property
-    def _recommends_best(self) -> bool:
-        """Whether best/ is an earlier model that beats the initial model, and also beats final/ if final/ is good."""
-        if not self.best_samples or not self._best_beats_initial:
-            return False
-        is_final_proven = self._outcome == BETTER and not self._broken_limit
-        if is_final_proven:
-            return self._best_beats_final
-        return True
-
-    @property
-    def _best_beats_initial(self) -> bool:
-        best = self._best
-        if best.outcome != BETTER:
-            return False
-        if best.fallen_judges or self._doubts_about(best):
-            return False
-        initial = [before for before, _ in best.pairs]
-        return _beats(_later_responses(best), initial, best.score, self.history.num_candidates)
-
-    @property
-    def _best_beats_final(self) -> bool:
-        """Between two good models, correct answers count most, then costs, and then the score."""
-        best, final = self._best, self._final
-        is_final_more_correct = _beats(_later_responses(final), _later_responses(best), lambda sample: sample.correct)
-        if is_final_more_correct:
-            return False
-        if len(best.costs) != len(final.costs):
-            return len(best.costs) < len(final.costs)
-        return _beats(_later_responses(best), _later_responses(final), final.score, self.history.num_candidates)
-
-    @property
-    def _final_seems_good(self) -> bool:
-        if self._outcome != UNKNOWN:
-            return self._outcome == BETTER
-        # With an unknown outcome, the mean difference is the only evidence.
-        has_lower_mean = self._final.main.difference < 0
-        return not has_lower_mean and not self._final.num_lost
-
-    @cached_property
-    def _broken_limit(self) -> str | None:
-        """The user's limit that rules out a final/ that is otherwise good."""
-        return self.history.broken_limit() if self._final_seems_good else None
-
-    # ------------------------------------------------------------ the conditions of the next step
-
-    @property
-    def _gain_has_costs(self) -> bool:
-        best_avoids_them = self._model_to_use == "best" and not self._best.costs
-        if best_avoids_them:
-            return False
-        return self._final.main.rose and bool(self._final.costs)
-
-    def _step_after_gain(self) -> _Step:
-        if self._unexplained_habit:
-            return _Step("drift", self._unexplained_habit)
-        if self._can_gain_more:
-            return _Step("longer", [findings.of_unused_prompts(self.prompts)])
-        return _Step("chat")
-
-    @property
-    def _can_gain_more(self) -> bool:
-        if self._outcome != BETTER:
-            return False
-        has_passed_its_peak = self.best_samples or self.stopped_by
-        if has_passed_its_peak:
-            return False
-        has_most_prompts_left = self.prompts and 2 * self.prompts["num_drawn"] < self.prompts["num_available"]
-        if not has_most_prompts_left:
-            return False
-        return self.history.was_still_improving(self._final.main.key) and not self.history.is_held_back
-
-    def _step_without_gain(self) -> _Step:
-        final = self._final
-        if final.trades_accuracy:
-            return _Step("drift", [findings.FAVOURS_WRONG])
-        if final.outcome == BETTER:  # but beyond the user's limit
-            return _Step("smaller_steps")
-        if final.outcome == WORSE:
-            has_overshot = self._has_moved and final.main.fell
-            return _Step("smaller_steps" if has_overshot else "drift")
-        if final.outcome == UNKNOWN:
-            return _Step("smaller_steps" if self._has_harmed_samples else "drift")
-        return self._step_after_no_change()
-
-    def _step_after_no_change(self) -> _Step:
-        if self._final.costs:
-            return _Step("drift")
-        if self._has_harmed_samples:
-            return _Step("smaller_steps", [findings.WORSE_SAMPLES])
-        if self._causes_of_no_change:
-            steps, reasons = zip(*self._causes_of_no_change, strict=True)
-            return _Step(steps[-1], reasons)
-        if self.stopped_by == "falling":
-            return _Step("smaller_steps")
-        if self.stopped_by == "level":
-            return _Step("probe")
-        return _Step("longer")
-
-    @cached_property
-    def _causes_of_no_change(self) -> list[tuple[str, str]]:
-        return [*causes_of_no_change([*self.history.metrics.values()])]
-
-    @property
-    def _has_moved(self) -> bool:
-        """Whether the steps were large enough to change the model. Otherwise a fall is chance."""
-        return all(step != "larger_steps" for step, _ in self._causes_of_no_change)
-
-    @property
-    def _has_harmed_samples(self) -> bool:
-        return self._has_moved and self.history.samples_got_worse
-
-    @cached_property
-    def _unexplained_habit(self) -> list[str]:
-        """A sentence about a drift alarm of a recommended final/; [] if a cost in repetition or variety covers it."""
-        if self._model_to_use != "final":
-            return []
-        if self._final.has_cost_in("repeating", "distinct_2", "same_answer"):
-            return []
-        return [*findings.of_first_habit(self.alarms)]
-
-    # ------------------------------------------------------------ the choice of sentences
-
-    def _notes(self) -> Iterator[str]:
-        final = self._final
-        yield from findings.of_weak_reward(self.history)
-        yield from findings.of_seen_prompts(self.history, len(self.initial_samples), final.main.key)
-        yield from self._doubts
-        yield from final.notes
-        yield from findings.of_evidence(final)
-        if self._broken_limit:
-            yield f"final/ breaks your limit: {self._broken_limit}."
-        if self._model_to_use == "best":
-            yield findings.of_best(self._best, final)
-        if self._model_to_use == "initial" and self.best_samples:
-            yield "best/ is not clearly better than the initial model."
-        if not self._unexplained_habit:
-            yield from findings.of_first_habit([alarm for alarm in self.alarms if alarm.get("feature") == FILLED])
-        if self._outcome == BETTER and self.history.is_held_back:
-            yield findings.of_anchor(self.history, has_costs=bool(final.costs or self._broken_limit))
-
-    def _warning(self) -> str | None:
-        final = self._final
-        if final.outcome == WORSE or final.costs:
-            return findings.warning_of_loss(final, self._model_to_use)
-        if self._broken_limit:
-            return f"Training made the model break your limit: {self._broken_limit}."
-        if self._model_to_use == "initial" and self._seems_worse:
-            return findings.warning_of_suspected_loss(final.main)
-        return None
-
-    @property
-    def _seems_worse(self) -> bool:
-        """Whether the held-out score fell, on too few prompts for a verdict, and the training samples got worse too."""
-        if self._final.outcome != UNKNOWN:
-            return False
-        return self._final.main.difference < 0 and self.history.samples_got_worse
-
-    # ------------------------------------------------------------ the comparisons with the initial model
+    has_initial_model = True
 
     @cached_property
     def _final(self) -> Balance:
-        return self._against_initial(self.final_samples, self.history.last_iteration)
+        return self._against_initial(self.final_samples, max(self.metrics, default=0))
 
     @cached_property
     def _best(self) -> Balance:
         return self._against_initial(self.best_samples, self.best_iteration)
 
     def _against_initial(self, samples: Sequence[Sample], iteration: int) -> Balance:
+        def concerns_later_model(alarm: Mapping[str, Any]) -> bool:
+            return number(alarm.get("first_iteration")) > iteration + 1  # the model of iteration N samples in N + 1
+
         return Balance(
             paired(self.initial_samples, samples),
-            Sources.of(self.history.settings),
-            metrics=(self.history.at(0), self.history.at(iteration)),
-            alarms=[alarm for alarm in self.alarms if not _concerns_later_model(alarm, iteration)],
+            Sources.of(self.settings),
+            metrics=(self.metrics.get(0, {}), self.metrics.get(iteration, {})),
+            alarms=[alarm for alarm in self.alarms if not concerns_later_model(alarm)],
         )
 
+    @property
+    def _last_metrics(self) -> Metrics:
+        return self.metrics.get(max(self.metrics, default=0), {})
+
+    def extra_keys(self) -> dict[str, Any]:
+        main = self._final.main
+        return {
+            "metric": main.key,
+            "change": main.figures(),
+            "smallest_gain": _smallest_gain(main),
+            "fallen_judges": self._final.fallen_judges,
+        }
+
+    # The outcome
+
     @cached_property
-    def _doubts(self) -> list[str]:
-        return self._doubts_about(self._final)
+    def evidence(self) -> Evidence:
+        if self._doubts_about_final:
+            return replace(self._final.evidence, is_in_doubt=True)
+        return self._final.evidence
 
-    def _doubts_about(self, model: Balance) -> list[str]:
-        return [*doubts_about_gain(model, self.final_samples, self.history.last)]
+    @cached_property
+    def _doubts_about_final(self) -> list[str]:
+        return [*self._doubts_about_gain(self._final)]
+
+    def _doubts_about_gain(self, model: Balance) -> Iterator[str]:
+        """Yield a sentence if a gain shows only in reward models at chance level, or only on prompts of training."""
+        if model.evidence.outcome != BETTER:
+            return
+        rewards_at_chance = str(self._last_metrics.get("held_out/rewards_at_chance") or "").splitlines()
+        improved = {row.key for row in model.rows if not row.part and row.outcome == BETTER}
+        if rewards_at_chance and improved <= {"reward", *(f"reward/{name}" for name in rewards_at_chance)}:
+            yield "Nothing else shows a gain."
+        seen_indices = {*str(self._last_metrics.get("held_out/seen_prompts") or "").split()}
+        seen = {repr(sample.prompt.messages) for i, sample in enumerate(self.final_samples) if str(i) in seen_indices}
+        unseen_pairs = [(before, after) for before, after in model.pairs if repr(after.prompt.messages) not in seen]
+        if seen and not replace(model, pairs=unseen_pairs).main.rose:
+            yield "Without those prompts, no gain is measurable."
+
+    # The model to use
+
+    @property
+    def prefers_best(self) -> bool:
+        if not self.best_samples or not self._best_beats_initial:
+            return False
+        is_final_proven = self.evidence.outcome == BETTER and not self._broken_limit
+        return self._best_beats_final if is_final_proven else True
+
+    @property
+    def _best_beats_initial(self) -> bool:
+        best = self._best
+        if best.evidence.outcome != BETTER or best.fallen_judges or any(self._doubts_about_gain(best)):
+            return False
+        return change_by(best.main_score, best.pairs, num_candidates=self._num_candidates).rose
+
+    @property
+    def _best_beats_final(self) -> bool:
+        """Between two good models, correct answers count most, then costs, and then the main score."""
+        best, final = self._best, self._final
+        if _beats(final, best, lambda sample: sample.correct):
+            return False
+        if len(best.costs) != len(final.costs):
+            return len(best.costs) < len(final.costs)
+        return _beats(best, final, final.main_score, self._num_candidates)
+
+    @property
+    def _num_candidates(self) -> int:
+        """The number of trained models from which best/ was selected."""
+        evaluations = [metrics for metrics in self.metrics.values() if "held_out/reward_mean" in metrics]
+        return max(1, len(evaluations) - 1)
+
+    @property
+    def rules_out_final(self) -> bool:
+        return not self._final_seems_good or bool(self._broken_limit)
+
+    @property
+    def _final_seems_good(self) -> bool:
+        if self.evidence.outcome != UNKNOWN:
+            return self.evidence.outcome == BETTER
+        # With an unknown outcome, the mean difference is the only evidence.
+        has_lower_mean = self._final.main.difference < 0
+        return not has_lower_mean and not self._final.num_lost_scores
+
+    @cached_property
+    def _broken_limit(self) -> str | None:
+        """The description of a ``--best_*`` limit that rules out a final/ that is otherwise good."""
+        if not self._final_seems_good or not self.metrics:
+            return None
+        flags = ("best_min_distinct_2", "best_max_kl", "best_max_length_ratio")
+        limits = Limits(*(_number_or_none(self.settings.get(flag)) for flag in flags))
+        first, last = self.metrics[min(self.metrics)], self._last_metrics
+        return last.get("stopping/refused") or violated_limit(_held_out_result(last), _held_out_result(first), limits)
+
+    # The next step
+
+    def next_step(self, use: str) -> NextStep:
+        final, is_better = self._final, self._final.evidence.outcome == BETTER
+        if use == "best" and not self._best.costs:
+            return NextStep("chat")
+        if final.main.rose and final.costs:
+            flags = _stronger_anchor(self.settings) if final.costs[0].anchor_helps else {}
+            return NextStep("counter_costs", flags) if flags else NextStep("drift")
+        if use == "best":
+            return NextStep("chat")
+        if self._had_no_correct_sample and not is_better:
+            return NextStep("probe")
+        if self._last_metrics.get("held_out/weak_reward"):  # more training cannot mend the reward
+            return NextStep("drift")
+        return self._step_after_gain() if use == "final" else self._step_without_gain()
+
+    def _step_after_gain(self) -> NextStep:
+        if self._habit_note("final"):
+            return NextStep("drift")
+        if self._can_gain_more:
+            return NextStep("longer", self._doubled_limits())
+        return NextStep("chat")
+
+    def _step_without_gain(self) -> NextStep:
+        final = self._final
+        if final.trades_accuracy:
+            return NextStep("drift")
+        rows = [*self.metrics.values()]
+        was_rate_too_low = bool(_tiny_steps(rows)) and not _missing_signal(rows)  # then a fall is chance
+        has_overshot = not was_rate_too_low and (final.main.fell or self._samples_got_worse)
+        if has_overshot and (flags := self._scaled_rates(1 / _RATE_FACTOR)):
+            return NextStep("smaller_steps", flags)
+        if final.evidence.outcome != UNCHANGED or final.costs or has_overshot:
+            return NextStep("drift")
+        if was_rate_too_low and (flags := self._scaled_rates(_RATE_FACTOR)):
+            return NextStep("larger_steps", flags)
+        return NextStep("probe")
+
+    def _scaled_rates(self, factor: float) -> dict[str, float]:
+        """Scale the learning rates; {} if the run adapts its rate, because no trial gained from another target."""
+        if any(metrics.get("step_size/target") is not None for metrics in self.metrics.values()):
+            return {}
+        flags = filter(self._is_set, ("learning_rate", "switch_learning_rate"))
+        return {flag: float(f"{factor * self.settings[flag]:.3g}") for flag in flags}
+
+    def _doubled_limits(self) -> dict[str, float]:
+        flags = [*filter(self._is_set, ("num_raft_iteration", "max_steps", "max_minutes"))]
+        has_iterations_left = max(self.metrics) < number(self.settings.get("num_raft_iteration"))
+        if "max_minutes" in flags and has_iterations_left:  # the time ended the run
+            flags.remove("num_raft_iteration")
+        return {flag: 2 * self.settings[flag] for flag in flags}
+
+    def _is_set(self, flag: str) -> bool:
+        return number(self.settings.get(flag)) > 0
+
+    @cached_property
+    def _can_gain_more(self) -> bool:
+        """Whether the run was still improving, has most of its prompts left, and is not held back by its anchor."""
+        has_passed_its_peak = self.best_samples or self.has_stopped_early
+        if self.evidence.outcome != BETTER or has_passed_its_peak:
+            return False
+        has_most_prompts_left = self.prompts and 2 * self.prompts["num_drawn"] < self.prompts["num_available"]
+        if not has_most_prompts_left or self._fraction_over_budget >= _MIN_OVER_BUDGET:
+            return False
+        return _was_still_improving(self.metrics, self._final.main.key)
+
+    @cached_property
+    def _fraction_over_budget(self) -> float:
+        """The fraction of the recently trained tokens that were beyond the current ``--kl_budget``."""
+        budget = self.settings.get("kl_budget")
+        fractions: list[float] = []
+        for iteration in sorted(self.metrics)[-_NUM_RECENT:]:
+            metrics = self.metrics[iteration]
+            fraction = number(metrics.get("train/over_kl_budget"))
+            had_another_budget = metrics.get("held_out/kl_budget", budget) != budget
+            if had_another_budget:
+                fractions.clear()
+            elif not math.isnan(fraction):
+                fractions.append(fraction)
+        return fmean(fractions) if fractions else 0.0
+
+    @cached_property
+    def _samples_got_worse(self) -> bool:
+        """Whether the scores of the training samples have fallen measurably."""
+        return bool(training_warning(self.metrics))
+
+    @property
+    def _had_no_correct_sample(self) -> bool:
+        """Whether a checker called every training sample wrong, and the run had no other responses to learn from."""
+        rows = [*self.metrics.values()]
+        accuracies = _logged(rows, "samples/accuracy")
+        had_help = self.settings.get("candidates") or any(_logged(rows, "second_try/num_solved"))
+        return bool(accuracies) and not any(accuracies) and not had_help
+
+    # The wording
+
+    def sentences(self, use: str) -> Iterator[str]:
+        final = self._final
+        yield final.finding
+        yield from self._caveats()
+        yield from self._doubts_about_final
+        yield from final.notes
+        if precision := _describe_precision(final):
+            yield precision
+        if self._broken_limit:
+            yield f"final/ breaks your limit: {self._broken_limit}."
+        if use == "best":
+            yield _describe_best(self._best, final)
+        if use == "initial" and self.best_samples:
+            yield "best/ is not clearly better than the initial model."
+        if habit := self._habit_note(use):
+            yield habit
+        if self.evidence.outcome == BETTER and self._fraction_over_budget >= _MIN_OVER_BUDGET:
+            yield self._anchor_note()
+        if reason := self._reason_for_next_step(use):
+            yield reason
+
+    def _caveats(self) -> Iterator[str]:
+        """Say if the reward model is too weak to trust, and if the model has seen held-out prompts."""
+        if weak_reward := self._last_metrics.get("held_out/weak_reward"):
+            yield f"{weak_reward} A higher reward may not mean better responses, so read them."
+        num_seen = number(self._last_metrics.get("held_out/num_seen"))
+        if num_seen > 0:
+            yield (
+                f"{num_seen:.0f} of the {len(self.initial_samples)} held-out prompts were in the model's training "
+                f"data, so the {self._final.main.key} on new prompts may be lower."
+            )
+        elif str(self.metrics.get(0, {}).get("held_out/unknown_training")).startswith("warning: "):
+            yield "The initial model stems from training that left no record, and may have seen these prompts."
+
+    def _habit_note(self, use: str) -> str:
+        """Describe the first drift alarm that no checker, cost or row of the table explains; "" if there is none.
+
+        If final/ is not recommended, or a cost already names its wording, only symbol-filled responses are mentioned.
+        """
+        is_news = use == "final" and not self._final.has_cost_in("repeating", "distinct_2", "same_answer")
+        for alarm in self.alarms:
+            kind, feature = alarm.get("kind"), alarm.get("feature")
+            has_table_row = kind == "shape" and feature not in ("empty", FILLED)
+            is_explained = has_table_row or alarm.get("by_checker")
+            start, now = number(alarm.get("share_start")), number(alarm.get("share_now"))
+            if now > start and not is_explained and (is_news or feature == FILLED):
+                habit = f"the {kind} '{printable(str(feature))}'"
+                return f"A habit has spread from {start:.0%} to {now:.0%} of the training samples: {habit}."
+        return ""
+
+    def _anchor_note(self) -> str:
+        note = f"Lately, {self._fraction_over_budget:.0%} of the trained text was beyond --kl_budget"
+        note += ", so the anchor probably limits the gain."
+        if self._final.costs or self._broken_limit:
+            return f"{note} It has not prevented the costs."
+        return f"{note} A higher budget may allow more reward, at the price of less fluent and less varied text."
+
+    def _reason_for_next_step(self, use: str) -> str:
+        final, step = self._final, self.next_step(use).name
+        if step == "longer":
+            used = f"{self.prompts['num_drawn']:,} of {self.prompts['num_available']:,} prompts"
+            return f"It was still improving, and has used only {used}."
+        if step == "probe" and self._had_no_correct_sample:
+            return "No training sample was correct."
+        if use != "initial":
+            return ""
+        if final.trades_accuracy:
+            return "The reward may favour wrong responses."
+        if final.evidence.outcome != UNCHANGED or final.costs:
+            return ""
+        if self._samples_got_worse:
+            return "The training samples got worse during the run."
+        return cause_of_no_change([*self.metrics.values()])
+
+    def warning(self, use: str) -> str | None:
+        final, main, advice = self._final, self._final.main, _MODEL_ADVICE[use]
+        outcome = final.evidence.outcome
+        if outcome == WORSE or final.costs:
+            worse = "worse" if outcome == WORSE else "worse in some respects"
+            interval = f" ({main.describe_difference()})" if main.fell else ""
+            figures = f"The held-out {main.key} {main.describe()}{interval}{final.joined_costs}."
+            return f"Training made the model {worse}. {figures}{advice}"
+        if self._broken_limit:
+            return f"Training made the model break your limit: {self._broken_limit}."
+        fell_on_few_prompts = outcome == UNKNOWN and main.difference < 0
+        if use == "initial" and fell_on_few_prompts and self._samples_got_worse:
+            figures = f"the held-out {main.key} {main.describe()} on {main.num_prompts} prompts."
+            return f"Training made the model worse, it seems. Its training samples got worse, and {figures}{advice}"
+        return None
 
 
-def _beats(model: Sequence[Sample], other: Sequence[Sample], score: Score, num_candidates: int = 1) -> bool:
-    """Whether a model beats another by more than its selection from ``num_candidates`` explains.
+def _beats(model: Balance, other: Balance, score: Score, num_candidates: int = 1) -> bool:
+    """Whether the later model of one comparison measurably beats the later model of the other."""
+    pairs = paired((after for _, after in other.pairs), (after for _, after in model.pairs))
+    return change_by(score, pairs, num_candidates=num_candidates).rose
 
-    The highest of N evaluations of equally good models is high by chance, so the interval is widened (Bonferroni).
-    """
-    differences = differences_per_prompt(paired(other, model), score)
-    if not differences:
+
+def _held_out_result(metrics: Metrics) -> HeldOutResult:
+    """Read the figures that the ``--best_*`` limits test."""
+    distinct_2, length = number(metrics.get("held_out/distinct-2")), number(metrics.get("held_out/length_mean"))
+    return HeldOutResult(0, math.nan, None, distinct_2, length, _number_or_none(metrics.get("held_out/kl")))
+
+
+def _number_or_none(value: Any) -> float | None:
+    return None if math.isnan(number(value)) else number(value)
+
+
+def _logged(rows: Sequence[Metrics], key: str) -> list[float]:
+    return [row[key] for row in rows if row.get(key) is not None]
+
+
+def _stronger_anchor(settings: Mapping[str, Any]) -> dict[str, float]:
+    """Return the flags that keep RAFT closer to the initial model; {} for algorithms without an anchor."""
+    is_ppo = "gae_lambda" in settings
+    if is_ppo or not is_like_raft(str(settings.get("algorithm") or "raft")):
+        return {}
+    weight, budget = number(settings.get("kl_loss_coefficient")), number(settings.get("kl_budget"))
+    if weight > 0 and budget > 0:
+        return {"kl_budget": budget / 2}
+    if weight > 0:
+        return {"kl_loss_coefficient": 2 * weight}
+    return {"kl_loss_coefficient": KL_COEFFICIENT, "kl_budget": KL_BUDGET}
+
+
+def _was_still_improving(metrics: Mapping[int, Metrics], main_score: str) -> bool:
+    """Whether the last evaluation is the best of the run's second half, and the task has something left to learn."""
+    key = "held_out/accuracy" if main_score == "accuracy" else "held_out/reward_mean"
+    scores = {iteration: number(row[key]) for iteration, row in metrics.items() if key in row}
+    last = max(scores)
+    if main_score == "accuracy" and scores[last] >= _NEARLY_ALL:
         return False
-    interval = mean_interval(differences, num_candidates=num_candidates)
-    return outcome_of(plausible_range(interval, fmean(differences), len(differences))) == BETTER
+    if second_half := [score for iteration, score in scores.items() if last / 2 <= iteration < last]:
+        return scores[last] > max(second_half)
+    # Without such evaluations, compare the training samples of the last third with those of the third before.
+    training_scores = _logged([*metrics.values()], "prompts/score_mean")
+    third = len(training_scores) // 3
+    if third == 0:  # too short to have plateaued
+        return True
+    return fmean(training_scores[-third:]) > fmean(training_scores[-2 * third : -third])
 
 
-def _later_responses(model: Balance) -> list[Sample]:
-    return [after for _, after in model.pairs]
+def _smallest_gain(main: Change) -> float | None:
+    """Estimate the smallest detectable improvement, whose 95% interval would start at zero; None if unknown."""
+    if main.num_prompts < MIN_PAIRS:
+        return None
+    margin = main.difference - main.ci95[0] if main.ci95 else None
+    if main.key == "accuracy":
+        return max(margin or 0.0, _MIN_NEWLY_CORRECT / main.num_prompts)
+    return margin
 
 
-def _concerns_later_model(alarm: Mapping[str, Any], iteration: int) -> bool:
-    """Whether an alarm concerns a later model. The model saved at iteration N generates the samples of N + 1."""
-    return number(alarm.get("first_iteration")) > iteration + 1
+def _describe_precision(final: Balance) -> str:
+    """Explain why the held-out prompts show no result: missing scores, too few prompts, or too wide an interval."""
+    count, num_lost = final.main.num_prompts, final.num_lost_scores
+    if num_lost:
+        return f"{num_lost} of {count + num_lost} held-out responses have no score after training."
+    if count < MIN_PAIRS:
+        needed = f"A verdict needs {MIN_PAIRS} held-out prompts with scores"
+        return f"{needed}, and this run has {count}: see --validation_split_percentage and --eval_dataset_path."
+    if final.evidence.outcome != UNCHANGED:
+        return ""
+    gain = _smallest_gain(final.main)
+    if gain is None:
+        return f"None of the {count} held-out prompts changed its reward."
+    size = f"{100 * gain:.1f} points" if final.main.key == "accuracy" else f"{gain:.2g}"
+    return f"These {count} prompts can only show gains of more than about {size}."
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the reasons to doubt a measured improvement: a reward model at chance level, or prompts seen in training.
+def _describe_best(best: Balance, final: Balance) -> str:
+    sentence = f"best/ has a held-out {best.main.key} of {best.main.final:{best.main.number_format}}"
+    if best.costs:
+        sentence += best.joined_costs
+    elif final.costs:
+        sentence += " without that cost"
+    return f"{sentence}. That is optimistic, because these prompts also selected it."
 
 
-def doubts_about_gain(result: Balance, final: Sequence[Sample], last: Mapping[str, Any]) -> Iterator[str]:
-    """Yield a sentence for each reason. ``final`` and ``last`` are the samples and metrics of the last evaluation."""
-    if result.outcome != BETTER:
-        return
-    rewards_at_chance = str(last.get("held_out/rewards_at_chance") or "").splitlines()
-    if rewards_at_chance and _rests_on_rewards(result, rewards_at_chance):
-        yield "Nothing else shows a gain."
-    indices = {*str(last.get("held_out/seen_prompts") or "").split()}
-    seen_prompts = {repr(sample.prompt.messages) for i, sample in enumerate(final) if str(i) in indices}
-    if seen_prompts and _rests_on_prompts(result, seen_prompts):
-        yield "Without those prompts, no gain is measurable."
+def no_change(reward: Mapping[str, Any], metrics: Sequence[Metrics]) -> str | None:
+    """Return ``no_change`` of summary.json: a sentence if the figures of the ``reward`` show no measurable change."""
+    if Change.from_json(reward).outcome != UNCHANGED:
+        return None
+    return f"The held-out reward did not change measurably. {cause_of_no_change(metrics)}".rstrip()
 
 
-def _rests_on_rewards(result: Balance, rewards: list[str]) -> bool:
-    """Whether only the given ``rewards`` and the total reward have improved, and no checker, judge or other reward."""
-    doubted = {"reward", *(f"reward/{name}" for name in rewards)}
-    overall_measures = (measure for measure in result.measures if not measure.part)
-    improved = {measure.key for measure in overall_measures if measure.direction == BETTER}
-    return improved <= doubted
+def cause_of_no_change(rows: Sequence[Metrics]) -> str:
+    """State the fact in a run's metrics that explains why it has changed nothing; "" if there is none."""
+    return _missing_signal(rows) or _tiny_steps(rows)
 
 
-def _rests_on_prompts(result: Balance, prompts: set[str]) -> bool:
-    """Whether the improvement is no longer measurable once ``prompts`` are excluded."""
-    unseen_pairs = [(before, after) for before, after in result.pairs if repr(after.prompt.messages) not in prompts]
-    return not unseen_pairs or not replace(result, pairs=unseen_pairs).main.rose
+def _missing_signal(rows: Sequence[Metrics]) -> str:
+    """Say why the training samples had nothing to teach; "" if they had."""
+    is_mostly_discarded = sum(_logged(rows, "samples/num_discarded")) > sum(_logged(rows, "samples/num")) / 2
+    discards_cut_off = any(_logged(rows, f"reward_discarded/{NO_EOS}"))
+    if is_mostly_discarded and discards_cut_off and fmean(_logged(rows, "response/eos_share")) < 0.5:
+        return "Most responses were cut off at --output_max_length, and not trained on."
+    accuracies, differing = _logged(rows, "samples/accuracy"), _logged(rows, "ranking/rewards_differ_share")
+    if accuracies and not any(accuracies) and not any(_logged(rows, "samples/num_selected")):
+        return "No training sample was correct."
+    if accuracies and min(accuracies) >= _NEARLY_ALL and max(differing, default=0) < 0.5:
+        return "The model already solved the training prompts."
+    # With one response per prompt, only the std over all prompts shows equal rewards.
+    differing = differing or [1.0 if std > 0 else 0.0 for std in _logged(rows, "reward/all_std")]
+    # Both metrics cover only the first tries, so a run with retries may have had a signal.
+    has_plain_retries = any(row.get("samples/num_retries") and "samples/incomplete_fraction" in row for row in rows)
+    has_retries = has_plain_retries or any(_logged(rows, "second_try/num_solved"))
+    if not differing or has_retries or fmean(differing) >= _MIN_DIFFERING:
+        return ""
+    are_identical = fmean(_logged(rows, "ranking/responses_differ_share") or [1]) < 0.5
+    cause = "Mostly, the responses were identical." if are_identical else "The reward does not tell them apart."
+    return f"Responses had equal rewards for {1 - fmean(differing):.0%} of the prompts. {cause}"
+
+
+def _tiny_steps(rows: Sequence[Metrics]) -> str:
+    """Say that the updates were too small to change the model; "" if they were not."""
+    changed = _logged(rows, "held_out/weights_changed_share")
+    if any(_logged(rows, "samples/num_selected")) and changed and changed[-1] < _MIN_CHANGED:
+        return f"Hardly any weight changed ({changed[-1]:.2%} in bf16 precision)."
+    kl = max(_logged(rows, "step_size/kl"), default=math.inf)
+    justified = max(_logged(rows, "step_size/justified"), default=0.0)
+    if kl < _MIN_KL_FRACTION * justified and not _logged(rows, "step_size/target"):
+        return f"No iteration moved the model by more than {kl:.1g} nats, and {justified:.1f} were justified."
+    return ""

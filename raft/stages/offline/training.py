@@ -26,9 +26,9 @@ from raft.engine.loop import NonfiniteHandler, SecondLoss, train_steps
 from raft.engine.losses import evaluate_by_row, evaluation_batches
 from raft.engine.retention import delete_default_checkpoints, write_evicting_best
 from raft.engine.sums import LossFn, Sums
-from raft.evaluation.offline_summary import screen_examples, steps_to_average
-from raft.evaluation.verdict.held_out_rows import HeldOutRows
-from raft.evaluation.verdict.offline import OfflineRun
+from raft.evaluation.examples import screen_examples
+from raft.evaluation.verdict.decision import decide
+from raft.evaluation.verdict.offline import HeldOutRows, OfflineRun, steps_to_average
 from raft.runs import resume_policy
 from raft.runs.run_directory import RunDirectory
 from raft.stages.common import claim_run_directory, finish_run
@@ -305,7 +305,7 @@ def conclude(
             settings = vars(config.data) | vars(config.training) | vars(config.stopping)
             settings["usual_rate"] = usual_rate(config)
             rows = replace(rows, by_step=progress.by_row)
-            verdict = OfflineRun(run.command, summary, progress.evaluations, settings, rows).verdict()
+            verdict = decide(OfflineRun(run.command, summary, progress.evaluations, settings, rows))
             for name, reason in checks.omitted.items():
                 verdict["notes"].append(f"This verdict lacks {name}: {reason.rstrip('.')}.")
             summary["verdict"] = verdict

@@ -6,23 +6,26 @@ from typing import Any
 
 import pytest
 
-from raft.evaluation.comparison import Comparison, Response, as_html, as_json, as_markdown, summarize_models
+from raft.evaluation.side_by_side import SideBySide, as_html, as_json, as_markdown
 from raft.functional.statistics import mean_interval
+from raft.rollout.samples import Sample
 
 EVIL = "<script>alert(1)</script> ![x](http://evil/x.png) `a|b`\n\n| c | **d** <img src=x onerror=y>"
 
 
-def comparison(rewards: dict[str, list[float | None]] | None = None, text: str = "a b") -> Comparison:
+def comparison(rewards: dict[str, list[float | None]] | None = None, text: str = "a b") -> SideBySide:
+    def sample(i: int, reward: float | None) -> Sample:
+        row = {"prompt_id": f"p{i}", "prompt": [{"role": "user", "content": f"question {i}"}], "response": text}
+        row |= {"response_tokens": [0] * (4 + i), "finish_reason": "length" if i == 2 else "eos", "reward": reward}
+        return Sample.from_json(row | {"scores": {"reward_model": -1.0 if reward is None else reward}})
+
     rewards = rewards or {"base": [0.0, 1.0, None], "tuned": [1.0, 0.5, 2.0]}
-    responses = {
-        name: [
-            Response(text, 4 + i, "length" if i == 2 else "eos", {"reward_model": -1.0 if one is None else one}, one)
-            for i, one in enumerate(values)
-        ]
-        for name, values in rewards.items()
-    }
-    prompts = [[{"role": "user", "content": f"question {i}"}] for i in range(3)]
-    return Comparison(["p0", "p1", "p2"], prompts, responses, {"temperature": 0.5, "system": EVIL})
+    samples = {name: [sample(i, reward) for i, reward in enumerate(values)] for name, values in rewards.items()}
+    return SideBySide(samples, {"temperature": 0.5, "system": EVIL})
+
+
+def summarize_models(found: SideBySide) -> dict[str, Any]:
+    return json.loads(as_json(found))["models"]
 
 
 def test_models_are_compared_with_the_first_prompt_by_prompt() -> None:
@@ -38,12 +41,8 @@ def test_models_are_compared_with_the_first_prompt_by_prompt() -> None:
 
 
 def test_a_change_has_an_interval_from_ten_prompts() -> None:
-    def responses(values: list[float]) -> list[Response]:
-        return [Response("a b", 4, "eos", {"reward_model": value}, value) for value in values]
-
-    prompts, values = [[{"role": "user", "content": "Hi"}]] * 10, [0.1 * i for i in range(10)]
-    models = {"base": responses([0.0] * 10), "tuned": responses(values)}
-    found = Comparison([f"p{i}" for i in range(10)], prompts, models, {})
+    values = [0.1 * i for i in range(10)]
+    found = comparison({"base": [0.0] * 10, "tuned": values})
     low, high = mean_interval(values)
     assert json.loads(as_json(found))["models"]["tuned"]["change_ci95"] == [low, high]
     assert f"| +0.450, {low:+.3f} to {high:+.3f} |" in as_markdown(found)
@@ -51,10 +50,10 @@ def test_a_change_has_an_interval_from_ten_prompts() -> None:
 
 def test_without_scores_there_are_no_reward_columns() -> None:
     found = comparison({"base": [None] * 3, "tuned": [None] * 3})
-    for responses in found.responses.values():
+    for responses in found.samples.values():
         for one in responses:
             one.scores = {}
-    assert list(summarize_models(found)["tuned"]) == ["length", "eos_share", "distinct-2"]
+    assert list(summarize_models(found)["base"]) == ["length", "eos_share", "distinct-2"]
     for text in (as_markdown(found), as_html(found)):
         assert "reward" not in text
 

@@ -1,0 +1,212 @@
+"""The part of the HTML report that compares several runs: prompt by prompt, and by algorithm over their seeds."""
+
+import json
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from statistics import fmean, mean
+from typing import Any
+
+from raft.evaluation.changes import are_same_episodes
+from raft.evaluation.metrics_log import learning_curve
+from raft.evaluation.page.records import Prompt, Records, messages, rounded
+from raft.evaluation.page.summary import format_setting, list_setting
+from raft.functional.statistics import mean_interval, score_interval, value_per_cluster
+from raft.rollout.samples import Sample, read_samples
+
+Rewards = dict[tuple[Prompt, int], float]
+"""The reward by prompt, and by the number of that prompt's copy in the file."""
+Evaluation = Mapping[str, Any]
+"""One point of a run's ``learning_curve``."""
+
+_PER_SEED = ("seed", "output_dir", "resume", "origins")  # settings that may differ between the runs of one algorithm
+_MEASURES = ("distinct_2", "entropy", "length", "eos_share", "kl", "peak_GiB", "seconds")
+
+
+def compare_runs(runs: Sequence[Records]) -> dict[str, Any] | None:
+    """Compare the held-out rewards of runs on their common prompts; None if fewer than two runs have any.
+
+    Returns:
+        ``num_prompts``, and ``rows`` with each run's mean reward ``before`` and ``after`` training. A row's ``versus``
+        has the paired difference to each other run's final reward, by that run's index.
+    """
+    evaluated = {index: run for index, run in enumerate(runs) if run.held_out_files()}
+    if len(evaluated) < 2:
+        return None
+    rewards = {index: _rewards_before_and_after(run) for index, run in evaluated.items()}
+    common = sorted(set.intersection(*(before.keys() & after.keys() for before, after in rewards.values())))
+    if not common:
+        return None
+    rows = []
+    for index, (before, after) in rewards.items():
+        versus = {}
+        for other_index, (_, other_after) in rewards.items():
+            if other_index != index:
+                differences = value_per_cluster(
+                    (prompt, after[prompt, n] - other_after[prompt, n]) for prompt, n in common
+                )
+                versus[other_index] = {"difference": fmean(differences), "ci95": mean_interval(differences)}
+        means = {"before": fmean(before[key] for key in common), "after": fmean(after[key] for key in common)}
+        rows.append({"run": index, **means, "versus": versus})
+    return {"num_prompts": len(common), "rows": rows}
+
+
+def _rewards_before_and_after(run: Records) -> tuple[Rewards, Rewards]:
+    files = list(run.held_out_files().values())
+    before, after = [*read_samples(files[0])], [*read_samples(files[-1])]
+    prompts_before = [messages([*sample.prompt.messages]) for sample in before]
+    prompts_after = [messages([*sample.prompt.messages]) for sample in after]
+    if are_same_episodes(before, after) and prompts_before != prompts_after:
+        # An environment's reset has varied the prompts, so identify each episode by its row.
+        prompts_before = prompts_after = [(("", sample.prompt.prompt_id),) for sample in before]
+    return _rewards(before, prompts_before), _rewards(after, prompts_after)
+
+
+def _rewards(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> Rewards:
+    rewards: Rewards = {}
+    num_copies: Counter[Prompt] = Counter()
+    for sample, prompt in zip(samples, prompts, strict=True):
+        num_copies[prompt] += 1
+        if sample.reward is not None:
+            rewards[prompt, num_copies[prompt]] = float(sample.reward)
+    return rewards
+
+
+def same_rewards(runs: Sequence[Records]) -> bool:
+    """Whether the held-out rewards of all runs have the same scale.
+
+    With ``batch`` normalisation, the responses before training set the scale. Runs with the same seed must then have
+    equal initial rewards. Runs with different seeds only need the same policy and the same prompts.
+    """
+    if len(runs) < 2:
+        return True
+    scales, scales_by_seed = set(), defaultdict(set)
+    for run in runs:
+        if run.held_out_files():
+            before, _ = _rewards_before_and_after(run)
+            initial_rewards = [before[key] for key in sorted(before)]
+            scales.add(_reward_scale(run.config, []))
+            scales_by_seed[run.config.get("seed")].add(_reward_scale(run.config, initial_rewards))
+    return len(scales) <= 1 and all(len(seed_scales) <= 1 for seed_scales in scales_by_seed.values())
+
+
+def _reward_scale(config: Mapping[str, Any], initial_rewards: Sequence[float]) -> str:
+    """Describe the scale of a run's held-out rewards: sources, weights and normalisation.
+
+    Args:
+        initial_rewards: held-out rewards before training, whose mean and std ``batch`` normalisation uses.
+    """
+    sources = list_setting(config, "reward") or [config.get("reward_model_or_path")]
+    weights = list_setting(config, "reward_weights") or [1.0] * len(sources)
+    normalizations = list_setting(config, "reward_normalization") or ["none"]
+    if len(normalizations) == 1:
+        normalizations = normalizations * len(sources)
+    other_settings = [config.get("reward_combination") or "sum"]
+    other_settings += [config.get(flag) for flag in ("reward_base_model", "reward_contract")]
+    if "batch" in normalizations:
+        other_settings += [config.get(flag) for flag in ("model_name_or_path", "eval_dataset_path", "eval_temperature")]
+        other_settings += initial_rewards
+    return "; ".join(map(format_setting, (sources, weights, normalizations, other_settings)))
+
+
+def compare_algorithms(runs: Sequence[Records]) -> list[dict[str, Any]]:
+    """Average the on-policy runs that differ only by seed; [] unless two runs have held-out rewards.
+
+    Returns:
+        For each group of runs its ``name``, the number of its ``runs``, its ``curves``, ``finals`` and ``measures``.
+    """
+    evaluated = [run for run in runs if learning_curve(run.metrics.iterations)]
+    if len(evaluated) < 2:
+        return []
+    groups: dict[str, list[Records]] = defaultdict(list)
+    for run in evaluated:
+        settings = {flag: value for flag, value in run.config.items() if flag not in _PER_SEED}
+        groups[json.dumps([_algorithm_name(run), settings], sort_keys=True, default=str)].append(run)
+    name_counts = Counter(_algorithm_name(group[0]) for group in groups.values())
+    algorithms = []
+    for group in groups.values():
+        name, seeds = _algorithm_name(group[0]), [learning_curve(run.metrics.iterations) for run in group]
+        algorithms.append(
+            {
+                "name": name if name_counts[name] == 1 else f"{name}, {group[0].name}",
+                "runs": len(group),
+                "curves": _mean_curves(seeds),
+                "finals": _final_scores(group),
+                "measures": _final_measures([evaluations[-1] for evaluations in seeds]),
+            }
+        )
+    return algorithms
+
+
+def _algorithm_name(run: Records) -> str:
+    """Name a run's algorithm, such as "raft top" or "grpo"."""
+    if run.command == "ppo":
+        return "ppo"
+    name = str(run.config.get("algorithm") or "raft")
+    return f"{name} {run.config.get('collection_strategy') or ''}".strip() if name == "raft" else name
+
+
+def _mean_curves(seeds: Sequence[Sequence[Evaluation]]) -> list[dict[str, Any]]:
+    """Average the evaluations that all seeds have: reward and judges over samples, seconds and KL.
+
+    Each curve has its ``score``, its x axis (``over``), and ``points``: x, and the mean, min and max over the seeds.
+    """
+    common = set.intersection(*({row["iteration"] for row in rows} for rows in seeds))
+    by_iteration = list(zip(*([row for row in rows if row["iteration"] in common] for rows in seeds), strict=True))
+    score_names = {"reward": "reward"}
+    for key in seeds[0][0]:
+        if key.startswith("held_out_judge/") and key.endswith("_mean"):
+            score_names[key] = key.removeprefix("held_out_judge/").removesuffix("_mean")
+    curves = []
+    for key, score in score_names.items():
+        for x_axis in ("samples", "seconds", "kl"):
+            points = []
+            for evaluations in by_iteration:
+                xs, ys = _values_of_all(evaluations, x_axis), _values_of_all(evaluations, key)
+                if xs and ys:
+                    points.append([rounded(value) for value in (mean(xs), mean(ys), min(ys), max(ys))])
+            if points:
+                curves.append({"score": score, "over": x_axis, "points": points})
+    return curves
+
+
+def _final_measures(evaluations: Sequence[Evaluation]) -> dict[str, float | None]:
+    """Average ``_MEASURES`` over the seeds' last evaluations. Peak memory takes the maximum."""
+    measures: dict[str, float | None] = {}
+    for name in _MEASURES:
+        values = _values_of_all(evaluations, name)
+        combine = max if name == "peak_GiB" else mean
+        measures[name] = combine(values) if values else None
+    return measures
+
+
+def _values_of_all(evaluations: Sequence[Evaluation], name: str) -> list[float]:
+    """Return a figure of each evaluation; [] if one of them lacks the figure."""
+    if name == "seconds":
+        return [sum(evaluation["seconds"].values()) for evaluation in evaluations]
+    values = [rounded(evaluation.get(name)) for evaluation in evaluations]
+    logged = [value for value in values if value is not None]
+    return logged if len(logged) == len(values) else []
+
+
+def _final_scores(runs: Sequence[Records]) -> list[dict[str, Any]]:
+    """Average the last held-out scores over prompts and seeds.
+
+    A row has the ``score``, its ``mean``, the interval over prompts ``ci95``, and the lowest and highest per-seed mean
+    (``low``, ``high``). Prompts without a score in one of the runs are skipped.
+    """
+    scores: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
+    for run in runs:
+        for last_file in list(run.held_out_files().values())[-1:]:
+            for sample in read_samples(last_file):
+                for name, value in {"reward": sample.reward, **sample.judges}.items():
+                    if value is not None and rounded(value) is not None:
+                        scores[name][sample.sample_id].append(float(value))
+    rows = []
+    for name, by_prompt in scores.items():
+        if complete := [values for values in by_prompt.values() if len(values) == len(runs)]:
+            prompt_means = [mean(values) for values in complete]
+            seed_means = [mean(values) for values in zip(*complete, strict=True)]
+            over_prompts = {"mean": mean(prompt_means), "ci95": score_interval(prompt_means)}
+            over_seeds = {"low": min(seed_means), "high": max(seed_means)}
+            rows.append({"score": name, **over_prompts, **over_seeds, "num_prompts": len(complete)})
+    return rows
