@@ -54,8 +54,7 @@ if TYPE_CHECKING:
     )
     from raft.commands.model_configs import MergeConfig
     from raft.commands.reward_configs import ScoreConfig
-    from raft.stages.dpo_config import DPOConfig
-    from raft.stages.reward_config import RewardModelingConfig
+    from raft.stages.offline_config import DPOConfig, RewardModelingConfig
     from raft.stages.sft_config import SFTConfig
 
 

@@ -68,8 +68,8 @@ from raft.runs.files import refuse_unwritable
 from raft.runs.resume_policy import digest, digest_of_file
 from raft.runs.run_directory import new_run_path
 from raft.runs.stored_run import initial_model_of
-from raft.stages.common import check_inputs_outside_output_dir
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import RewardModelingConfig
+from raft.stages.start import check_inputs_outside_output_dir
 
 # ----------------------------------------------------------------------------------------------------------------------
 # Merge the adapter that a LoRA run starts from, because peft cannot nest adapters.

@@ -50,7 +50,7 @@ from raft.runs.files import check_output_dir
 from raft.runs.stored_run import groups_of, initial_model_of
 from raft.stages import reward_head, reward_pairs, reward_setup
 from raft.stages.offline.new_tokens import NewTokens
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import RewardModelingConfig
 
 
 def main(config: ExportConfig) -> str:
@@ -145,7 +145,7 @@ def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Pa
     contract = reward_setup.new_contract(config, reader, classifier, kept.split, is_limit_chosen=is_limit_chosen)
     if (counts_file := saved.run / reward_pairs.SPOILED_FILE).is_file():
         contract = reward_pairs.with_trained_probes(contract, text_files.read_json_object(counts_file))
-    module = reward_setup.trainable(unsharded, classifier)
+    module = reward_setup.make_trainable(unsharded, classifier)
     contract = _with_results(contract, saved)
     if config.lora.use_lora:
         saved.check_base(module, source)
@@ -159,9 +159,9 @@ def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Pa
 
     rounding = saved.restore(module, source)
     if (snapshot := saved.checkpoint / "model" / SNAPSHOT).is_file():
-        weight = reward_head.head_of(module).weight.data
-        weight.copy_(reward_head.fitted(weight, load_file(snapshot), config.data))
-    if isinstance(head := reward_head.head_of(module), Float32Head) and not contract.head_weights:
+        weight = reward_head.trained_head(module).weight.data
+        weight.copy_(reward_head.fitted_weight(weight, load_file(snapshot), config.data))
+    if isinstance(head := reward_head.trained_head(module), Float32Head) and not contract.head_weights:
         contract = replace(contract, head_weights=sample_head_weights(head))
     export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
 

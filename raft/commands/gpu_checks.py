@@ -37,9 +37,9 @@ from raft.rollout.decoding.rollout import rollout
 from raft.rollout.generation import SamplingParams
 from raft.runs.nodes import check_software
 from raft.runs.run_directory import environment
+from raft.stages.planning.estimate import TIGHT, Model, Pass, ResourcePlan, RunParts, estimate
 from raft.stages.planning.machine import format_bytes, this_machine
-from raft.stages.planning.memory import TIGHT, ResourcePlan, estimate
-from raft.stages.planning.parts import Model, Pass, RunParts, sample
+from raft.stages.planning.passes import simulate_sampling
 
 FAST_PATHS: dict[str, Callable[[Subject], Outcome]] = {
     "padded rows": gpu_parity.padded_rows,
@@ -213,7 +213,7 @@ class Measurement:
         workload = self._workload
         module = random_model(workload.shape, DTYPES[self._dtype], torch.device("meta"))
         prompts = [TokenRow(prompt, [False] * len(prompt)) for prompt in workload.prompts(workload.num_slots // 4)]
-        decode = partial(sample, num_responses=workload.num_slots, sampling=workload.sampling)
+        decode = partial(simulate_sampling, num_responses=workload.num_slots, sampling=workload.sampling)
         batching = PACKED if self._dtype == "bf16" else padded(EOS)
         passes = [
             Pass("sampling", "policy", collate(prompts, EOS), decode),

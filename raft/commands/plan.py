@@ -26,18 +26,16 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.models.adapter_settings import needs_merged_copy
 from raft.models.pretrained import model_in, silence_libraries
 from raft.models.tokenizer import load_tokenizer
-from raft.stages.common import check_lora
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.fitting import allows_zero3, choose, fitting_on_cpus
-from raft.stages.offline.data_set import load_data_set, with_thinking_of_data, within_context
-from raft.stages.offline.max_length import with_length_of_data
-from raft.stages.planning.cache import remembering
+from raft.stages.fitting import allows_zero3, choose_for_cpus, choose_for_gpus, with_length_of_data
+from raft.stages.offline.data_set import SFT_KINDS, load_data_set, with_thinking_of_data, within_context
+from raft.stages.offline_config import DPOConfig
+from raft.stages.planning.advice import tried_remedies
+from raft.stages.planning.estimate import ResourcePlan, estimate
 from raft.stages.planning.machine import Machine, format_bytes, this_machine
-from raft.stages.planning.memory import ResourcePlan, estimate, tried_remedies
-from raft.stages.planning.meta_models import write_llama
-from raft.stages.planning.plans import parts_of, prompts_of
+from raft.stages.planning.meta_device import caching_plans, write_llama
+from raft.stages.planning.plans import describe_run, planned_prompts
 from raft.stages.sft_config import SFTConfig
-from raft.stages.sft_rows import KINDS
+from raft.stages.start import check_lora
 
 _NO_REMEDY = "no single flag saves much, so choose a smaller model or a machine with more memory"
 
@@ -60,7 +58,7 @@ def main(config: Any) -> None:
         config = with_flags(config, {"dtype": config.model.dtype.replace("auto", "bf16")})
     check_lora(config, next(name for name, stage in STAGES.items() if isinstance(config, stage)))
     redirected_notes = redirect_stdout(sys.stderr if options.json else sys.stdout)  # notes must not mix with the JSON
-    with redirected_notes, distributed.alone(), remembering(), TemporaryDirectory() as folder:
+    with redirected_notes, distributed.alone(), caching_plans(), TemporaryDirectory() as folder:
         if options.model_shape:
             write_llama(options.model_shape, config.model, folder)
             config = with_flags(config, {"model_name_or_path": folder})
@@ -71,24 +69,24 @@ def main(config: Any) -> None:
             config = _with_worst_case_settings(config, machine)
         else:
             config = within_context(config) if isinstance(config, SFTConfig | DPOConfig) else config
-            data = load_data_set(config, KINDS if isinstance(config, SFTConfig) else {"preference"})
+            data = load_data_set(config, SFT_KINDS if isinstance(config, SFTConfig) else {"preference"})
             if isinstance(config, SFTConfig | DPOConfig):
                 template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
                 config = with_thinking_of_data(config, data, template)
             config = with_length_of_data(config, data, machine)
         chosen, original_config = {}, config
         if machine.on_gpu:
-            choice = choose(config, machine)
+            choice = choose_for_gpus(config, machine)
             chosen = dict(choice.flags)
             if chosen:
                 print(f"the run chooses {choice}")
-        elif chosen := fitting_on_cpus(config, machine)[0]:
+        elif chosen := choose_for_cpus(config, machine)[0]:
             if limit := chosen.get("micro_batch_tokens"):
                 print(f"the run limits its micro-batches to {limit} tokens")
             if chosen.get("gradient_checkpointing"):
                 print("the run chooses --gradient_checkpointing true")
         config = with_flags(config, chosen)
-        parts = parts_of(config, machine)
+        parts = describe_run(config, machine)
         plan = estimate(parts, machine)
         for advice in filter(None, (part.advice for part in parts.passes)):
             print(advice)
@@ -103,9 +101,9 @@ def main(config: Any) -> None:
 def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
     """Plan a run with the flags that it would choose; raise UserError if it could not start."""
     config = with_flags(
-        config, choose(config, machine).flags if machine.on_gpu else fitting_on_cpus(config, machine)[0]
+        config, choose_for_gpus(config, machine).flags if machine.on_gpu else choose_for_cpus(config, machine)[0]
     )
-    parts = parts_of(config, machine)
+    parts = describe_run(config, machine)
     require(parts.models[0].zero_stage < 3 or allows_zero3(config), "This run cannot use ZeRO-3.")
     if isinstance(config, OnPolicyConfig):
         num_heads = getattr(parts.models[0].module.config.get_text_config(), "num_attention_heads", 0)
@@ -115,7 +113,7 @@ def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
 
 def _with_worst_case_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyConfig:
     """Resolve the settings that the run chooses itself to their worst case: longest responses, all iterations."""
-    prompts, held_out = prompts_of(config)
+    prompts, held_out = planned_prompts(config)
     config = with_budget_defaults(config, len(prompts), len(held_out))
     config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
     longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))

@@ -48,8 +48,7 @@ from raft.models.pretrained import silence_libraries
 from raft.models.tokenizer import load_tokenizer, special_in_messages, with_ordinary_tokens
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
-from raft.stages.dpo_config import PreferenceDataConfig
-from raft.stages.reward_config import PreferenceConfig
+from raft.stages.offline_config import PreferenceConfig, PreferenceDataConfig
 from raft.stages.sft_config import SupervisedDataConfig
 
 if TYPE_CHECKING:

@@ -27,8 +27,7 @@ from raft.rollout.samplers.kinds import HELP
 from raft.runs import upgrade
 from raft.runs.config_file import ORIGINS_KEY, with_recorded_origins
 from raft.runs.stored_run import groups_of, initial_model_of, run_of, settings_of
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import DPOConfig, RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
 
 # ----------------------------------------------------------------------------------------------------------------------

@@ -79,7 +79,7 @@ class RunDirectory:
         self.resumes = False  # whether an earlier run is continued
         self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy
         self.chosen: dict[str, Any] = {}  # flags chosen to fit this machine's memory: see raft.stages.fitting
-        self.learning_rate_reason = ""  # see raft.stages.learning_rate
+        self.learning_rate_reason = ""  # see raft.stages.start
         self.learned: dict[str, dict[str, str]] = {}  # descriptions of rewards and judges: see raft.rewards.references
         self.inputs: dict[str, str] = {}  # digests: see raft.runs.resume_policy
         self.records: dict[str, bytes] = {}  # files to write at the start, by name

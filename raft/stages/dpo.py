@@ -12,6 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import torch
+
 from raft.core import distributed
 from raft.core.optional_work import extra, failing_together
 from raft.core.settings import is_choice
@@ -23,7 +25,7 @@ from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.tokens.batching import PACKED, Batching, padded
 from raft.data.tokens.encoding import encode_preferences
-from raft.data.tokens.token_rows import PreferencePair, refuse_unknown_ids
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, refuse_unknown_ids
 from raft.engine.build import (
     TokenChooser,
     build_policy,
@@ -41,21 +43,19 @@ from raft.engine.retention import write_freeing_space
 from raft.engine.sums import Sums
 from raft.models.auto import check_fits_context
 from raft.models.config_json import check_context_length, max_context_length
-from raft.models.forward import split_at_rope_switch
+from raft.models.forward import policy_statistics, split_at_rope_switch
 from raft.models.loading import disable_dropout
 from raft.models.saved_task import keep_tags_of_run
 from raft.models.sharding import layer_by_layer
 from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
-from raft.rollout.kl import sampled_kl
+from raft.rollout.decoding.native_backend import generate
+from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.saved_model import check_tokenizer_matches_model
 from raft.runs import resume_policy
 from raft.runs.files import naming
 from raft.runs.journal import Journal, use_journal
 from raft.runs.run_directory import RunDirectory
-from raft.stages.common import open_run
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.fitting import fit
-from raft.stages.learning_rate import with_learning_rate
+from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import TOO_LARGE, Checks, WritingCheck, fits_whole
 from raft.stages.offline.data_set import (
     encode_split,
@@ -65,9 +65,10 @@ from raft.stages.offline.data_set import (
     with_thinking_of_data,
     within_context,
 )
-from raft.stages.offline.max_length import with_length_of_data
 from raft.stages.offline.new_tokens import NewTokens
 from raft.stages.offline.training import SupervisedTrainer, conclude, print_verdict
+from raft.stages.offline_config import DPOConfig
+from raft.stages.start import open_run, with_learning_rate
 
 
 def main(config: DPOConfig) -> Path:
@@ -94,7 +95,7 @@ def main(config: DPOConfig) -> Path:
     tokens_to_train = partial(
         new_tokens.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen_rows
     )
-    config = fit(config, run, train)
+    config = fit_into_memory(config, run, train)
     config = with_learning_rate(config, run)
     with as_in_checkpoint(run, "model"):
         engine = build_engine(config, train, held_out, tokens_to_train)
@@ -249,3 +250,36 @@ def kl_metrics(
         return distributed.broadcast(metrics)
 
     return measure
+
+
+def sampled_kl(
+    policy: Any,
+    reference: Any | None,
+    prompts: Sequence[Sequence[int]],
+    tokenizer: Any,
+    *,
+    max_tokens: int,
+    seed: int,
+    batching: Batching | None = None,
+) -> dict[str, float]:
+    """Sample a response to each prompt at temperature 1, and compare the policies at its tokens; on this rank only.
+
+    Args:
+        policy, reference: as for :func:`raft.models.forward.reference_policy`; eval mode, full weights.
+        prompts: token IDs.
+        max_tokens: maximum response length.
+        seed: the same seed gives the same random numbers.
+        batching: how the rows are batched for the comparison; None: padded.
+
+    Returns:
+        ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.forward.policy_statistics`.
+    """
+    uniforms = torch.rand(len(prompts), max_tokens, generator=torch.Generator().manual_seed(seed))
+    sampling = SamplingParams(max_tokens=max_tokens)
+    responses = generate(policy, prompts, range(len(prompts)), uniforms, sampling, tokenizer)
+    rows = [
+        TokenRow([*prompt, *response.tokens], [False] * len(prompt) + [True] * len(response.tokens))
+        for prompt, response in zip(prompts, responses, strict=True)
+    ]
+    batching = batching or split_at_rope_switch(padded(0), policy)
+    return policy_statistics(policy, reference, rows, batching=batching, batch_size=len(rows))

@@ -7,9 +7,10 @@ Sampling and scoring batches are ignored, because these phases halve their batch
 file is for GPUs, and the second for machines without them.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -17,29 +18,41 @@ from typing import Any
 from transformers import AutoModelForCausalLM
 
 from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.sampler_setup import row_width
 from raft.core import distributed, text_files
-from raft.core.config import StageConfig, require
+from raft.core.config import StageConfig
+from raft.core.default_rules import decided
 from raft.core.errors import UserError, reason_of
 from raft.core.progress import tqdm
-from raft.core.settings import flat_settings, is_given, with_derived, with_flags
+from raft.core.settings import is_given, with_derived, with_flags
 from raft.core.terminal import note, warn_once
+from raft.data.chat.templates import ConversationTemplate
+from raft.data.loading import Dataset
 from raft.data.rows import Row
 from raft.data.tokens.batching import SoftLimit
+from raft.data.tokens.encoding import (
+    LENGTH_UNIT,
+    NO_LIMIT,
+    encode_preferences,
+    encode_rows,
+    needed_length,
+    rows_to_measure,
+)
 from raft.data.tokens.token_rows import PreferencePair, TokenRow
-from raft.engine.settings import deepspeed_config
 from raft.models.adapter_loading import load_merged_config
 from raft.models.pretrained import is_encoder
-from raft.rollout.decoding.backend_config import refuse_for_vllm
-from raft.rollout.decoding.vllm_process import NATIVE, check_vllm
+from raft.models.tokenizer import load_tokenizer
+from raft.rewards.models.contract_resolution import context_length
 from raft.runs.run_directory import RunDirectory, environment
 from raft.runs.upgrade import ENVIRONMENT
-from raft.stages.planning.cache import remembering
+from raft.stages.offline.data_set import context_of
+from raft.stages.offline_config import RewardModelingConfig
+from raft.stages.planning.advice import KL_FLAG, remedies_on_cpus, remedies_on_gpus
+from raft.stages.planning.estimate import TIGHT, RunParts, estimate, numel
 from raft.stages.planning.machine import Machine, format_bytes, this_machine
-from raft.stages.planning.memory import TIGHT, estimate, gains_from_quantising
-from raft.stages.planning.parts import RunParts, numel
-from raft.stages.planning.plans import parts_of
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.planning.meta_device import caching_plans, score_model
+from raft.stages.planning.plans import describe_run
+from raft.stages.reward_setup import pair_reader
+from raft.stages.sft_config import SFTConfig
 
 BUSY_TOKENS = 2048
 """Below this many tokens per micro-batch, a GPU is assumed to be so idle that gradient checkpointing is faster."""
@@ -47,7 +60,6 @@ SMALL_SAVING = 0.05
 """ZeRO-3 and offloading are slow, so they must save more than this fraction of the memory."""
 REFUSAL_FACTOR = 2 - TIGHT
 """A run is refused if it needs more than this multiple of the free memory. Below that, the estimate may be too high."""
-_KL_FLAG = "kl_num_responses"
 
 
 @dataclass(frozen=True)
@@ -78,11 +90,11 @@ def _format_flags(flags: Mapping[str, Any]) -> str:
     return " ".join(f"--{name} {str(value).lower()}" for name, value in flags.items())
 
 
-def fit[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
+def fit_into_memory[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
     """Choose the open flags, print them, and return the config with them. Call this before loading a model.
 
     Args:
-        data: see ``raft.stages.planning.plans.parts_of``.
+        data: see ``raft.stages.planning.plans.describe_run``.
 
     Raises:
         UserError: on all ranks, if the run is far from fitting with any choice.
@@ -96,8 +108,8 @@ def fit[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
     choice = None
     if distributed.is_main():
         try:
-            with distributed.alone(), remembering():
-                choice = _kept_choice(config, run, machine, data) or choose(config, machine, data)
+            with distributed.alone(), caching_plans():
+                choice = _kept_choice(config, run, machine, data) or choose_for_gpus(config, machine, data)
         except Exception as error:  # the model cannot run on the meta device, or loading will report a bad input
             warn_once(f"memory: nothing was chosen or checked, because planning failed: {reason_of(error)}")
     choice, free_memory = distributed.broadcast(choice), machine.free
@@ -106,7 +118,7 @@ def fit[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
 
     needs_text = f"per GPU, the run needs about {format_bytes(choice.needed)} of {machine.describe_free()}"
     if choice.needed > free_memory:
-        advice = ["--rollout_backend native"] if choice.is_for_vllm else remedies(config)
+        advice = ["--rollout_backend native"] if choice.is_for_vllm else remedies_on_gpus(config)
         _refuse_or_warn(config, _format_problem(needs_text, choice.flags, advice), choice.needed, free_memory)
     elif choice.flags and distributed.is_main():
         print(f"memory: chose {choice}; {needs_text}")
@@ -117,21 +129,21 @@ def fit[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
         )
         _refuse_or_warn(config, problem, choice.on_host, machine.host_memory)
     run.chosen = dict(choice.flags)
-    if _KL_FLAG in run.chosen:  # unlike the other flags, this choice is kept on resume
-        config = with_derived(config, kl_num_responses=run.chosen.pop(_KL_FLAG))
+    if KL_FLAG in run.chosen:  # unlike the other flags, this choice is kept on resume
+        config = with_derived(config, kl_num_responses=run.chosen.pop(KL_FLAG))
         warn_once("memory: the run does not measure entropy and KL, because that does not fit")
     return with_flags(config, run.chosen)
 
 
 def _fit_on_cpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine, data: Any) -> C:
-    """Implement :func:`fit` for a machine without GPUs. A resumed run keeps the choices of its previous start."""
+    """Implement :func:`fit_into_memory` without GPUs. A resumed run keeps the choices of its previous start."""
     flags, needed = chosen_on_cpus(config, data), 0  # ``needed`` stays 0 if training fits
     if distributed.is_main():
         earlier = _chosen_before(config, run)
         # Skip equal values, so that a SoftLimit is not replaced by a plain int.
         flags |= {name: value for name, value in earlier.items() if value != flags.get(name)}
         try:
-            flags, needed = fitting_on_cpus(config, machine, data, first=flags)
+            flags, needed = choose_for_cpus(config, machine, data, first=flags)
         except Exception as error:  # the model cannot run on the meta device, or loading will report a bad input
             warn_once(f"memory: nothing was checked, because planning failed: {reason_of(error)}")
     flags, needed, machine = distributed.broadcast((flags, needed, machine))
@@ -172,11 +184,11 @@ def _kept_choice(config: StageConfig, run: RunDirectory, machine: Machine, data:
     flags = _chosen_before(config, run)
     if not flags:
         return None
-    choice = choose(with_flags(config, flags), machine, data)
+    choice = choose_for_gpus(with_flags(config, flags), machine, data)
     kept = replace(choice, flags=flags | dict(choice.flags))
     if kept.needed <= machine.free:
         return kept
-    new_choice = choose(config, machine, data)
+    new_choice = choose_for_gpus(config, machine, data)
     if new_choice.flags != kept.flags:
         warn_once(
             f"memory: the run's earlier choice, {kept}, needs {format_bytes(kept.needed)} of "
@@ -190,17 +202,17 @@ def _checks_memory(config: Any) -> bool:
     return bool(group.check_memory)
 
 
-def choose(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
+def choose_for_gpus(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
     """Return the fastest choice that leaves a margin of memory, or else the choice that needs the least memory.
 
-    Call it inside ``raft.stages.planning.cache.remembering``, because it makes many plans.
+    Call it inside ``raft.stages.planning.meta_device.caching_plans``, because it makes many plans.
     """
     choice = _fastest_choice(config, machine, data)
     if choice.needed > machine.free and _may_skip_kl(config):
         with suppress(UserError):  # another flag needs the metric
-            leaner = _fastest_choice(with_flags(config, {_KL_FLAG: 0}), machine, data)
+            leaner = _fastest_choice(with_flags(config, {KL_FLAG: 0}), machine, data)
             if leaner.needed < min(choice.needed, REFUSAL_FACTOR * machine.free):
-                return replace(leaner, flags={**leaner.flags, _KL_FLAG: 0})
+                return replace(leaner, flags={**leaner.flags, KL_FLAG: 0})
     return choice
 
 
@@ -209,8 +221,8 @@ def _may_skip_kl(config: StageConfig) -> bool:
 
     The anchor's default depends on this measurement, and the anchor needs the reference policy anyway.
     """
-    measures = any(vars(group).get(_KL_FLAG) for group in vars(config).values())
-    return measures and not is_given(config, _KL_FLAG) and not getattr(config, "is_anchored", False)
+    measures = any(vars(group).get(KL_FLAG) for group in vars(config).values())
+    return measures and not is_given(config, KL_FLAG) and not getattr(config, "is_anchored", False)
 
 
 def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
@@ -231,24 +243,6 @@ def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
         return leanest
     nearly_as_lean = max(leanest.needed, min(leanest.needed + SMALL_SAVING * machine.free, machine.free))
     return next(choice for choice in tried if choice.needed <= nearly_as_lean)
-
-
-def with_possible_backend[OnPolicy: OnPolicyConfig](config: OnPolicy) -> OnPolicy:
-    """Check that vLLM supports the model and the flags. If the flags rule it out, ``auto`` becomes ``native``."""
-    backend, lora = config.backend, config.lora
-    if backend.rollout_backend == "native":
-        return config
-    try:
-        refuse_for_vllm(flat_settings(config))
-        require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
-    except UserError:
-        if backend.rollout_backend == "vllm":
-            raise
-        return with_derived(config, rollout_backend="native")
-    check_vllm(
-        backend, config.model, width=row_width(config), lora_rank=lora.lora_r if backend.vllm_adapter_only else 0
-    )
-    return config
 
 
 def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, Any]]:
@@ -296,7 +290,7 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
         return unlimited
 
     single_row = with_flags(config, flags | {"micro_batch_tokens": 1})
-    min_tokens = _max_micro_batch_tokens(parts_of(single_row, machine, data, only_training=True))
+    min_tokens = _max_micro_batch_tokens(describe_run(single_row, machine, data, only_training=True))
     if flags.get("gradient_checkpointing") is False:
         min_tokens = max(min_tokens, BUSY_TOKENS)
     if min_tokens >= unlimited.longest:
@@ -315,7 +309,7 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
 
 def _plan_choice(config: StageConfig, machine: Machine, data: Any, flags: Mapping[str, Any]) -> Choice:
     """Estimate the memory that the run needs with ``flags``."""
-    parts = parts_of(with_flags(config, flags), machine, data, only_training=True)
+    parts = describe_run(with_flags(config, flags), machine, data, only_training=True)
     plan = estimate(parts, machine)
     other_phases = sum(plan.held.values()) + _temporary_weights(config, machine, parts)
     has_vllm = isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm"
@@ -342,46 +336,22 @@ def _max_micro_batch_tokens(parts: RunParts) -> int:
     return max(training_pass.batch.input_ids.numel() for training_pass in parts.passes if training_pass.trains)
 
 
-def remedies(config: StageConfig) -> list[str]:
-    """List the ways to save GPU memory in training that the user must choose, for error messages."""
-    lora = config.lora
-    is_fixed_by_user = {
-        "--micro_batch_tokens": config.training.micro_batch_tokens is not None,
-        "--gradient_checkpointing": config.model.gradient_checkpointing is False,
-        "--deepspeed": config.training.deepspeed is not None,
-    }
-    advice = [f"{flag} none (the run chooses)" for flag, is_set in is_fixed_by_user.items() if is_set]
-    if isinstance(config, OnPolicyConfig) and not lora.use_lora:
-        if not config.sharing.offload_reward_model and any(spec.kind == "model" for spec in config.reward.specs()):
-            advice.append("--offload_reward_model")
-        if config.is_anchored:
-            advice.append("--kl_loss_coefficient 0")
-        elif config.measuring.kl_num_responses and is_given(config, _KL_FLAG):
-            advice.append(f"--{_KL_FLAG} 0")
-    if not lora.use_lora:
-        advice.append("--use_lora")
-    elif not lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") != 3:
-        advice += ["--load_in_4bit"] if gains_from_quantising(config) else []
-    length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
-    return [*advice, f"a smaller {length_flag}", "a larger GPU" if lora.bits else "more GPUs"]
-
-
 # ----------------------------------------------------------------------------------------------------------------------
 # Fit training into the memory of a machine without GPUs, where the OS kills a run that uses too much.
 #
 # A plan takes seconds, so a rough formula first decides whether a run is large enough to need one.
 
 # A micro-batch gets the multiple of _CPU_BUSY_TOKENS tokens whose fp32 activations take about _ACTIVATION_BYTES.
-_BUSY_TOKENS, _ACTIVATION_BYTES = 512, 2**30
+_CPU_BUSY_TOKENS, _ACTIVATION_BYTES = 512, 2**30
 
 
-def fitting_on_cpus(
+def choose_for_cpus(
     config: Any, machine: Machine, data: Any = None, *, first: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], int]:
     """Choose the fastest values of the open flags with which training fits, or else those that need the least.
 
     Args:
-        data: see ``parts_of``.
+        data: see ``describe_run``.
         first: the values to start from; by default, those of :func:`chosen_on_cpus`.
 
     Returns:
@@ -401,15 +371,15 @@ def _ways_to_save(config: Any, flags: dict[str, Any]) -> Iterator[dict[str, Any]
     if config.model.gradient_checkpointing is None:
         yield (flags := flags | {"gradient_checkpointing": True})
     if config.training.micro_batch_tokens is None:
-        yield from (flags | {"micro_batch_tokens": limit} for limit in (_BUSY_TOKENS, 1))
+        yield from (flags | {"micro_batch_tokens": limit} for limit in (_CPU_BUSY_TOKENS, 1))
 
 
 def needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
     """Return the bytes that training needs, or 0 if it fits into the free memory."""
     if data is not None and machine.libraries + _rough_bytes(config, data) <= machine.free:
         return 0
-    with distributed.alone(), remembering():
-        needed = estimate(parts_of(config, machine, data, only_training=True), machine).peak
+    with distributed.alone(), caching_plans():
+        needed = estimate(describe_run(config, machine, data, only_training=True), machine).peak
     return needed if needed > machine.free else 0
 
 
@@ -419,7 +389,7 @@ def chosen_on_cpus(config: Any, data: Any = None) -> dict[str, Any]:
         return {}
     if not (activations_per_token := _rough_sizes(config)[1]):
         return {}
-    limit = _BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * activations_per_token * _BUSY_TOKENS)))
+    limit = _CPU_BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * activations_per_token * _CPU_BUSY_TOKENS)))
     longest = _longest_row(config, data) if data else config.data.max_length
     saves_much = config.training.per_device_train_batch_size * longest > 2 * limit  # else extra passes cost too much
     return {"micro_batch_tokens": SoftLimit(limit)} if saves_much else {}
@@ -461,16 +431,82 @@ def _num_tokens(row: TokenRow | PreferencePair | Row) -> int:
     return len(row.tokens) if isinstance(row, TokenRow) else sum(map(_num_tokens, row.rows))
 
 
-def remedies_on_cpus(config: Any) -> list[str]:
-    """List the memory-saving flags to suggest. Skip flags that are already set, chosen automatically or unsupported."""
-    lora = config.lora
-    is_sharded = deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3
-    may_help = {
-        "--use_lora": not lora.use_lora,
-        "--gradient_checkpointing": config.model.gradient_checkpointing is False,
-        "a smaller --micro_batch_tokens": config.training.micro_batch_tokens not in (None, 1),
-        "--load_in_4bit": lora.use_lora and not lora.bits and not is_sharded and gains_from_quantising(config),
-        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not is_sharded,
-    }
-    length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
-    return [*(flag for flag in may_help if may_help[flag]), f"a smaller {length_flag}"]
+Encoder = Callable[..., Sequence[Any]]
+"""Takes rows and ``max_length``, and returns token rows or pairs."""
+
+
+def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = None) -> Any:
+    """Set a new run's default ``--max_length`` from its longest rows. All ranks must call this together."""
+    return decided(config, needed_by_rows=partial(_needed_max_length, config, data, machine))
+
+
+def _needed_max_length(config: Any, data: Dataset, machine: Machine | None) -> int:
+    """Return the limit that truncates no row. Raise UserError if only a lower limit fits into memory."""
+    machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
+    machine, lengths = min(machines, key=lambda rank_machine: rank_machine.free), (0, 0)
+    if distributed.is_main():
+        with distributed.alone():
+            lengths = _needed_and_affordable_lengths(config, data, machine)
+    needed, affordable = distributed.broadcast(lengths)
+    if affordable < needed:
+        raise UserError(
+            f"--max_length: the longest rows need {needed} tokens, but only {affordable} fit into the memory. Pass "
+            f"--max_length {affordable}, with --overlong drop to skip longer rows, or --overlong truncate to cut them."
+        )
+    return int(needed)
+
+
+def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine) -> tuple[int, int]:
+    """Return the limit that the rows need, and the limit that fits into memory.
+
+    Both are equal if the first one fits, or if lowering it does not help.
+    """
+    default_length: int = config.data.max_length
+    if not (longest_rows := rows_to_measure([*data.rows, *data.held_out], default_length)):
+        return default_length, default_length
+    try:
+        encode, context = _encoder(config)
+        length = needed = max(
+            default_length, needed_length(map(_longest_side, encode(longest_rows, max_length=NO_LIMIT)), context)
+        )
+    except UserError:  # the error is reported later, when all rows are tokenised
+        return default_length, default_length
+    while config.data.check_memory and needed > default_length:
+        if _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
+            return needed, length
+        if length == default_length:  # the row length is not the cause; fit() suggests other remedies
+            break
+        length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))
+    return needed, needed
+
+
+def _encoder(config: Any) -> tuple[Encoder, int]:
+    """Return the stage's encoder and the highest allowed limit. A third-party reward model keeps its own limit."""
+    if isinstance(config, RewardModelingConfig):
+        reader, limit = pair_reader(config, needs_weights=False), config.data.max_length
+        if not reader.has_own_limit:
+            limit = context_length(score_model(config.model, config.lora).classifier) or NO_LIMIT
+        return lambda rows, max_length: reader.encode(rows, max_length=max_length, overlong="truncate")[0], limit
+    template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
+
+    def encode(rows: Sequence[Row], max_length: int) -> Sequence[Any]:
+        if isinstance(config, SFTConfig):
+            return encode_rows(rows, template, max_length=max_length).rows
+        return encode_preferences(rows, template, max_length=max_length)[0]
+
+    return encode, context_of(config)
+
+
+def _fits(config: Any, rows: Sequence[Row], encode: Encoder, machine: Machine) -> bool:
+    try:
+        data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
+        if not machine.on_gpu:
+            return not choose_for_cpus(config, machine, data)[1]
+        with caching_plans():
+            return choose_for_gpus(config, machine, data).needed <= machine.free
+    except Exception:  # no long row is left, or the model cannot be planned
+        return True
+
+
+def _longest_side(row: Any) -> int:
+    return len(row.tokens) if isinstance(row, TokenRow) else max(map(_longest_side, row.rows))

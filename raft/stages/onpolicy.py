@@ -14,11 +14,14 @@ from typing import Any
 from raft.algorithms.loop.algorithm import Plan
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.run import OnPolicyRun
+from raft.algorithms.loop.sampler_setup import row_width
 from raft.algorithms.loop.setup import load_run
 from raft.algorithms.ppo_config import PpoRunConfig
+from raft.core.config import require
 from raft.core.errors import UnusableCheckpoint, UserError
 from raft.core.optional_work import extra
 from raft.core.progress import tqdm
+from raft.core.settings import flat_settings, with_derived
 from raft.core.text_files import entries
 from raft.evaluation.changes import paired
 from raft.evaluation.drift import RunDriftDetector, samples_file
@@ -35,15 +38,16 @@ from raft.evaluation.run_warnings import (
 )
 from raft.evaluation.unsolved import describe_unsolved, write_unsolved
 from raft.rewards.references import learned_sources
-from raft.rollout.decoding.vllm_process import shut_down_vllm
+from raft.rollout.decoding.backend_config import refuse_for_vllm
+from raft.rollout.decoding.vllm_process import NATIVE, check_vllm, shut_down_vllm
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import naming
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
-from raft.stages.common import claim_run_directory
 from raft.stages.ending import last_lines, try_ending, write_reports
-from raft.stages.fitting import fit, with_possible_backend
-from raft.stages.planning.disk import on_policy_disk
+from raft.stages.fitting import fit_into_memory
+from raft.stages.planning.estimate import on_policy_disk
+from raft.stages.start import claim_run_directory
 
 MAX_PLOT_TIME_FRACTION = 0.01  # plots take at most this fraction of a run's time
 ONLY_REWARD_SECONDS = 300.0  # for this long, draw only the reward plot, as all plots would exceed that fraction
@@ -62,7 +66,7 @@ def loaded[C: OnPolicyConfig](config: C, directory: RunDirectory, make: Callable
     config = with_possible_backend(config)
     algorithm = make(config)
     make_reporter = partial(RunReporter, directory)
-    run = load_run(config, directory, algorithm, make_reporter, fit)
+    run = load_run(config, directory, algorithm, make_reporter, fit_into_memory)
     if run.config.backend.rollout_backend != "vllm":
         shut_down_vllm()  # vLLM may have been started for a trial, and not chosen
     with started(run) as started_run:
@@ -233,3 +237,21 @@ class RunReporter:
             write_before_after(path, summary)
         print(f"report: {write_reports(path, summary, self.config.run.skip)}")
         print(f"\n{last_lines(path, summary)}")
+
+
+def with_possible_backend[OnPolicy: OnPolicyConfig](config: OnPolicy) -> OnPolicy:
+    """Check that vLLM supports the model and the flags. If the flags rule it out, ``auto`` becomes ``native``."""
+    backend, lora = config.backend, config.lora
+    if backend.rollout_backend == "native":
+        return config
+    try:
+        refuse_for_vllm(flat_settings(config))
+        require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
+    except UserError:
+        if backend.rollout_backend == "vllm":
+            raise
+        return with_derived(config, rollout_backend="native")
+    check_vllm(
+        backend, config.model, width=row_width(config), lora_rank=lora.lora_r if backend.vllm_adapter_only else 0
+    )
+    return config

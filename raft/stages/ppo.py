@@ -8,9 +8,8 @@ from pathlib import Path
 from raft.algorithms.loop.progress import OnIteration
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.stages.common import open_run
-from raft.stages.learning_rate import with_learning_rate
 from raft.stages.onpolicy import loaded
+from raft.stages.start import open_run, with_learning_rate
 
 
 def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:

@@ -25,7 +25,7 @@ from raft.functional.preference_loss import NUM_FOLDS, Comparisons, fit_head
 from raft.models.auto import has_saved_score_head
 from raft.models.scoring import Float32Head
 from raft.models.sharding import full_weights
-from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 
 NUM_PAIRS = 1024  # fit only the latest pairs: this bounds the work, and their hidden states are the least stale
 SECONDS_PER_FEATURE = 0.003  # time per hidden dimension of a fit to NUM_PAIRS pairs, on one core
@@ -44,7 +44,7 @@ class FittedHead:
 
     def __init__(self, engine: Engine, pairs: Sequence[PreferencePair], config: PreferenceConfig) -> None:
         self.engine, self.pairs, self.config = engine, pairs, config
-        self.layer = head_of(engine.module)
+        self.layer = trained_head(engine.module)
         self._step_states: list[tuple[torch.Tensor, torch.Tensor]] = []  # the pairs and states of each micro-batch
         self._fitted: tuple[int, torch.Tensor] | None = None  # the step of the last fit, and its weight
         self._pending_states: dict[
@@ -118,7 +118,7 @@ class FittedHead:
             trained = self.layer.weight.detach().to("cpu", copy=True)
         if self._fitted is None or self._fitted[0] != self.engine.num_steps:
             self.update_snapshot()
-            weight = fitted(trained, self.engine.snapshot, self.config) if distributed.is_main() else trained
+            weight = fitted_weight(trained, self.engine.snapshot, self.config) if distributed.is_main() else trained
             self._fitted = self.engine.num_steps, distributed.broadcast(weight)
         self._set(self._fitted[1])
         try:
@@ -142,12 +142,12 @@ def is_fitted(classifier: Any, config: RewardModelingConfig) -> bool:
     return is_new and config.data.score_head_init == "fitted"
 
 
-def head_of(model: nn.Module) -> nn.Linear:
+def trained_head(model: nn.Module) -> nn.Linear:
     """Find the output layer that is trained. With LoRA, the model also has a frozen copy."""
     return next(layer for layer in model.modules() if isinstance(layer, Float32Head) and layer.weight.requires_grad)
 
 
-def fitted(
+def fitted_weight(
     weight: torch.Tensor, records: Records, config: PreferenceConfig, kinds: Iterable[str] = (LOOP,)
 ) -> torch.Tensor:
     """Fit the trained weight (1, hidden size) of a head to the recorded pairs.

@@ -50,19 +50,24 @@ from raft.rewards.models.contract_resolution import describe_contract, pair_sepa
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
 from raft.stages import reward_pairs
-from raft.stages.common import open_run
-from raft.stages.fitting import fit
-from raft.stages.learning_rate import with_learning_rate
+from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import Checks
 from raft.stages.offline.data_set import held_out_pairs, load_data_set, seen_in_run
-from raft.stages.offline.max_length import with_length_of_data
-from raft.stages.offline.new_tokens import warn_of_unreadable
+from raft.stages.offline.new_tokens import warn_of_untrained_tokens
 from raft.stages.offline.progress import Progress
 from raft.stages.offline.training import SupervisedTrainer, conclude, print_verdict
-from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.reward_head import FittedHead, is_fitted
 from raft.stages.reward_pairs import check_margins, encode_pairs, pair_batching, within_context_of
-from raft.stages.reward_setup import RewardExport, load_model, new_contract, pair_reader, trainable, with_its_length
+from raft.stages.reward_setup import (
+    RewardExport,
+    load_model,
+    make_trainable,
+    new_contract,
+    pair_reader,
+    with_saved_max_length,
+)
+from raft.stages.start import open_run, with_learning_rate
 
 REMEDY = "Check the labels, train it on more pairs or for more epochs, and hold out at least 100 pairs."
 
@@ -79,17 +84,17 @@ def main(config: RewardModelingConfig) -> Path:
     reader = pair_reader(config, kept=run.kept)
     if reader.saved and not run.resumes:
         refuse_incomplete(hub.file_in(config.model.model_name_or_path, CONTRACT_FILE))
-    tokenizer, config = reader.tokenizer, with_its_length(config, reader)
+    tokenizer, config = reader.tokenizer, with_saved_max_length(config, reader)
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data)
     config = config if run.resumes else decided(with_length_of_data(config, data), is_new_run=True)
-    config = fit(config, run, data.rows)
+    config = fit_into_memory(config, run, data.rows)
     with as_in_checkpoint(run, "model"):
         classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)
     train, held_out, spoiled_counts = encode_pairs(config, data, reader)
-    warn_of_unreadable(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
+    warn_of_untrained_tokens(classifier, config.lora, tokenizer, (row for pair in train for row in pair.rows))
 
     # Build the contract before training, because some chat templates fail on it.
     is_limit_chosen = is_choice(config, "max_length")
@@ -217,7 +222,7 @@ def build(
     """Return the engine, the fingerprint of the base model, and whether prompt prefixes are shared."""
     base_fingerprint = fingerprint(classifier)
     engine = Engine(
-        trainable(config, classifier, separator, contract=contract),
+        make_trainable(config, classifier, separator, contract=contract),
         config.training,
         total_steps=total_steps,
         bf16=config.model.dtype == "bf16",

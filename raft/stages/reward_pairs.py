@@ -29,7 +29,7 @@ from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.models.pair_reader import PairReader
 from raft.stages.offline.data_set import encode_split
-from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 
 
 def encode_pairs(

@@ -51,7 +51,7 @@ from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.models.self_test import choose_examples, measure_head
 from raft.runs.upgrade import Kept, Split
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import RewardModelingConfig
 
 
 def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> PairReader:
@@ -62,7 +62,7 @@ def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True, kep
     return reader
 
 
-def with_its_length(config: RewardModelingConfig, reader: PairReader) -> RewardModelingConfig:
+def with_saved_max_length(config: RewardModelingConfig, reader: PairReader) -> RewardModelingConfig:
     """Keep the ``max_length`` of a third-party reward model that training continues, unless the user has set one."""
     return decided(config, own_length=reader.has_own_limit and reader.reading.max_length)
 
@@ -98,7 +98,7 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     return classifier if config.lora.use_lora else dequantized(classifier)
 
 
-def trainable(
+def make_trainable(
     config: RewardModelingConfig,
     classifier: Any,
     separator: int | None = None,

@@ -3,53 +3,80 @@
 raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
 """
 
+import json
 import math
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
+from raft import __version__
+from raft.algorithms.loop.config import SamplingConfig
 from raft.algorithms.loop.task_file import decoding_in, matches_references
 from raft.core import distributed
 from raft.core.default_rules import decided
+from raft.core.environment import without_full_gc
+from raft.core.model_identity import digest_of_origin
+from raft.core.optional_work import extra
+from raft.core.settings import is_given
 from raft.core.terminal import note
 from raft.data import seen_prompts
 from raft.data.chat.markup import record_sampling
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.rows import Row
-from raft.data.split import spread
-from raft.data.tokens.token_rows import TokenRow, packed_chats, refuse_unknown_ids
-from raft.engine.build import build_policy, num_embeddings, text_batching
+from raft.data.loading import Dataset
+from raft.data.rows import Row, Tally
+from raft.data.split import enough_to_hold_out, spread
+from raft.data.tokens.conversations import WITH_MARKUP, is_as_sampled, last_span
+from raft.data.tokens.encoding import encode_rows
+from raft.data.tokens.token_rows import (
+    SAMPLED_WITH_KEY,
+    SampledWith,
+    TokenRow,
+    compacted,
+    packed_chats,
+    refuse_unknown_ids,
+    unpack,
+    with_sampling_settings,
+)
+from raft.engine.build import build_policy, isolates_documents, num_embeddings, text_batching
 from raft.engine.checkpoint import as_in_checkpoint
 from raft.engine.engine import Engine
-from raft.engine.export import export
+from raft.engine.export import adopt_template, export
 from raft.engine.loop import count_steps
 from raft.engine.losses import itemised_token_loss, next_token_loss
 from raft.engine.retention import write_freeing_space
 from raft.engine.sums import Sums
+from raft.models.auto import check_fits_context
 from raft.models.config_json import check_context_length, max_context_length
+from raft.models.pretrained import model_in
 from raft.models.saved_task import keep_tags_of_run
 from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
-from raft.runs.resume_policy import batch_size_flags
+from raft.runs.files import write_jsonl
+from raft.runs.resume_policy import batch_size_flags, digest
 from raft.runs.run_directory import RunDirectory
-from raft.stages.common import open_run
-from raft.stages.fitting import fit
-from raft.stages.learning_rate import with_learning_rate
+from raft.runs.stored_run import sampler_of
+from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import NUM_SURVEYED, Checks, WritingCheck, are_labels, is_free_text
 from raft.stages.offline.data_set import (
+    SFT_KINDS,
+    encode_split,
     held_out_texts,
     load_data_set,
     seen_in_run,
     with_thinking_of_data,
     within_context,
 )
-from raft.stages.offline.max_length import with_length_of_data
 from raft.stages.offline.new_tokens import NewTokens
 from raft.stages.offline.training import SupervisedTrainer, conclude, print_verdict
+from raft.stages.offline_config import PairsConfig
+from raft.stages.planning.machine import free_disk
 from raft.stages.sft_anchor import SftAnchor
 from raft.stages.sft_config import SFTConfig
-from raft.stages.sft_rows import KINDS, KeptTokens, advise_holding_out, load_data, response_limit, unpack_if_unsupported
+from raft.stages.start import open_run, with_learning_rate
 
 
 @dataclass(frozen=True)
@@ -81,7 +108,7 @@ class _Data:
     template: ConversationTemplate
     is_chat_model: bool
     new: NewTokens
-    kept: KeptTokens
+    kept: TokenCache
     seen: seen_prompts.Digests
     overlap: dict[str, Any]
 
@@ -129,7 +156,7 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     """Read and encode the rows, and add the settings that follow from them."""
     tokenizer = load_tokenizer(config.model)
     config = within_context(config, resumes=run.resumes)
-    data = load_data_set(config, KINDS, run)
+    data = load_data_set(config, SFT_KINDS, run)
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
     config = new_tokens.recorded_in(config)
     tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
@@ -141,7 +168,7 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     if not run.resumes:
         config = with_length_of_data(config, data)
         config = decided(config, has_plain_texts=any(row.kind == "text" for row in data.rows))
-    token_cache = KeptTokens(run, template)
+    token_cache = TokenCache(run, template)
     train, held_out = load_data(config, template, run, data, token_cache)
     advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data)
@@ -165,7 +192,7 @@ def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SF
             has_one_answer=partial(matches_references, config.data.task),
         )
         run.started_with |= batch_size_flags(config.training)  # a resumed run keeps these flags
-    config = fit(config, run, data.train)
+    config = fit_into_memory(config, run, data.train)
     num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)  # packing may be undone
     return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
 
@@ -207,3 +234,186 @@ def _trainer(config: SFTConfig, run: RunDirectory, engine: Engine, data: _Data) 
 def _format_metrics(metrics: Sums) -> str:
     metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
     return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
+
+
+def load_data(
+    config: SFTConfig,
+    template: ConversationTemplate,
+    run: RunDirectory | None = None,
+    data: Dataset | None = None,
+    kept: TokenCache | None = None,
+) -> tuple[list[TokenRow], list[TokenRow]]:
+    """Load, split and tokenise the data, and print how many rows were skipped. Pass ``data`` if already loaded."""
+    data = data or load_data_set(config, SFT_KINDS)
+    adopt_template(template, (row.messages for row in data.rows if row.kind == "conversation"), run)
+
+    names = ("max_length", "overlong", "packing", "train_on")
+    options = {name: getattr(config.data, name) for name in names}
+
+    def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
+        encoded = encode_rows(rows, template, compact=True, **options)
+        return encoded.rows, encoded.counts
+
+    def encode_or_read(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
+        encode = partial(encode_part, rows)
+        return kept.encoded(rows, encode, options) if kept and rows is data.rows else encode()
+
+    def lengths(rows: Sequence[Row]) -> list[int]:
+        return [len(row.tokens) for row in encode_part(rows)[0]]
+
+    check_fits_context(config.model, data.rows, lengths, flags="--max_length")
+    train, held_out = encode_split(data, encode_or_read)
+    # Prompts and chat markup were not sampled, so training on them needs the plain next-token loss.
+    if config.data.loss_distribution == "sampling" and config.data.train_on not in WITH_MARKUP:
+        train = _with_sampling_settings(train, data.rows, template, config.model.model_name_or_path)
+    return train, held_out
+
+
+def _with_sampling_settings(
+    encoded: list[TokenRow], rows: Sequence[Row], template: ConversationTemplate, model: str
+) -> list[TokenRow]:
+    """Give the model's own samples their sampling settings, as RAFT does. Edited or foreign samples get none."""
+    records = {
+        row.source: record
+        for row in rows
+        if "sample_id" in row.extra
+        and (record := SampledWith.from_json(row.extra.get(SAMPLED_WITH_KEY), row.source))
+        and is_as_sampled(row, template)
+    }
+    is_own = cache(partial(_was_sampled_by, model))
+    own_records = {source: record for source, record in records.items() if is_own(record, source.rpartition(":")[0])}
+    counts = Counter((records[row.source].model, row.source in own_records) for row in encoded if row.source in records)
+    for (name, are_own), count in counts.items():
+        if are_own:
+            explanation = (
+                "the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)"
+            )
+        else:
+            explanation = "which is not the model in training, and are fitted as plain texts"
+        note(f"{count} of {len(encoded)} rows are samples of {name}, {explanation}")
+    return with_sampling_settings(encoded, [own_records.get(row.source or "") for row in encoded])
+
+
+def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
+    """Whether ``model`` generated the samples in ``file``."""
+    folder = Path(model_in(model))
+    has_same_name = Path(model_in(record.model)).resolve() == folder.resolve()
+    if not (model_digest := digest_of_origin(folder)):
+        return has_same_name
+    if record.weights:
+        return record.weights == model_digest
+    return has_same_name or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file))))) == model_digest
+
+
+def unpack_if_unsupported(
+    config: SFTConfig, module: Any, train: list[TokenRow], held_out: list[TokenRow]
+) -> tuple[list[TokenRow], list[TokenRow]]:
+    """Undo packing if the model does not support per-document attention."""
+    if not any(row.is_packed for row in [*train, *held_out]):
+        return train, held_out
+    if isolates_documents(module, config.training):
+        return train, held_out
+    unpacked = unpack(train), unpack(held_out)
+    if distributed.is_main():
+        name = f"{config.model.model_name_or_path} ({module.config.model_type})"
+        print(
+            f"packing disabled: {name} does not support per-document attention; {len(train)} -> {len(unpacked[0])} "
+            "training rows"
+        )
+    return unpacked
+
+
+def advise_holding_out(config: SFTConfig, data: Dataset) -> None:
+    """Advise holding out rows, because later stages need prompts that SFT has not trained on for their evaluation."""
+    if data.held_out or is_given(config, "validation_split_percentage") or data.rows[0].kind == "text":
+        return
+    percentage = enough_to_hold_out(
+        data.rows, PairsConfig.default("validation_split_percentage")
+    )  # the largest default split
+    note(
+        "no rows are held out, so raft reward, dpo or align on the same data would evaluate prompts that the model "
+        f"has seen. If one of them follows, pass --validation_split_percentage {percentage:g} here, or give every "
+        "stage an --eval_dataset_path."
+    )
+
+
+def response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], context: int) -> int:
+    """Choose the most response tokens for evaluating a model that was trained on these rows."""
+
+    def last_response_length(row: TokenRow) -> int:
+        return len(last_span(row.loss_mask) if row.last_response is None else row.last_response)
+
+    wanted = math.ceil(1.25 * max(map(last_response_length, spread(train, 1000))))
+    available = context - max((len(row.tokens) - last_response_length(row) for row in held_out), default=0)
+    return max(SamplingConfig.default("output_max_length"), min(wanted, available))
+
+
+# ----------------------------------------------------------------------------------------------------------------------
+# Keep the token rows of a large data set in the run directory, so that a resumed run does not encode them again.
+
+TOKENS_FILE = "token_rows.jsonl"
+MIN_CACHED_ROWS = 10_000
+_BYTES_PER_TOKEN = 12
+Encoding = tuple[list[TokenRow], Tally]
+
+
+class TokenCache:
+    """A file cache of the tokenised training rows. Its first line has a digest of all inputs to tokenisation."""
+
+    def __init__(self, run: RunDirectory, template: ConversationTemplate) -> None:
+        self.run, self.template, self.path = run, template, run.path / TOKENS_FILE
+        self._unsaved: tuple[str, Encoding] | None = None
+
+    def encoded(self, rows: Sequence[Row], encode: Callable[[], Encoding], settings: object) -> Encoding:
+        """Return the cached result of ``encode``, or call it. ``settings`` are its other inputs, as JSON values."""
+        tokenizer = self.template.tokenizer
+        if len(rows) < MIN_CACHED_ROWS or not hasattr(tokenizer, "backend_tokenizer"):
+            return encode()
+        layout = self.template.template, tokenizer.chat_template, tokenizer.special_tokens_map
+        key = digest(chain([__version__, settings, layout, tokenizer.backend_tokenizer.to_str()], map(repr, rows)))
+        if self.run.resumes:
+            with suppress(OSError, ValueError, KeyError, TypeError):  # a cache may be missing or corrupt
+                if cached := self._read(key):
+                    return cached
+        self._unsaved = key, encode()
+        return self._unsaved[1]
+
+    def save(self) -> None:
+        """Write the file with the first checkpoint, because only then can the run be resumed."""
+        unsaved, self._unsaved = self._unsaved, None
+        if not (unsaved and self.run.writes):
+            return
+        key, (rows, counts) = unsaved
+        if _BYTES_PER_TOKEN * sum(len(row.tokens) for row in rows) < free_disk(self.run.path) / 10:
+            with extra(TOKENS_FILE):
+                write_jsonl(self.path, _cache_lines(key, rows, counts))
+        else:
+            note(f"{TOKENS_FILE} would take over a tenth of the free disk, so a resumed run encodes its rows again")
+
+    def delete_if_useless(self) -> None:
+        """Delete the file if the run has no checkpoint left."""
+        if self.run.writes and not (self.run.path / "checkpoints").exists():
+            self.path.unlink(missing_ok=True)
+
+    def _read(self, key: str) -> Encoding | None:
+        with self.path.open("rb") as file, without_full_gc():
+            header, counts = json.loads(file.readline()), Tally()
+            if header["key"] != key:
+                return None
+            rows = [_token_row(**json.loads(line)) for line in file]
+        counts.update(header["counts"])
+        counts.first, counts.remark_reasons = header["first"], set(header["remarks"])
+        return (rows, counts) if len(rows) == header["num_rows"] else None
+
+
+def _cache_lines(key: str, rows: Sequence[TokenRow], counts: Tally) -> Iterator[dict[str, Any]]:
+    yield {"key": key, "num_rows": len(rows), "counts": {**counts}, "first": counts.first, "remarks": counts.remarks}
+    for row in rows:
+        last = None if row.last_response is None else [row.last_response.start, row.last_response.stop]
+        mask = bytes(row.loss_mask).hex()
+        yield {"tokens": row.tokens, "mask": mask, "positions": row.positions, "source": row.source, "last": last}
+
+
+def _token_row(mask: str, last: list[int] | None, **fields: Any) -> TokenRow:
+    loss_mask = [*map(bool, bytes.fromhex(mask))]
+    return compacted(TokenRow(loss_mask=loss_mask, last_response=range(*last) if last else None, **fields))

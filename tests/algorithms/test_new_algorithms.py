@@ -27,7 +27,7 @@ from raft.evaluation.page.summary import facts
 from raft.rollout.samples import Sample
 from raft.runs.files import read_jsonl
 from raft.runs.journal import use_journal
-from raft.stages.common import claim_run_directory, open_run
+from raft.stages.start import claim_run_directory, open_run
 from tests.interruptions import interrupted
 
 

@@ -19,7 +19,7 @@ from raft.core.errors import UserError
 from raft.core.settings import with_flags
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import align, reward_modeling, sft
-from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
 
 pytestmark = pytest.mark.usefixtures("no_reports")

@@ -24,8 +24,7 @@ from raft.core.config import LoraConfig, TrainingConfig
 from raft.core.config_files import flattened, load_yaml
 from raft.core.settings import given_settings, is_given, origin_of, to_dict, with_derived, with_flags
 from raft.runs.config_file import to_yaml
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import DPOConfig, RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
 
 CHECKER = "--dataset_path raft:sums --reward rule:math"

@@ -17,8 +17,8 @@ from raft.cli.main import main, rewrite_dry_run
 from raft.engine.engine import Engine
 from raft.models import loading
 from raft.runs.run_directory import RunDirectory
+from raft.stages.planning.estimate import estimate
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.memory import estimate
 from raft.stages.planning.plans import align_parts, ppo_parts
 
 Capture = pytest.CaptureFixture[str]

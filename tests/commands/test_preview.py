@@ -18,8 +18,7 @@ from raft.commands.preview import Piece, Tokens, painted, pieces_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.token_rows import unpack
 from raft.stages import dpo, reward_modeling, sft
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import DPOConfig, RewardModelingConfig
 from raft.stages.reward_pairs import encode_pairs
 from raft.stages.reward_setup import pair_reader
 from raft.stages.sft_config import SFTConfig

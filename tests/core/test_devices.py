@@ -16,7 +16,7 @@ from raft.core import devices, distributed, environment
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import import_deepspeed
 from raft.rollout.decoding.decoders import HostSyncs
-from raft.stages.planning.activations import counting
+from raft.stages.planning.meta_device import counting
 from tests.conftest import ROOT
 
 CU126 = "torch==2.14.1+cu126 --extra-index-url https://download.pytorch.org/whl/cu126"

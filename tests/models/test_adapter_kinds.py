@@ -48,7 +48,7 @@ from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.vllm_backend import VllmBackend
 from raft.rollout.samplers.responder import load_model
 from raft.rollout.samplers.saved_model import find_sources, read_config
-from raft.stages.planning.meta_models import language_model
+from raft.stages.planning.meta_device import language_model
 from tests.conftest import build_tokenizer
 
 DOCS = Path(__file__).parents[2] / "docs" / "models.md"

@@ -29,7 +29,7 @@ from raft.models.lora import attach
 from raft.models.pretrained import load_config
 from raft.models.tokenizer import load_tokenizer
 from raft.runs.resume_policy import apply_recorded_settings, check_settings_unchanged
-from raft.stages.planning.meta_models import score_model
+from raft.stages.planning.meta_device import score_model
 from raft.stages.sft_config import SFTConfig
 from tests.adapters import build_adapter
 from tests.conftest import build_model

@@ -8,9 +8,9 @@ import torch
 from safetensors.torch import load_file
 
 from raft.core.config import ModelConfig
+from raft.stages.planning.estimate import Model
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.meta_models import language_model
-from raft.stages.planning.parts import Model
+from raft.stages.planning.meta_device import language_model
 from tests.conftest import ROOT, build_tokenizer, run_ranks
 
 SCRIPT = """

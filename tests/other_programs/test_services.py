@@ -211,7 +211,7 @@ def test_all_groups_of_ranks_follow_ddp_timeout(tiny_model, tmp_path):
 import torch
 from raft.core.config import ModelConfig, RunConfig
 from raft.core.internals.of_deepspeed import import_deepspeed
-from raft.stages.common import open_run
+from raft.stages.start import open_run
 from raft.stages.sft_config import SFTConfig
 
 run = RunConfig(output_dir="{tmp_path}/run", ddp_timeout=7260)

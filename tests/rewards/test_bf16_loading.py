@@ -11,7 +11,7 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 from raft.cli.arguments import parse
 from raft.functional.rounding import narrow
 from raft.rewards.models.reward_model import load_reward_model
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import RewardModelingConfig
 from raft.stages.reward_setup import load_model
 
 

@@ -20,7 +20,7 @@ from raft.runs.resume_policy import (
     initial_step_settings,
     keep_rows_per_step,
 )
-from raft.stages.dpo_config import DPOConfig
+from raft.stages.offline_config import DPOConfig
 from raft.stages.reward_modeling import RewardModelingConfig
 from raft.stages.sft import SFTConfig
 

@@ -118,7 +118,7 @@ def prepare_first_case() -> None:
     from raft.evaluation import curves
     from raft.functional import preference_loss
     from raft.runs.nodes import _digest_of_code
-    from raft.stages.planning.cache import _code_version
+    from raft.stages.planning.meta_device import _code_version
 
     for module in SHARED_MODULES:
         importlib.import_module(module)

@@ -19,7 +19,7 @@ from raft.core.errors import UserError
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.capacity import GpuMemory, num_slots, slot_bytes, with_vllm_memory
 from raft.stages import onpolicy
-from raft.stages.planning.activations import counting
+from raft.stages.planning.meta_device import counting
 from tests.rollout import fake_vllm
 from tests.stages.test_large_runs import align
 from tests.stages.test_rejection_sampling import ALIGN, work  # noqa: F401

@@ -10,7 +10,7 @@ from raft.data.messages import assistant, user
 from raft.data.rows import Row
 from raft.data.tokens.encoding import rows_to_measure
 from raft.runs.files import write_jsonl
-from raft.stages.offline import max_length
+from raft.stages import fitting
 from tests.published import raft
 
 pytestmark = pytest.mark.usefixtures("no_reports")
@@ -58,7 +58,7 @@ def test_a_limit_that_cuts_answers_is_named(limit_of, capsys, command, options, 
 
 
 def test_the_user_chooses_if_only_shorter_rows_fit_into_the_memory(limit_of, monkeypatch, capsys):
-    monkeypatch.setattr(max_length, "fitting_on_cpus", lambda config, *_: ({}, config.data.max_length > 1024))
+    monkeypatch.setattr(fitting, "choose_for_cpus", lambda config, *_: ({}, config.data.max_length > 1024))
     with pytest.raises(AssertionError):
         limit_of("sft")
     assert "need 1536 tokens, but only 1024 fit into the memory. Pass --max_length 1024" in capsys.readouterr().err

@@ -20,7 +20,7 @@ from raft.cli.arguments import parse
 from raft.core.config import DEFAULTS, LoraConfig
 from raft.data.split import spread
 from raft.functional.preference_loss import LOSSES, sigmoid_loss
-from raft.stages.dpo_config import DPOConfig
+from raft.stages.offline_config import DPOConfig
 from tests.conftest import run_raft, run_ranks
 from tests.processes import run_forked
 from tests.stages.runs import files, read_metrics, run_and_kill, run_many, with_best

@@ -206,8 +206,8 @@ def test_a_run_ends_without_any_of_its_reports(train, monkeypatch, capsys, line)
     places = "curves.draw_training_curves curves.draw_align_curves page.page.write_page model_card.write_card"
     for place in [*places.split(), "console.verdict_of_run", "verdict.offline.OfflineRun.next_step"]:
         monkeypatch.setattr(f"raft.evaluation.{place}", bug)
-    monkeypatch.setattr("raft.stages.sft_rows.MIN_ROWS", 1)
-    monkeypatch.setattr("raft.stages.sft_rows._lines", lambda *_: map(bug, "a"))
+    monkeypatch.setattr("raft.stages.sft.MIN_CACHED_ROWS", 1)
+    monkeypatch.setattr("raft.stages.sft._cache_lines", lambda *_: map(bug, "a"))
     train(line)
     said, kept = capsys.readouterr(), ["token_rows.jsonl"] if line.startswith("sft") else []
     for name in ("plotting", "report.html", "the model card of final/", "the verdict", *kept):

@@ -18,8 +18,7 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.terminal import start_command
 from raft.engine import build
 from raft.rollout.decoding.capacity import GpuMemory
-from raft.stages.planning import cache
-from raft.stages.planning import memory as estimate
+from raft.stages.planning import estimate, meta_device
 from tests.stages.test_fitting import LEANEST, LOOP, NOTHING, chosen, gpu_of, plan, raft  # noqa: F401
 from tests.stages.test_rejection_sampling import assert_same, work  # noqa: F401
 
@@ -199,7 +198,7 @@ def test_a_second_start_counts_no_training_pass_again(plan, tmp_path, monkeypatc
         return plan(f"{LOOP} --temperature 1 --algorithm raft++ {flags}")["peaks"]["training"]
 
     monkeypatch.setenv("XDG_CACHE_HOME", os.fspath(tmp_path))
-    monkeypatch.setattr(cache, "_STORED_FROM", 0)
+    monkeypatch.setattr(meta_device, "_MIN_SECONDS_TO_CACHE", 0)
     monkeypatch.setattr(estimate, "_count", counting)
     first = peak("")
     assert (peak("--seed 7"), counted) == (first, [])

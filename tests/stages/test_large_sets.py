@@ -15,7 +15,8 @@ from raft.core.internals.fast_tokenizing import rendering_many
 from raft.core.internals.of_peft import fuse_adapters
 from raft.data.chat.jinja_template import apply_template
 from raft.runs.files import read_jsonl, write_jsonl
-from raft.stages import fitting, sft_rows
+from raft.stages import fitting
+from raft.stages import sft as sft_rows
 from tests.data.test_templates import ALTERNATING, FORGETFUL
 
 pytestmark = pytest.mark.usefixtures("no_reports")
@@ -31,7 +32,7 @@ def sft(tmp_path, monkeypatch, tiny_model):
 
 
 def test_a_resumed_run_encodes_again_only_if_its_rows_or_their_file_changed(sft, monkeypatch, capsys):
-    monkeypatch.setattr(sft_rows, "MIN_ROWS", 10)
+    monkeypatch.setattr(sft_rows, "MIN_CACHED_ROWS", 10)
     flags = "--output_dir run --save_steps 2 --max_length 40 --train_on last_response"
     assert sft(flags) == 0
     whole, file = load_file("run/final/model.safetensors"), Path("run/token_rows.jsonl")
@@ -51,7 +52,7 @@ def test_a_resumed_run_encodes_again_only_if_its_rows_or_their_file_changed(sft,
 
 
 def test_a_cpu_gets_small_micro_batches_unless_the_user_chooses(sft, monkeypatch):
-    monkeypatch.setattr(fitting, "_BUSY_TOKENS", 64)
+    monkeypatch.setattr(fitting, "_CPU_BUSY_TOKENS", 64)
     monkeypatch.setattr(fitting, "_ACTIVATION_BYTES", 1)
     assert sft("--output_dir open") == sft("--output_dir given --micro_batch_tokens 0") == 0
     chosen = [json.loads(Path(run, "environment.json").read_text())["chosen"] for run in ("open", "given")]

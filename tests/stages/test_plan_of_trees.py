@@ -14,9 +14,9 @@ from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.engine.losses import micro_batches
 from raft.rollout.prompts import Prompt
 from raft.stages.align import AlignConfig
-from raft.stages.dpo_config import DPOConfig
-from raft.stages.planning.memory import count
-from raft.stages.planning.plans import parts_of
+from raft.stages.offline_config import DPOConfig
+from raft.stages.planning.estimate import count_pass
+from raft.stages.planning.plans import describe_run
 from raft.stages.sft_config import SFTConfig
 from tests.stages.test_rejection_sampling import ALIGN, work  # noqa: F401
 from tests.stages.test_shared_beginnings import GPU, planned
@@ -57,8 +57,8 @@ def test_the_plan_bounds_the_real_batches_closely(kind, limit):
     training, model = max(parts.passes, key=lambda one: copied(one.batch)), parts.models[0]
     real = max(real_batches(rows, batching, limit), key=copied)
     assert copied(real) <= copied(training.batch) < 1.15 * copied(real)
-    needed = count(replace(training, batch=real), model, on_gpu=True).peak
-    assert 0.98 * needed <= max(count(one, model, on_gpu=True).peak for one in parts.passes) < 2 * needed
+    needed = count_pass(replace(training, batch=real), model, on_gpu=True).peak
+    assert 0.98 * needed <= max(count_pass(one, model, on_gpu=True).peak for one in parts.passes) < 2 * needed
 
 
 @pytest.mark.parametrize(("limit", "is_common"), [(0, True), (2000, True), (2100, False)])
@@ -81,7 +81,7 @@ def test_the_plan_of_raft_has_as_many_rows_as_short_responses_allow():
     config, rows = parse(AlignConfig, line.split(), prog=""), requests(64)
     real = max(map(copied, real_batches(rows, PACKED, 1300)))
     prompts = [Prompt("", (), row.tokens[:1022], {}) for row in rows]
-    passes = parts_of(config, GPU, prompts, only_training=True).passes
+    passes = describe_run(config, GPU, prompts, only_training=True).passes
     assert max(copied(one.batch) for one in passes) == pytest.approx(real, rel=0.05)
 
 
@@ -93,7 +93,7 @@ def test_the_backward_pass_has_the_gradients_of_the_copies_for_every_head():
     more = replace(
         training.batch, tree=(replace(root, length=900), *others, *[replace(root, length=1, parent=0)] * 100)
     )
-    peaks = [count(replace(training, batch=batch), model, on_gpu=True).peak for batch in (training.batch, more)]
+    peaks = [count_pass(replace(training, batch=batch), model, on_gpu=True).peak for batch in (training.batch, more)]
     num_heads = (config.num_hidden_layers + 1) * config.num_key_value_heads + config.num_attention_heads
     per_key = 2 * num_heads * config.head_dim * model.width
     assert peaks[1] - peaks[0] == pytest.approx(per_key * (copied(more) - copied(training.batch)), rel=0.15)

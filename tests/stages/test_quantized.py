@@ -94,7 +94,7 @@ def test_refusals(command: str, flags: str, message: str, prompts: str, capsys: 
 def test_bitsandbytes_is_named_if_it_is_missing(
     monkeypatch: pytest.MonkeyPatch, prompts: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("raft.stages.common.find_spec", lambda name: None)
+    monkeypatch.setattr("raft.stages.start.find_spec", lambda name: None)
     assert main(["sft", "--use_lora", "--load_in_4bit", "--dataset_path", prompts]) == 2
     assert "pip install 'bitsandbytes>=" in capsys.readouterr().err
 

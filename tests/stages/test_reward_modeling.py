@@ -20,7 +20,7 @@ from raft.data.tokens.batching import batching_for_pairs, padded
 from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.functional.preference_loss import bradley_terry_loss
 from raft.rewards.models.reward_model import load_reward_model
-from raft.stages.reward_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.reward_modeling import preference_loss
 from raft.stages.reward_pairs import padding_fraction
 from tests.conftest import CHAT_TEMPLATE, run_raft

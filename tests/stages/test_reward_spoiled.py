@@ -19,7 +19,7 @@ from raft.data.tokens.token_rows import PreferencePair, TokenRow
 from raft.functional.perturbations import KINDS
 from raft.rewards.models.pair_reader import PairReader
 from raft.runs.files import read_jsonl
-from raft.stages.reward_config import PreferenceConfig
+from raft.stages.offline_config import PreferenceConfig
 from raft.stages.reward_modeling import preference_loss
 from raft.stages.reward_pairs import with_spoiled
 from tests.conftest import skip_curves

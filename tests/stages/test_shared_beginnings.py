@@ -30,10 +30,10 @@ from raft.models import forward
 from raft.models.forward import kl_since, record_predictions
 from raft.stages import fitting
 from raft.stages.align import AlignConfig
-from raft.stages.dpo_config import DPOConfig
+from raft.stages.offline_config import DPOConfig
+from raft.stages.planning.estimate import count_pass
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.memory import count
-from raft.stages.planning.plans import parts_of
+from raft.stages.planning.plans import describe_run
 from raft.stages.sft_config import SFTConfig
 from tests.engine.test_out_of_memory import limit_memory, start
 from tests.stages.test_rejection_sampling import ALIGN, raft, read_jsonl, work, write_jsonl  # noqa: F401
@@ -184,7 +184,7 @@ def chats(count, systems=("z",)):
     ],
 )
 def test_a_run_on_a_cpu_reads_a_system_message_once_per_step(command, answers, passes, monkeypatch):
-    monkeypatch.setattr(fitting, "_BUSY_TOKENS", 128)
+    monkeypatch.setattr(fitting, "_CPU_BUSY_TOKENS", 128)
     monkeypatch.setattr(fitting, "_ACTIVATION_BYTES", 1)
     write_jsonl(Path("rows.jsonl"), ({"prompt": prompt} | answers for prompt in chats(8)))
 
@@ -249,7 +249,7 @@ def test_a_reward_model_scores_rows_with_the_same_system_message_together(tiny_r
 
 def planned(kind, data, flags=""):
     line = f"--model_name_or_path tiny --dataset_path none.jsonl --dtype bf16 --per_device_train_batch_size 8 {flags}"
-    return parts_of(parse(kind, line.split(), prog=""), GPU, data, only_training=True)
+    return describe_run(parse(kind, line.split(), prog=""), GPU, data, only_training=True)
 
 
 def test_a_plan_counts_once_what_all_rows_share():
@@ -271,12 +271,12 @@ def test_no_micro_batch_needs_more_memory_than_the_plan(limit):
     training, (model,) = parts.passes[0], parts.models
     steps = range(8), range(1, 9), range(4, 12)
     batches = [one for step in steps for one in micro_batches(rows, step, PACKED, micro_batch_size=8, max_tokens=limit)]
-    needed = max(count(replace(training, batch=batch), model, on_gpu=True).peak for batch in batches)
-    assert needed <= max(count(one, model, on_gpu=True).peak for one in parts.passes) < 1.5 * needed
+    needed = max(count_pass(replace(training, batch=batch), model, on_gpu=True).peak for batch in batches)
+    assert needed <= max(count_pass(one, model, on_gpu=True).peak for one in parts.passes) < 1.5 * needed
 
 
 def test_the_plan_of_raft_has_a_batch_of_rows_that_share_their_prompt():
     line = f"{ALIGN.partition(' ')[2]} --dtype bf16 --output_max_length 10 --micro_batch_tokens 240"
     config = parse(AlignConfig, f"{line} --per_device_train_batch_size 4".split(), prog="")
-    batches = [one.batch for one in parts_of(config, GPU, 200, only_training=True).passes]
+    batches = [one.batch for one in describe_run(config, GPU, 200, only_training=True).passes]
     assert [batch.ends.shape[1] for batch in (batches[0], batches[-1])] == [2, 4]

@@ -16,9 +16,9 @@ from raft.core.errors import UserError
 from raft.core.resources import located
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.runs.resume_policy import apply_recorded_settings, check_settings_unchanged
-from raft.stages.common import resolve_reward_dtype, unused_flags
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.offline_config import RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
+from raft.stages.start import resolve_reward_dtype, unused_flags
 
 
 @pytest.fixture

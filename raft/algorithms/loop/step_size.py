@@ -259,7 +259,7 @@ class StepSize(ABC):
 # ----------------------------------------------------------------------------------------------------------------------
 # The learning-rate search, which can raise the rate as well as lower it.
 #
-# Every run of RAFT searches, unless its rate is fixed. ``raft.stages.learning_rate`` chooses the first rate, and
+# Every run of RAFT searches, unless its rate is fixed. ``raft.stages.start`` chooses the first rate, and
 # benchmarks/decisions.md has the evidence.
 #
 #     above --target_step times the justified KL    the rate falls

@@ -15,8 +15,7 @@ from raft.engine.engine import Engine
 from raft.engine.keeper import Keeper, SavePolicy
 from raft.engine.retention import usual_minutes
 from raft.stages.offline.progress import Clock, Progress, stopping_flags
-from raft.stages.planning.disk import checkpoint_bytes, has_default_checkpoints, training_disk
-from raft.stages.planning.parts import Model
+from raft.stages.planning.estimate import Model, checkpoint_bytes, has_default_checkpoints, training_disk
 
 MIN_CHECKPOINT_MINUTES = 5  # minimum time between default checkpoints
 

@@ -45,8 +45,8 @@ from raft.models.kv_cache import measured_cache_bytes
 from raft.rollout.decoding.capacity import GpuMemory
 from raft.rollout.decoding.native_backend import generate
 from raft.rollout.generation import SamplingParams
+from raft.stages.planning.estimate import Pass, RunParts
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.parts import Pass, RunParts
 
 TOO_LARGE = "the whole model does not fit on one device"
 NUM_SURVEYED = 2000  # rows to sample when deciding whether the responses are labels or free text

@@ -24,9 +24,18 @@ from raft.data.loading import Dataset
 from raft.data.rows import Row, Tally, format_counts
 from raft.data.seen_prompts import with_stable_split
 from raft.data.split import SamePrompts, conversation_of
-from raft.data.tokens.conversations import NO_RESPONSE, ONLY_PROMPT, TRUNCATED, thinking_settings_for
+from raft.data.tokens.conversations import (
+    NO_RESPONSE,
+    ONLY_PROMPT,
+    TRUNCATED,
+    thinking_settings_for,
+)
 from raft.data.tokens.encoding import IDENTICAL
-from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
+from raft.data.tokens.token_rows import (
+    PreferencePair,
+    TokenRow,
+    unpack,
+)
 from raft.evaluation.verdict.offline import HeldOutRows
 from raft.runs.run_directory import RunDirectory
 
@@ -208,3 +217,6 @@ def _unseen_prompt_keys(rows: Sequence[Row], are_seen: Sequence[bool]) -> list[H
     conversations = [*map(conversation_of, rows)]
     keys = map(SamePrompts(conversations).keys, conversations)
     return [None if is_seen else tuple(key) for key, is_seen in zip(keys, are_seen, strict=True)]
+
+
+SFT_KINDS = {"conversation", "text"}

@@ -165,7 +165,7 @@ def _tokens_to_embed(
     return requested, set()
 
 
-def warn_of_unreadable(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:
+def warn_of_untrained_tokens(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:
     """Warn if a reward model with LoRA cannot tell the user's tokens apart."""
     layer, added = classifier.get_input_embeddings(), tokenizer.added_tokens_decoder
     user_tokens = {token for token in task_tokens(tokenizer).values() if not added[token].special}

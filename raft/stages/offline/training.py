@@ -31,13 +31,12 @@ from raft.evaluation.verdict.decision import decide
 from raft.evaluation.verdict.offline import HeldOutRows, OfflineRun, steps_to_average
 from raft.runs import resume_policy
 from raft.runs.run_directory import RunDirectory
-from raft.stages.common import claim_run_directory, finish_run
 from raft.stages.ending import last_lines, try_ending
-from raft.stages.learning_rate import usual_rate
 from raft.stages.offline.checkpoints import Checkpoints, save_policy
 from raft.stages.offline.checks import Checks
 from raft.stages.offline.progress import Clock, Interval, Progress, stopping_flags
-from raft.stages.planning.disk import training_disk
+from raft.stages.planning.estimate import training_disk
+from raft.stages.start import claim_run_directory, finish_run, usual_rate
 
 
 @dataclass(frozen=True)

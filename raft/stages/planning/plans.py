@@ -61,19 +61,15 @@ from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.spec import RewardSpec
 from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import Prompt
-from raft.stages.dpo_config import DPOConfig
 from raft.stages.offline.checks import with_checks
 from raft.stages.offline.data_set import load_data_set
-from raft.stages.planning.activations import will_pack
-from raft.stages.planning.cache import remembered
-from raft.stages.planning.disk import checkpoint_bytes, on_policy_disk, training_disk
+from raft.stages.offline_config import DPOConfig, RewardModelingConfig
+from raft.stages.planning.estimate import Model, Pass, RunParts, checkpoint_bytes, on_policy_disk, training_disk
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.meta_models import language_model, planned_base, score_model
-from raft.stages.planning.parts import Model, Pass, RunParts, score
-from raft.stages.planning.sampling import kept_copy, sampling_pass
-from raft.stages.reward_config import RewardModelingConfig
+from raft.stages.planning.meta_device import cached_in_plan, language_model, planned_base, score_model, will_pack
+from raft.stages.planning.passes import kept_copy, sampling_pass, score_batch
 from raft.stages.reward_pairs import with_spoiled
-from raft.stages.reward_setup import pair_reader, with_its_length
+from raft.stages.reward_setup import pair_reader, with_saved_max_length
 from raft.stages.sft_config import SFTConfig
 
 # A *sketch* is a compressed next-token distribution of the reference policy, read by the *anchor* (a KL loss).
@@ -83,7 +79,7 @@ _Prompts = Sequence[Prompt] | int | None
 _Collate = Callable[[Sequence[TokenRow]], Batch]
 
 
-def parts_of(config: Any, machine: Machine, data: Any = None, *, only_training: bool = False) -> RunParts:
+def describe_run(config: Any, machine: Machine, data: Any = None, *, only_training: bool = False) -> RunParts:
     """Describe a run of any stage.
 
     Args:
@@ -115,7 +111,7 @@ def sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] |
         unpacked = encode_rows(rows, _template(config), train_on=data.train_on, **options).rows
         return packed_chats(unpacked, data.max_length) if data.packing and data.pack_conversations else unpacked
 
-    rows, num_common = remembered(
+    rows, num_common = cached_in_plan(
         ("rows", data.max_length), lambda: rows_for_plan(encoded or encode(), PACKED, config.training)
     )
     passes = _training_passes(rows, next_token_loss, policy, machine, num_common)
@@ -127,8 +123,8 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
     module = score_model(config.model, config.lora)
     loads_in_bf16 = can_load_in_bf16(config.model, config.lora) and has_score_head(module.classifier)
     model = Model("reward model", module, config.training, loads_narrow=loads_in_bf16)
-    reader = remembered("reader", lambda: pair_reader(config, needs_weights=False))
-    data = with_its_length(config, reader).data.within(context_length(model.module.classifier))
+    reader = cached_in_plan("reader", lambda: pair_reader(config, needs_weights=False))
+    data = with_saved_max_length(config, reader).data.within(context_length(model.module.classifier))
 
     def encode() -> tuple[list[PreferencePair], int]:
         raw_rows = rows or load_data_set(config, {"preference"}).rows
@@ -137,11 +133,11 @@ def reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence[
             with_spoiled(pairs, reader, data, config.run.seed)[0], batching_for_pairs(PACKED), config.training
         )
 
-    pairs, num_common = remembered(("pairs", data.max_length), encode)
+    pairs, num_common = cached_in_plan(("pairs", data.max_length), encode)
     may_share = data.share_prompts and has_score_head(model.module.classifier)
     batching = batching_for_pairs(_batching(model.module.classifier, machine, may_share))
     batches = largest_batches(pairs, batching, config.training, machine.num_processes, num_common)
-    passes = [Pass("training", "reward model", batch, score, trains=True) for batch in batches]
+    passes = [Pass("training", "reward model", batch, score_batch, trains=True) for batch in batches]
     return RunParts([model], passes, training_disk(config, model.module, with_extras=True))
 
 
@@ -153,7 +149,7 @@ def dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[PreferenceP
         rows = load_data_set(config, {"preference"}).rows
         return encode_preferences(rows, _template(config), max_length=data.max_length, overlong=data.overlong)[0]
 
-    pairs, num_common = remembered(
+    pairs, num_common = cached_in_plan(
         ("pairs", data.max_length),
         lambda: rows_for_plan(encoded or encode(), batching_for_pairs(PACKED), config.training),
     )
@@ -212,14 +208,14 @@ def ppo_parts(
         for model_pass in parts.passes
         if model_pass.trains and model_pass.forward is not next_token_loss
     ]
-    critic_passes = [Pass("training", "critic", batch, score, trains=True) for batch in batches]
+    critic_passes = [Pass("training", "critic", batch, score_batch, trains=True) for batch in batches]
     return replace(parts, passes=[*parts.passes, *critic_passes])
 
 
 def _critic(config: PpoRunConfig) -> Model:
     """The critic: see ``raft.algorithms.ppo.build_critic``."""
     lora, training = critic_lora(config.lora, config.critic), critic_training(config.training, config.critic)
-    source = remembered("critic", partial(critic_source, config))
+    source = cached_in_plan("critic", partial(critic_source, config))
     shares_base = not own_base_reason(config, source, planned_base(config.model, config.lora))
     path = adapter_base(source, base=reward_base(config)) if is_adapter(source) else source
     settings = config.model if shares_base else replace(config.model, model_name_or_path=path)
@@ -248,7 +244,7 @@ def _on_policy_parts(
     models = [policy, *rewards, *references, *critics]
     num_held_out = 0
     if prompts is None:
-        prompts, held_out = prompts_of(config)
+        prompts, held_out = planned_prompts(config)
         num_held_out = len(held_out)
     if isinstance(prompts, int):
         prompt_length, prompt_tokens = prompts, [[0] * prompts]
@@ -286,9 +282,9 @@ def _on_policy_parts(
     )
 
 
-def prompts_of(config: OnPolicyConfig) -> tuple[Sequence[Prompt], Sequence[Prompt]]:
+def planned_prompts(config: OnPolicyConfig) -> tuple[Sequence[Prompt], Sequence[Prompt]]:
     """Read the prompts for training and the held-out ones, once per plan."""
-    return remembered("prompts", lambda: load_prompts(config, _template(config)))
+    return cached_in_plan("prompts", lambda: load_prompts(config, _template(config)))
 
 
 def _scoring_passes(
@@ -307,7 +303,7 @@ def _scoring_passes(
         rows = _rows(num_rows, num_tokens - response_length, response_length)
         packs = has_score_head(classifier) and will_pack(classifier, machine)
         for collate in _collations(num_prompts, machine, packs=packs):
-            yield _halvable_pass("scoring", model, rows, score, collate)
+            yield _halvable_pass("scoring", model, rows, score_batch, collate)
 
 
 def _logprob_passes(
@@ -566,7 +562,7 @@ def largest_batches(
         limit,
         isinstance(limit, SoftLimit),
     )
-    for i, group in enumerate(remembered(key, lambda: _costliest_groups(rows, batching, training, step_size))):
+    for i, group in enumerate(cached_in_plan(key, lambda: _costliest_groups(rows, batching, training, step_size))):
         batch = batching.collate([rows[row] for row in group])
         if all(_batch_costs(batch)[i] > _batch_costs(other)[i] for other in batches):
             batches.append(batch)

@@ -10,9 +10,8 @@ from raft.core.config import TrainingConfig
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.sums import LossSums
+from raft.stages.planning.estimate import Model, Pass, ResourcePlan, RunParts, estimate
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.memory import ResourcePlan, estimate
-from raft.stages.planning.parts import Model, Pass, RunParts
 
 MACHINE = Machine(memory=100, on_gpu=True)
 

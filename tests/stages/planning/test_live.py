@@ -15,10 +15,9 @@ from raft.engine.losses import next_token_loss
 from raft.models.kv_cache import cache_bytes
 from raft.models.lora import attach
 from raft.rollout.generation import SamplingParams
-from raft.stages.planning.activations import RETURNED, LiveBytes, counting
-from raft.stages.planning.memory import count
-from raft.stages.planning.meta_models import language_model, score_model
-from raft.stages.planning.parts import Model, Pass, sample
+from raft.stages.planning.estimate import Model, Pass, count_pass
+from raft.stages.planning.meta_device import MMAP_THRESHOLD, LiveBytes, counting, language_model, score_model
+from raft.stages.planning.passes import simulate_sampling
 
 
 def batch(num_rows: int, length: int, num_targets: int) -> Batch:
@@ -42,9 +41,9 @@ def test_tensors_by_hand() -> None:
 def test_on_a_cpu_small_freed_blocks_stay_with_the_process() -> None:
     for on_gpu, kept in ((False, 1000), (True, 0)):
         with counting(on_gpu=on_gpu) as live:
-            for size in (RETURNED, 1000, RETURNED):
+            for size in (MMAP_THRESHOLD, 1000, MMAP_THRESHOLD):
                 torch.empty(size, dtype=torch.int8, device="meta")
-        assert (live.peak, live.kept) == (RETURNED + kept, kept)
+        assert (live.peak, live.kept) == (MMAP_THRESHOLD + kept, kept)
 
 
 @pytest.fixture(scope="module")
@@ -71,7 +70,7 @@ def test_a_training_pass_needs_the_same_with_real_weights(
     with LiveBytes() as live:
         next_token_loss(real.train(), texts).loss.backward()
     policy = Model("policy", language_model(ModelConfig(name, dtype="fp32"), lora), TrainingConfig())
-    planned = count(Pass("training", "policy", texts, next_token_loss, trains=True), policy, on_gpu=not packs)
+    planned = count_pass(Pass("training", "policy", texts, next_token_loss, trains=True), policy, on_gpu=not packs)
     assert planned.peak == pytest.approx(live.peak, rel=0.03)
 
 
@@ -104,7 +103,7 @@ def test_gradients_stay_between_micro_batches_and_leave_at_once_under_zero_2(tin
     def peak(**options: Any) -> int:
         policy = Model("policy", module, TrainingConfig(**options))
         texts = batch(1, 3, 1)
-        return count(Pass("training", "policy", texts, next_token_loss, trains=True), policy, on_gpu=True).peak
+        return count_pass(Pass("training", "policy", texts, next_token_loss, trains=True), policy, on_gpu=True).peak
 
     plain = peak()
     assert peak(gradient_accumulation_steps=2) > plain
@@ -120,7 +119,7 @@ def test_gradient_checkpointing_needs_less(tmp_path: Any) -> None:
         config = ModelConfig(str(tmp_path), dtype="fp32", gradient_checkpointing=checkpointing)
         policy = Model("policy", language_model(config, LoraConfig()), TrainingConfig())
         part = Pass("training", "policy", batch(4, 32, 8), next_token_loss, trains=True)
-        peaks.append(count(part, policy, on_gpu=True).peak)
+        peaks.append(count_pass(part, policy, on_gpu=True).peak)
     assert peaks[1] < 0.5 * peaks[0]
 
 
@@ -129,8 +128,8 @@ def test_sampling_has_a_kv_cache_for_every_response(tiny_model: str) -> None:
 
     def peak(max_tokens: int) -> int:
         def forward(module: Any, prompts: Batch) -> None:
-            sample(module, prompts, num_responses=6, sampling=SamplingParams(max_tokens=max_tokens))
+            simulate_sampling(module, prompts, num_responses=6, sampling=SamplingParams(max_tokens=max_tokens))
 
-        return count(Pass("sampling", "policy", batch(2, 5, 0), forward), policy, on_gpu=True).peak
+        return count_pass(Pass("sampling", "policy", batch(2, 5, 0), forward), policy, on_gpu=True).peak
 
     assert peak(107) - peak(7) == 6 * cache_bytes(policy.module.config, 100, torch.float32)

@@ -1,12 +1,10 @@
-"""Plan the memory of an on-policy run's sampling phase.
-
-A *slot* holds one response in the batch of a decode step. Plans use the same slots or vLLM settings as the run.
-"""
+"""Build the largest batches of a run, for the estimate of its memory."""
 
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 
@@ -14,10 +12,14 @@ from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.sampler_setup import filling_advice
 from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes
 from raft.core.internals.of_torch import layers_to_pack
+from raft.core.internals.of_transformers import accepted_arguments, cache_of
 from raft.data.tokens.batching import Batch, collate
 from raft.data.tokens.token_rows import TokenRow
+from raft.engine.sums import LossSums
 from raft.functional.engine_memory import can_gather_weights
-from raft.models.kv_cache import measured_cache_bytes
+from raft.functional.sampling import draw_tokens
+from raft.models.forward import row_scores
+from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
 from raft.rollout.decoding.capacity import (
     HOST_FRACTION,
     GpuMemory,
@@ -26,10 +28,11 @@ from raft.rollout.decoding.capacity import (
     slot_bytes,
     with_vllm_memory,
 )
-from raft.stages.planning.activations import counting, will_pack
-from raft.stages.planning.cache import remembered
+from raft.rollout.decoding.decoders import EagerDecoder
+from raft.rollout.generation import SamplingParams
+from raft.stages.planning.estimate import Model, Pass
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.parts import Model, Pass, sample
+from raft.stages.planning.meta_device import cached_in_plan, counting, will_pack
 
 
 def sampling_pass(
@@ -56,7 +59,7 @@ def sampling_pass(
     num_prompts = min(num_responses, max(raft.num_prompts, num_held_out))
     copy_bytes = _weight_copy_bytes(config, policy, machine) - kept_copy(config, policy, machine)
     generate = partial(
-        sample, num_responses=num_responses, sampling=sampling.at(sampling.temperature), beside=copy_bytes
+        simulate_sampling, num_responses=num_responses, sampling=sampling.at(sampling.temperature), beside=copy_bytes
     )
     prompts = _dummy_prompts(num_prompts, length)
     if will_pack(policy.module, machine, length + sampling.output_max_length):
@@ -146,7 +149,7 @@ def _budget_and_slot_bytes(
     prompt_length = config.sampling.prompt_max_length
     max_length = prompt_length + config.sampling.output_max_length
     with counting():
-        bytes_per_slot = remembered(
+        bytes_per_slot = cached_in_plan(
             ("slot", max_length), partial(slot_bytes, policy.module.eval(), max_length, prompt_length)
         )
     gathered = policy.memory(machine).gathered if _gathers_all_weights(config, policy, room, machine) else 0
@@ -162,3 +165,43 @@ def _vllm_bytes(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine:
 
 def _dummy_prompts(num_prompts: int, length: int) -> Batch:
     return collate([TokenRow([i] * length, [False] * length) for i in range(num_prompts)], 0)
+
+
+def score_batch(module: Any, batch: Batch) -> LossSums:
+    """Score a batch, as a reward model or critic does."""
+    return LossSums((row_scores(module, batch) if batch.tree else module(batch.input_ids, batch.attention_mask)).sum())
+
+
+def simulate_sampling(
+    module: Any, batch: Batch, *, num_responses: int, sampling: SamplingParams, beside: int = 0
+) -> None:
+    """Prefill P prompts and begin to decode R responses; the KV cache has capacity for all their tokens.
+
+    Args:
+        batch: one row per prompt. It has no attention mask if the run packs its prompts.
+        beside: additional bytes that sampling holds, such as merged weights.
+    """
+    held = batch.input_ids.new_empty(beside, dtype=torch.uint8)
+    _sample(module, batch, num_responses, sampling)
+    del held
+
+
+def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingParams) -> None:
+    padding, positions = batch.attention_mask, batch.position_ids
+    mask = torch.ones_like(positions) if padding is None else padding
+    if not has_kv_cache(module):
+        size = num_responses * measured_cache_bytes(module, mask.shape[1] + sampling.max_tokens)
+        states = mask.new_empty(size, dtype=torch.uint8)
+        module(input_ids=batch.input_ids, use_cache=False, **accepted_arguments(module, logits_to_keep=1))
+        del states
+        return
+    prompt_indices = torch.arange(num_responses, device=mask.device) * len(mask) // num_responses
+    output = module(
+        input_ids=batch.input_ids, attention_mask=padding, position_ids=positions, use_cache=True, logits_to_keep=1
+    )
+    decoder = EagerDecoder(module, cache_of(output), prompt_indices, mask, sampling.max_tokens)
+    logits, uniforms = output.logits[prompt_indices, -1], torch.zeros(num_responses, device=mask.device)
+    del output
+    options = {"temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k}
+    for _ in range(2):
+        logits = decoder.step(draw_tokens(logits, uniforms, **options))  # type: ignore[arg-type]
