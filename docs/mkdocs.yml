@@ -116,5 +116,6 @@ nav:
   - For contributors:
       - CONTRIBUTING.md
       - docs/architecture.md
+      - docs/extending.md
       - docs/guarantees.md
       - docs/papers.md

@@ -197,7 +197,7 @@ class Flag:
         """Convert a value from the command line, from YAML or from Python to the flag's type.
 
         Raises:
-            UserError: starting with ``where``, if the value has another type or is out of range.
+            UserError: starting with ``where``, if the value has another type.
         """
         if self.optional and (value is None or self._is_none_word(value)):
             return None
@@ -210,6 +210,17 @@ class Flag:
             return []
         return [self._convert_item(item, where) for item in items]
 
+    def check_range(self, value: Any) -> None:
+        """Raise UserError if a number is outside the flag's bounds."""
+        bounds = self.options.bounds
+        if value is None or bounds == Bounds():
+            return
+        try:
+            _range_validator(bounds).validate_python(value)
+        except ValidationError:
+            number = "an integer" if self.kind is int else "a number"
+            raise UserError(f"--{self.name}: got {value}, expected {number} {bounds}.") from None
+
     def _is_none_word(self, value: Any) -> bool:
         """Whether a value is the word none or null, and that word is not one of the flag's choices."""
         return isinstance(value, str) and value.lower() in NONE_WORDS and value.lower() not in self.choices
@@ -220,12 +231,9 @@ class Flag:
         if isinstance(value, str) and "\0" in value:  # invalid in every file name, pattern and model
             raise self._wrong_type(value, where)
         try:
-            return _validator(self.kind, self.options.bounds).validate_python(self._normalised(value))
-        except ValidationError as error:
-            if not error.errors()[0]["type"].startswith(("greater_than", "less_than")):
-                raise self._wrong_type(value, where) from None
-            number = "an integer" if self.kind is int else "a number"
-            raise UserError(f"{where}: got {value}, expected {number} {self.options.bounds}.") from None
+            return _converter(self.kind).validate_python(self._normalised(value))
+        except ValidationError:
+            raise self._wrong_type(value, where) from None
 
     def _wrong_type(self, value: Any, where: str) -> UserError:
         hint = did_you_mean(value, self.choices) if isinstance(value, str) else ""
@@ -240,7 +248,7 @@ class Flag:
         if not isinstance(value, str):
             return value
         if self.kind is int and _SCIENTIFIC_NOTATION.fullmatch(value):
-            return _validator(float, Bounds()).validate_python(value)
+            return _converter(float).validate_python(value)
         return self.choices.get(value, value)
 
     def _as_text(self, value: Any) -> Any:
@@ -259,8 +267,13 @@ class Flag:
 
 
 @cache
-def _validator(kind: Any, bounds: Bounds) -> TypeAdapter[Any]:
-    return TypeAdapter(Annotated[kind, Field(**vars(bounds))], config=ConfigDict(allow_inf_nan=False))
+def _converter(kind: Any) -> TypeAdapter[Any]:
+    return TypeAdapter(kind, config=ConfigDict(allow_inf_nan=False))
+
+
+@cache
+def _range_validator(bounds: Bounds) -> TypeAdapter[float]:
+    return TypeAdapter(Annotated[float, Field(**vars(bounds))])
 
 
 def quoted(value: Any) -> str:
@@ -292,10 +305,16 @@ class Group(BaseModel):
     def __init__(self, /, *first_values: Any, **values: Any) -> None:
         names = [*self.flags()][: len(first_values)]
         super().__init__(**self._converted(dict(zip(names, first_values, strict=True))), **self._converted(values))
-        self.check()
+        self._validate()
 
     def check(self) -> None:
         """Raise UserError if flags of the group conflict. This also runs on the defaults."""
+
+    def _validate(self) -> None:
+        for name, flag in self.flags().items():
+            if name in self.model_fields_set:
+                flag.check_range(getattr(self, name))
+        self.check()
 
     def origin(self, flag: str) -> Origin:
         """Return where the value of a flag came from."""
@@ -305,7 +324,7 @@ class Group(BaseModel):
         """Return a checked copy with these values, which already have the right types, and with their origins."""
         group = self.model_copy(update=values)
         group._origins = {**self._origins, **origins}
-        group.check()
+        group._validate()
         return group
 
     @classmethod

@@ -218,10 +218,13 @@ def given_settings(config: Any) -> Given:
     # A group or a subclass that the user has built can have other defaults than the command. They count as the user's.
     classes = [base for base in type(config).__mro__ if is_dataclass(base)]
     command_class = next((base for base in classes if base.__module__.startswith("raft.")), classes[0])
-    given, defaults = Given(), default_groups(classes[0]) | default_groups(command_class)
+    given, defaults = Given(), default_groups(command_class)
     for group_name, group in vars(config).items():
+        if not isinstance(group, Group):  # a field that the user's subclass has added
+            continue
         for name, value in vars(group).items():
-            if name not in group.model_fields_set and value != getattr(defaults[group_name], name, None):
+            default = getattr(defaults.get(group_name, group), name, None)
+            if name not in group.model_fields_set and value != default:
                 given.add({name: named(value)}, "user")
             elif group.origin(name) != "default":
                 given.add({name: named(value)}, group.origin(name))

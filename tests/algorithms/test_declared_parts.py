@@ -20,7 +20,7 @@ from raft.core.config_files import flattened
 from raft.core.errors import UserError
 from raft.rewards.builtin_rules import RULES, RuleRow
 from raft.runs.files import read_jsonl
-from tests.docs.test_architecture_examples import SCRIPTS
+from tests.docs.test_extending import SCRIPTS
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 NOUNS = ("dog", "river", "bread", "chair", "cloud", "train", "stone", "apple")

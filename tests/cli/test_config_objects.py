@@ -105,6 +105,7 @@ def test_the_default_of_a_subclass_is_its_authors_choice(tiny_model):
     @dataclass(frozen=True)
     class Mine(SFTConfig):
         training: Longer = field(default_factory=Longer)
+        remark: str = "not a flag"
 
     write_jsonl(Path("labels.jsonl"), [{"prompt": f"{i}", "response": "ab"[i % 2]} for i in range(8)])
     flags = {"model_name_or_path": tiny_model, "dataset_path": "labels.jsonl", "skip": ["checks"], "output_dir": "run"}
@@ -117,6 +118,8 @@ def test_a_group_names_a_wrong_flag_or_value_when_it_is_built():
         TrainingConfig(num_train_epochs=0)
     with pytest.raises(UserError, match=r'"learning_rat".*"learning_rate"'):
         copy.replace(TrainingConfig(), learning_rat=1e-4)
+    with pytest.raises(UserError, match=r"--top_p: got 7, expected a number in \(0, 1\]"):
+        with_flags(AlignConfig(), {"top_p": 7})
     assert copy.replace(TrainingConfig(), learning_rate="1e-4").learning_rate == 1e-4
 
 

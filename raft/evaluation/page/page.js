@@ -30,8 +30,8 @@ function section(id, title, ...parts) {
 // ---------------------------------------------------------------- curves
 
 const COLOURS = { all: "var(--all)", selected: "var(--selected)", held_out: "var(--held-out)", within: "var(--held-out)", between: "var(--selected)",
-  moved: "var(--held-out)", target: "var(--selected)", justified: "var(--all)", "": "var(--plain)" };
-const DASHES = { selected: "7 3", between: "7 3", target: "7 3" };
+  moved: "var(--held-out)", limit: "var(--selected)", justified: "var(--all)", "": "var(--plain)" };
+const DASHES = { selected: "7 3", between: "7 3", limit: "7 3" };
 const RUN_DASHES = [null, "7 3", "2 3", "9 3 2 3"];
 
 function curvesSection(data) {

@@ -1,4 +1,4 @@
-"""The scripts of docs/architecture.md work as printed: a new sampler, checker or source is a class and a line."""
+"""The scripts of docs/extending.md work as printed: a new sampler, checker or source is a class and a line."""
 
 import re
 import runpy
@@ -10,7 +10,7 @@ from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import KINDS as SOURCES
 from raft.rollout.samplers.kinds import KINDS as SAMPLERS
 
-PAGE = (Path(__file__).parents[2] / "docs" / "architecture.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs" / "extending.md").read_text(encoding="utf-8")
 SCRIPTS = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 
 
