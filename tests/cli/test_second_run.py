@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 from pathlib import Path
 
 import pytest
@@ -229,6 +230,10 @@ def test_a_run_that_still_improves_names_the_command_that_trains_on(tiny_model, 
     command = shlex.split(printed.splitlines()[-1])
     assert command == ["raft", "align", "--output_dir", "run", "--resume", "--num_raft_iteration", "12"]
     num_steps = len(toolkit.Run("run").metrics("step"))
+
+    shutil.copytree("run", "copy")
+    assert main(["copy" if word == "run" else word for word in command[1:]]) == 0
+    assert toolkit.Run("copy").summary["prompts"]["num_drawn"] == 120
 
     assert main([*command[1:-2], "--max_minutes", "20"]) == 0
     run = toolkit.Run("run")

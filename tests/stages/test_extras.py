@@ -204,7 +204,7 @@ def test_the_verdict_names_a_failed_check(train, monkeypatch, capsys, command, p
 @pytest.mark.parametrize("line", ["sft --max_steps 1 --save_steps 1 --skip checks", LINES["background"]])
 def test_a_run_ends_without_any_of_its_reports(train, monkeypatch, capsys, line):
     places = "curves.draw_training_curves curves.draw_align_curves page.page.write_page model_card.write_card"
-    for place in [*places.split(), "console.verdict_of_run", "verdict.offline.OfflineRun.next_step"]:
+    for place in [*places.split(), "onpolicy_summary.verdict_of_run", "verdict.offline.OfflineRun.next_step"]:
         monkeypatch.setattr(f"raft.evaluation.{place}", bug)
     monkeypatch.setattr("raft.stages.sft.MIN_CACHED_ROWS", 1)
     monkeypatch.setattr("raft.stages.sft._cache_lines", lambda *_: map(bug, "a"))
