@@ -25,11 +25,11 @@ import numpy as np
 from raft.algorithms.clipped_loss import check_ratios_known, checked_means, clipped_loss, corrected_for_sampler
 from raft.algorithms.loop.algorithm import Configured
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.cut_off import ranks_cut_off_last
 from raft.algorithms.loop.policy_metrics import with_positions
-from raft.algorithms.loop.rounds import check_compares_responses, check_keeps_duplicates, max_trained, penalty
+from raft.algorithms.loop.rounds import max_trained, penalty
 from raft.algorithms.loop.run import OnPolicyRun
-from raft.algorithms.loop.scoring import without_kl_differences
+from raft.algorithms.loop.scoring import ranks_cut_off_last, without_kl_differences
+from raft.algorithms.loop.signal_checks import check_compares_responses, check_keeps_duplicates
 from raft.algorithms.raft import max_kept, select
 from raft.core.config import TrainingConfig
 from raft.data.tokens.token_rows import TokenRow

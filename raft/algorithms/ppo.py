@@ -20,10 +20,11 @@ from torch.nn.utils.rnn import pad_sequence
 
 from raft.algorithms.clipped_loss import check_ratios_known, checked_means, clipped_loss, corrected_for_sampler
 from raft.algorithms.loop.algorithm import Configured
-from raft.algorithms.loop.cut_off import ranks_cut_off_last
 from raft.algorithms.loop.policy_metrics import with_positions
-from raft.algorithms.loop.rounds import check_keeps_duplicates, max_trained
+from raft.algorithms.loop.rounds import max_trained
 from raft.algorithms.loop.run import OnPolicyRun
+from raft.algorithms.loop.scoring import ranks_cut_off_last
+from raft.algorithms.loop.signal_checks import check_keeps_duplicates
 from raft.algorithms.ppo_config import CriticConfig, PpoRunConfig
 from raft.core import distributed, hub
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig, require

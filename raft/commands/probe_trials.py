@@ -14,11 +14,18 @@ import numpy as np
 from raft.algorithms.loop import reporter
 from raft.algorithms.loop.algorithm_config import RoundsConfig
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.correctness import idle_sources, undeclared
+from raft.algorithms.loop.correctness import undeclared
 from raft.algorithms.loop.data import check_columns, settle_prompts, without_solved
-from raft.algorithms.loop.refusals import check_discarding, check_first_rewards, check_signal
-from raft.algorithms.loop.scoring import PROMPTS_IN_A_PROBE, apply_discard_rules, apply_judges, assign_rewards, holes_of
+from raft.algorithms.loop.scoring import apply_discard_rules, apply_judges, assign_rewards
 from raft.algorithms.loop.setup import load_scorers
+from raft.algorithms.loop.signal_checks import (
+    PROMPTS_IN_A_PROBE,
+    check_discarding,
+    check_first_rewards,
+    check_signal,
+    holes_of,
+    idle_sources,
+)
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.task_setup import load_run_agent
 from raft.algorithms.loop.unseen_prompts import seen_at_start, with_models_split

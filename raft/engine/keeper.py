@@ -17,12 +17,13 @@ from typing import Any
 
 from raft.core import distributed
 from raft.core.distributed import from_rank_0
-from raft.core.optional_work import Extra, failing_together
+from raft.core.optional_work import Extra, extra, failing_together
 from raft.core.terminal import warn_once
 from raft.engine import retention
 from raft.engine.checkpoint import load_latest, save_checkpoint
 from raft.engine.engine import Engine
-from raft.engine.time_limit import TimeLimit
+from raft.engine.export import export_again
+from raft.engine.progress import RunProgress, TimeLimit
 from raft.runs.run_directory import RunDirectory
 
 BYTES_PER_SECOND = 200e6  # assumed write speed, that of a slow network disk
@@ -36,6 +37,7 @@ class SavePolicy:
     Attributes:
         num_checkpoints: the value of ``--save_total_limit``.
         is_asked: whether the user has asked for checkpoints. If not, they are *default checkpoints*.
+        must_succeed: whether a checkpoint that is due must be written. If not, the write is optional.
         minutes: the age of the last checkpoint at which the next one is due; None if its age does not matter.
         keeps_best: whether the run writes ``best/``.
         deletes_outdated_best: whether to delete ``best/`` if a better model cannot replace it.
@@ -44,11 +46,17 @@ class SavePolicy:
 
     num_checkpoints: int
     is_asked: bool
+    must_succeed: bool
     minutes: float | None
     keeps_best: bool
     deletes_outdated_best: bool
     checkpoint_bytes: int
     export_bytes: int
+
+    @property
+    def has_checkpoints(self) -> bool:
+        """Whether the run writes checkpoints without being interrupted."""
+        return self.is_asked or self.minutes is not None
 
 
 @dataclass
@@ -57,7 +65,8 @@ class Keeper:
 
     Attributes:
         engines: the models in training, by name. The first one counts the optimizer steps.
-        other_bytes: returns the disk space that the run's remaining samples need.
+        progress: the loop's state, which every checkpoint stores.
+        sample_bytes: returns the disk space that the run's remaining samples need.
         best: the iteration or step of the model in ``best/``; 0 if there is none.
         saved_steps: the number of optimizer steps in the last checkpoint.
         attempts: the latest optional write of each file, by "checkpoint" or the name of an export.
@@ -65,9 +74,10 @@ class Keeper:
 
     run: RunDirectory
     engines: Mapping[str, Engine]
+    progress: RunProgress
     policy: SavePolicy
     time_limit: TimeLimit
-    other_bytes: Callable[[], int] = lambda: 0
+    sample_bytes: Callable[[], int] = lambda: 0
     best: int = 0
     saved_steps: int = 0
     attempts: dict[str, Extra] = field(default_factory=dict)
@@ -95,12 +105,18 @@ class Keeper:
     # ---------------------------------------------------------------- checkpoints
 
     def resume(self) -> dict[str, Any]:
-        """Restore the last checkpoint, and the ``best/`` of that time. Return the checkpoint's state, or {}."""
+        """Restore the last checkpoint's engines and progress, and the ``best/`` of that time.
+
+        Returns:
+            The checkpoint's state, or {} if there is no checkpoint.
+        """
         state = load_latest(self.engines, self.run, keep=self.policy.num_checkpoints)
-        self.best, self.saved_steps = state.get("best_iteration", 0), self._num_steps
+        self.best = state.get("best_iteration", 0)
+        self.saved_steps = self._num_steps
         if distributed.is_main():
             retention.restore_best(self.run.path, self.best)
             retention.delete_earlier_best(self.run.path, self.best)
+        self.progress.restore(state)
         return state
 
     def is_overdue(self) -> bool:
@@ -109,22 +125,17 @@ class Keeper:
         return minutes is not None and distributed.broadcast(time.monotonic() - self._saved_at >= 60 * minutes)
 
     def save(
-        self,
-        number: int,
-        state: Mapping[str, Any],
-        *,
-        is_default: bool = False,
-        within: bool = False,
-        needs: Sequence[Path] = (),
+        self, position: int, *, is_default: bool = False, within: bool = False, needs: Sequence[Path] = ()
     ) -> None:
-        """Write a checkpoint. For the other arguments, see :func:`raft.engine.checkpoint.save_checkpoint`.
+        """Write the checkpoint after iteration or step ``position``.
 
         Args:
             is_default: marks a default checkpoint. With ``--save_total_limit 1``, it may be deleted for ``final/``.
+            within, needs: see :func:`raft.engine.checkpoint.save_checkpoint`.
         """
         keep, backlog = self.policy.num_checkpoints, self.run.backlog
-        marked = {**state, "precaution": is_default and keep == 1}
-        write = partial(save_checkpoint, self.engines, self.run, number, marked, keep=keep, within=within, needs=needs)
+        state = self.progress.as_state(position) | {"precaution": is_default and keep == 1}
+        write = partial(save_checkpoint, self.engines, self.run, position, state, keep=keep, within=within, needs=needs)
         if is_default or backlog.defers:  # an error in the background comes too late for a retry
             write()
         else:
@@ -137,34 +148,54 @@ class Keeper:
         if not within:  # only a checkpoint between iterations clears the journal, and allows changed flags on resume
             self._saved_at = time.monotonic()
 
-    def try_checkpoint(self, save: Callable[[], None], *, is_required: bool) -> None:
-        """Call ``save`` for a checkpoint that is due. Unless ``is_required``, the write is optional."""
-        if is_required or self._may_write_checkpoint():
-            attempt = self.attempts["checkpoint"] = Extra("a default checkpoint", is_joint=True, is_asked=is_required)
+    def save_if_due(self, save: Callable[..., None], *, ignores_age: bool) -> None:
+        """Write a checkpoint if the last one is old enough.
+
+        Args:
+            save: the loop's function that writes a checkpoint with :meth:`save`. It takes the keyword ``is_default``.
+            ignores_age: the checkpoint is due anyway, as at the end of a run, unless checkpoints are disabled.
+        """
+        policy = self.policy
+        is_due = policy.has_checkpoints if ignores_age else self.is_overdue()
+        if not is_due:
+            return
+        if policy.must_succeed or self._may_write_checkpoint():
+            attempt = Extra("a default checkpoint", is_joint=True, is_asked=policy.must_succeed)
+            self.attempts["checkpoint"] = attempt
             with attempt.attempt():
-                save()
+                save(is_default=not policy.is_asked)
         self._saved_at = time.monotonic()
 
     # ---------------------------------------------------------------- best/
 
-    def replace_best(self, number: int, export: Callable[[], object]) -> None:
-        """Call ``export`` to save the current model, that of iteration or step ``number``, to ``best/``."""
+    @property
+    def is_at_best(self) -> bool:
+        """Whether the current model has been trained, and has the best held-out result so far."""
+        return 0 < self.progress.position == self.progress.best_position
+
+    def keep_best(self, export: Callable[[], object]) -> None:
+        """If the current model is the best so far, call ``export``, which saves the model to ``best/``."""
+        if not self.is_at_best:
+            return
+        position = self.progress.position
+        is_new_best = position != self.best
+        deletes_outdated = self.policy.deletes_outdated_best
         attempt = Extra("best/", is_joint=True, clean_up=self._delete_outdated_best)
-        is_new, deletes = number != self.best, self.policy.deletes_outdated_best
         with attempt.attempt():
             may_write = self._may_write_best()
-            if is_new and self.best and (may_write or deletes):
+            if is_new_best and self.best and (may_write or deletes_outdated):
                 self._set_best_aside()
             if may_write:
                 export()
-                self.best = number
-            elif is_new:
+                self.best = position
+            elif is_new_best:
                 self.run.backlog.add(self._delete_outdated_best)
         self.attempts["best"] = attempt
-        if deletes:
-            self.best = number
+        if deletes_outdated:
+            self.best = position
 
     def _set_best_aside(self) -> None:
+        """Keep a copy of the old ``best/`` if a checkpoint needs it, because a resume restores both together."""
         with failing_together():
             if distributed.is_main():
                 self.run.backlog.add(retention.set_best_aside, self.run.path, self.best)
@@ -177,24 +208,26 @@ class Keeper:
     # ---------------------------------------------------------------- the space and the time that final/ needs
 
     def ending_seconds(self, *, with_best: bool) -> float:
-        """Estimate the seconds of ``--max_minutes`` that the last writes need, with a last ``best/`` or without."""
-        policy, optional = self.policy, []
+        """Estimate the seconds that the run's last writes need. ``with_best`` includes one more ``best/``."""
+        policy = self.policy
+        optional_sizes = []
         if with_best and policy.keeps_best:
-            optional.append(policy.export_bytes)
+            optional_sizes.append(policy.export_bytes)
         if policy.minutes is not None and not policy.is_asked:
-            optional.append(policy.checkpoint_bytes)
-        largest = MAX_OPTIONAL_FRACTION * 60 * (self.time_limit.minutes or 0.0) * BYTES_PER_SECOND
-        num_bytes = policy.export_bytes + self._asked_bytes + sum(size for size in optional if size <= largest)
-        return num_bytes / BYTES_PER_SECOND
+            optional_sizes.append(policy.checkpoint_bytes)
+        max_optional_size = MAX_OPTIONAL_FRACTION * 60 * (self.time_limit.minutes or 0.0) * BYTES_PER_SECOND
+        optional_bytes = sum(size for size in optional_sizes if size <= max_optional_size)
+        return (policy.export_bytes + self._asked_bytes + optional_bytes) / BYTES_PER_SECOND
 
     @property
     def _asked_bytes(self) -> int:
+        """The size of a checkpoint if the user has asked for checkpoints, and otherwise 0."""
         return self.policy.checkpoint_bytes if self.policy.is_asked else 0
 
     @property
     def _reserved_bytes(self) -> int:
         """The disk space for ``final/``, which briefly exists twice, and for the remaining samples."""
-        return 2 * self.policy.export_bytes + self.other_bytes()
+        return 2 * self.policy.export_bytes + self.sample_bytes()
 
     def _may_write_checkpoint(self) -> bool:
         size = self.policy.checkpoint_bytes
@@ -205,8 +238,9 @@ class Keeper:
         if not self.policy.keeps_best:
             return False
         # A model that replaces another one needs its space only briefly, so it may use the reserved space.
-        replaces = distributed.broadcast((self.run.path / "best").is_dir())
-        size, reserved = self.policy.export_bytes, 0 if replaces else self._reserved_bytes + self._asked_bytes
+        replaces_best = distributed.broadcast((self.run.path / "best").is_dir())
+        reserved = 0 if replaces_best else self._reserved_bytes + self._asked_bytes
+        size = self.policy.export_bytes
         return self._has_space("best/", size + reserved) and self._has_time("best/", size)
 
     def _has_space(self, name: str, num_bytes: int) -> bool:
@@ -221,3 +255,9 @@ class Keeper:
         if not has_time:
             warn_once(f"no new {name} is written, because --max_minutes leaves only the time for final/")
         return has_time
+
+
+def share_final_with_best(run: Path) -> None:
+    """Make ``best/`` share the weight files of ``final/``, because both are the same model. Call this on rank 0."""
+    with extra("sharing the weights of final/ with best/"):
+        export_again(run / "final", run / "best")

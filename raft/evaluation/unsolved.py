@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.algorithms.loop.algorithm_config import is_like_raft
-from raft.algorithms.loop.unsolved_record import UNSOLVED_FILE, key_of
+from raft.algorithms.loop.correctness import UNSOLVED_FILE, record_key
 from raft.core import text_files
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once
@@ -77,6 +77,6 @@ def _still_unsolved(files: list[Path]) -> Iterator[Row]:
     seen: set[str] = set()
     for file in files:
         record = text_files.read_json_object(file)
-        rows = {key_of(row["prompt_id"], row["prompt"]): row for row in record.get("unsolved", ())}
+        rows = {record_key(row["prompt_id"], row["prompt"]): row for row in record.get("unsolved", ())}
         yield from (row for key, row in rows.items() if key not in seen)
         seen.update(record.get("solved", ()), rows)

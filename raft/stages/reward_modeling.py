@@ -54,7 +54,7 @@ from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import Checks
 from raft.stages.offline.data_set import held_out_pairs, load_data_set, seen_in_run
 from raft.stages.offline.new_tokens import warn_of_untrained_tokens
-from raft.stages.offline.progress import Progress
+from raft.stages.offline.progress import HeldOutHistory
 from raft.stages.offline.training import SupervisedTrainer, conclude, print_verdict
 from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 from raft.stages.reward_head import FittedHead, is_fitted
@@ -164,7 +164,7 @@ def _run_checks(
     return results
 
 
-def _is_unproven(rows: HeldOutRows, progress: Progress, engine: Engine, overlap: dict[str, Any]) -> bool:
+def _is_unproven(rows: HeldOutRows, progress: HeldOutHistory, engine: Engine, overlap: dict[str, Any]) -> bool:
     """Whether held-out accuracy is not significantly above chance, or unknown because the pairs were trained on."""
     if engine.num_steps not in progress.by_row:
         return False

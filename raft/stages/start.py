@@ -20,8 +20,8 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.config_groups import describe_step_size
 from raft.algorithms.loop.defaults import HIGHEST_RATE, rate_scale, why_usual
 from raft.algorithms.loop.processes import check_processes
+from raft.algorithms.loop.progress import with_more_iterations
 from raft.algorithms.loop.step_size import highest_with_anchor
-from raft.algorithms.loop.time_limit import with_more_iterations
 from raft.core import devices, distributed, signals, text_files
 from raft.core.config import LoraConfig, StageConfig
 from raft.core.config_files import flattened

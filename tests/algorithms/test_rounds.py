@@ -13,7 +13,6 @@ from benchmarks.same_run import differences
 from raft.algorithms.loop.algorithm_config import RoundsConfig
 from raft.algorithms.loop.config import AlignConfig, RaftConfig
 from raft.algorithms.loop.rounds import (
-    check_rounds,
     drop_prompts_without_signal,
     max_samples,
     max_trained,
@@ -21,6 +20,7 @@ from raft.algorithms.loop.rounds import (
     round_metrics,
 )
 from raft.algorithms.loop.scoring import apply_discard_rules
+from raft.algorithms.loop.signal_checks import check_rounds
 from raft.cli import main as cli
 from raft.core.errors import UserError
 from raft.data.split import spread

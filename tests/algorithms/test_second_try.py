@@ -13,7 +13,7 @@ from transformers import AutoTokenizer
 
 from benchmarks.same_run import differences
 from raft.algorithms.loop import branches, collector
-from raft.algorithms.loop.solutions import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
+from raft.algorithms.loop.second_try import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
 from raft.cli import main as cli
 from raft.evaluation.page.records import text_of
 from raft.functional.resemblance import CommonText, WordIndex, distinct_words, resemblance

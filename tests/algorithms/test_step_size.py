@@ -121,7 +121,7 @@ def measuring(monkeypatch, steps):
 @pytest.fixture
 def control(monkeypatch):
     """Call the control as the trainer does, for six iterations of eight steps. Return their mean rates and warnings."""
-    monkeypatch.setattr("raft.algorithms.loop.step_size.record_of", lambda *arguments: {})
+    monkeypatch.setattr("raft.algorithms.loop.step_size.record_predictions", lambda *arguments: {})
 
     def run(steps, target_step=4, more=""):
         measuring(monkeypatch, steps)

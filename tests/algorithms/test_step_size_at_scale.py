@@ -56,7 +56,7 @@ def simulate(config, monkeypatch):
         def noise(record, model, probes, batching):
             return rounding * num_tokens * len(probes) * random.lognormvariate(0, 0.05 + 0.5 / sqrt(num_tokens))
 
-        monkeypatch.setattr(step_size, "record_of", lambda *arguments: {})
+        monkeypatch.setattr(step_size, "record_predictions", lambda *arguments: {})
         monkeypatch.setattr(step_size, "rounding_kl", noise)
         monkeypatch.setattr(step_size, "kl_since", lambda *arguments: noise(*arguments) + true_kl() * 8)
         for iteration in range(len(selections) if selections else NUM_ITERATIONS):

@@ -11,7 +11,7 @@ import yaml
 import raft
 from raft.cli.main import main
 from raft.core.errors import UserError
-from raft.stages.offline.checkpoints import Checkpoints
+from raft.engine.keeper import Keeper
 
 QUICK = "--skip checks report --save_steps 1 --per_device_train_batch_size 2"
 
@@ -85,11 +85,11 @@ def test_an_interrupted_resume_still_refuses_the_worse_model(tiny_model, convers
 
     def interrupt(self, export):
         keep_best(self, export)
-        if self.progress.exported_best > 2:
+        if self.best > 2:
             raise UserError("interrupted")
 
-    keep_best = Checkpoints.keep_best
-    monkeypatch.setattr(Checkpoints, "keep_best", interrupt)
+    keep_best = Keeper.keep_best
+    monkeypatch.setattr(Keeper, "keep_best", interrupt)
     assert command(f"{line} --resume --max_steps 5") == 2
     with pytest.raises(UserError, match="worse"):
         raft.Run("run").load()

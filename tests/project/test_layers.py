@@ -142,7 +142,7 @@ def imported_names(file):
 CHANGE_SETTINGS = {
     "the table of defaults": "core.default_rules",
     "reading flags, files and stored runs": "cli.arguments runs.resume_policy commands.export",
-    "what a stored run or model fixes": "algorithms.loop.time_limit algorithms.loop.unseen_prompts",
+    "what a stored run or model fixes": "algorithms.loop.progress algorithms.loop.unseen_prompts",
     "speed and memory": "stages.start stages.fitting stages.onpolicy algorithms.loop.sampler_setup",
     "the path of the model": "cli.initial_model cli.model_copies commands.plan",
     "PPO's two rates, and the limit of raft evaluate": "algorithms.ppo_config algorithms.loop.task_defaults",

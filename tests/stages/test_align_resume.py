@@ -18,7 +18,7 @@ import torch
 
 import raft
 from benchmarks.same_run import differences
-from raft.algorithms.loop.stopping import decide
+from raft.algorithms.loop.progress import decide
 from raft.algorithms.raft import anchored_loss
 from raft.cli import main as cli
 from raft.engine.engine import Engine

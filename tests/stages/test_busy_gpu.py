@@ -13,8 +13,8 @@ from transformers import AutoModelForCausalLM, Qwen2Config
 
 from raft.algorithms.loop import checkpoints, sampler_setup
 from raft.algorithms.loop.config import AlignConfig, RaftConfig, SamplingConfig
+from raft.algorithms.loop.progress import decide
 from raft.algorithms.loop.run import OnPolicyRun
-from raft.algorithms.loop.stopping import decide
 from raft.core.errors import UserError
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.capacity import GpuMemory, num_slots, slot_bytes, with_vllm_memory

@@ -23,7 +23,7 @@ from raft.cli.main import main
 from raft.engine.engine import Engine
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages.offline.checks import GENERAL_TEXTS
-from raft.stages.offline.progress import Progress
+from raft.stages.offline.progress import HeldOutHistory
 from tests.conftest import run_raft
 from tests.processes import Forked
 
@@ -252,8 +252,8 @@ def test_each_packed_text_has_its_own_loss(train, tiny_model):
 
 def test_a_checkpoint_without_rows_resumes_to_the_same_verdict(train, clock, monkeypatch):
     line = f"sft --validation_split_percentage 50 --learning_rate 1e-2 --num_train_epochs 3 --save_steps 3 {LEAN}"
-    expected, as_state = train(line, "whole")["verdict"], Progress.as_state
-    monkeypatch.setattr(Progress, "as_state", lambda progress: as_state(progress) | {"by_row": []})
+    expected, as_state = train(line, "whole")["verdict"], HeldOutHistory.as_state
+    monkeypatch.setattr(HeldOutHistory, "as_state", lambda progress: as_state(progress) | {"by_row": []})
     clock.at[5] = crash
     train(line, code=130)
     assert train("sft --resume")["verdict"] == expected

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.algorithms.loop.cut_off import cut_off_warning
+from raft.algorithms.loop.scoring import cut_off_warning
 from raft.cli.main import main
 from raft.core import progress, resources
 from raft.rewards.models.contract import RewardContract

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.stopping import EvaluationDecision, StoppingConfig, read_history
+from raft.algorithms.loop.config_groups import StoppingConfig
+from raft.algorithms.loop.progress import EvaluationDecision, Progress, read_history
 from raft.cli.arguments import parse
 from raft.core.errors import UserError
 from raft.functional.statistics import mean_interval
@@ -34,7 +34,7 @@ def evaluate(
     mean = sum(known) / len(known) if known else math.nan
     progress.iteration = iteration
     found = {"held_out/reward_mean": mean} | {f"held_out/{name}": value for name, value in metrics.items()}
-    return progress.evaluated(found, held_out(*rewards), config)
+    return progress.add_evaluation(found, held_out(*rewards), config)
 
 
 def over_fitted(**changes: Any) -> Progress:
@@ -85,7 +85,7 @@ def test_a_disabled_rule_only_reports(rule: Any, stops: str | None) -> None:
     progress, config = over_fitted(), StoppingConfig(early_stopping=rule)
     judgement = evaluate(progress, 4, [0.5 + i for i in range(12)], config)
     assert list(judgement.alarms) == ["falling"]
-    assert judgement.stops == stops
+    assert (judgement.stopped or {}).get("rule") == stops
     assert (progress.stopped is None) == (stops is None)
     ending = "stopping" if stops else "--early_stopping falling would stop here"
     assert judgement.lines()[0].endswith(ending)
@@ -95,7 +95,8 @@ def test_a_checkpoint_preserves_the_decision() -> None:
     progress = over_fitted()
     state = json.loads(json.dumps(json_safe(vars(progress)), allow_nan=False))
     resumed = Progress()
-    resumed.restore(state, BOTH)
+    resumed.restore(state)
+    resumed.reconsider_stopping(BOTH)
     assert [one[:3] for one in resumed.evaluations] == [one[:3] for one in progress.evaluations]
     assert resumed.best_rewards == progress.best_rewards
     for one in (progress, resumed):
@@ -104,7 +105,9 @@ def test_a_checkpoint_preserves_the_decision() -> None:
     # The current flags decide whether the run stops.
     state = json.loads(json.dumps(json_safe(vars(progress)), allow_nan=False))
     again = Progress()
-    again.restore(state, StoppingConfig(early_stopping="level"))
+    again.restore(state)
+    assert again.stopped is not None
+    again.reconsider_stopping(StoppingConfig(early_stopping="level"))
     assert again.stopped is None
 
 
@@ -129,13 +132,13 @@ def test_every_second_is_logged_once_also_after_a_checkpoint(tmp_path: Path) -> 
     assert progress.new_seconds("evaluation") == {"seconds/evaluation": 4.0}
     progress.seconds |= {"sampling": 2.0, "evaluation": 4.5}
     resumed = Progress()
-    resumed.restore(json.loads(json.dumps(vars(progress))), BOTH)
+    resumed.restore(json.loads(json.dumps(vars(progress))))
     for one in (progress, resumed):
         assert one.new_seconds() == {"seconds/evaluation": 0.5, "seconds/saving": 1.0, "seconds/sampling": 2.0}
         assert one.new_seconds() == {}
     state = {name: value for name, value in vars(progress).items() if name != "seconds_told"}
     (tmp_path / "state.json").write_text(json.dumps(state))
-    resumed.restore(upgrade.state(tmp_path), BOTH)  # of an earlier version: the seconds so far count as logged
+    resumed.restore(upgrade.state(tmp_path))  # of an earlier version: the seconds so far count as logged
     assert resumed.new_seconds() == {}
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from raft.algorithms.loop.unsolved_record import unsolved_record
+from raft.algorithms.loop.correctness import unsolved_record
 from raft.cli import main as cli
 from raft.evaluation.page.page import describe
 from raft.evaluation.page.records import read_records

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from statistics import median_low
 from typing import Any
 
-from raft.algorithms.loop.solutions import TRAINING_COST, unsolved_prompts
+from raft.algorithms.loop.correctness import unsolved_prompts
 from raft.data.chat.markup import end_tokens
 from raft.data.tokens.prefix_tree import common_prefix_length
 from raft.rewards.discard_rules import WRONG
@@ -185,3 +185,6 @@ class Search:
 
     def _num_prefill_tokens(self, sample: Sample) -> int:
         return len(sample.prompt.context) - self._num_shared
+
+
+TRAINING_COST = 3  # the cost of training on a token, as a multiple of a forward pass on it

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 
 from raft.algorithms.loop.anchoring import names_file
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.unsolved_record import reason_of
+from raft.algorithms.loop.correctness import reason_of
 from raft.core.config import require
 from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings

@@ -5,11 +5,11 @@
 * An *export*, such as ``best/`` or ``final/``, is the policy in the format of transformers or peft.
 
 ``raft.engine.keeper`` writes the checkpoints and ``best/``. This module adds what only the on-policy loop has: the
-journal, checkpoints inside an iteration, and writing in the background.
+journal, checkpoints inside an iteration, and writing in the background. The *backlog* is the queue of those writes.
 """
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -22,18 +22,14 @@ from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, signals
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.memory import device_memory
-from raft.core.optional_work import Extra, extra, failing_together
+from raft.core.optional_work import Extra, failing_together
 from raft.data import seen_prompts
 from raft.engine.checkpoint import remove_unfinished
 from raft.engine.engine import Engine
 from raft.engine.export import export_again, export_later
-from raft.engine.keeper import Keeper, SavePolicy
-from raft.engine.retention import (
-    checkpoint_size,
-    usual_minutes,
-    write_freeing_space,
-)
-from raft.engine.time_limit import TimeLimit
+from raft.engine.keeper import Keeper, SavePolicy, share_final_with_best
+from raft.engine.progress import TimeLimit
+from raft.engine.retention import checkpoint_size, usual_minutes, write_freeing_space
 from raft.runs.journal import Journal
 from raft.runs.run_directory import RunDirectory
 
@@ -67,7 +63,7 @@ class Checkpoints:
 
     Attributes:
         recorded: the last iteration whose update is complete, and whose metrics are reported.
-        exported: maps the name of each export that this process wrote to (iteration, optimizer steps) at that time.
+        export_versions: maps each export that this process wrote to its (iteration, optimizer steps).
         seen: the prompts that the policy has trained on, which are saved with checkpoints and exports.
         sample_bytes: the disk space that the samples of all iterations need.
     """
@@ -79,7 +75,7 @@ class Checkpoints:
     engines: Mapping[str, Engine]
     tokenizer: Any
     recorded: int = 0
-    exported: dict[str, tuple[int, int]] = field(default_factory=dict)
+    export_versions: dict[str, tuple[int, int]] = field(default_factory=dict)
     seen: SeenInRun | None = None
     sample_bytes: int = 0
     keeper: Keeper = field(init=False)
@@ -87,39 +83,48 @@ class Checkpoints:
     def __post_init__(self) -> None:
         flags, engines = self.config.raft, self.engines.values()
         num_trained = sum(full_shape(weight).numel() for engine in engines for weight in engine.trained)
-        exported = self.engines["policy"].trained
-        policy = SavePolicy(
+        exported_weights = self.engines["policy"].trained
+        is_asked = bool(flags.save_every_minutes or flags.save_every_n_iterations)
+        save_policy = SavePolicy(
             num_checkpoints=flags.save_total_limit,
-            is_asked=bool(flags.save_every_minutes or flags.save_every_n_iterations),
+            is_asked=is_asked,
+            must_succeed=is_asked,
             minutes=minutes_between_checkpoints(flags, num_trained),
             keeps_best="best" not in self.config.run.skip,
             deletes_outdated_best=True,  # best/ must hold the iteration that the run's records name as the best
-            checkpoint_bytes=sum(checkpoint_size(item.module, item.zero_stage, item.trained) for item in engines),
-            export_bytes=sum(full_shape(weight).numel() * weight.element_size() for weight in exported),
+            checkpoint_bytes=sum(
+                checkpoint_size(engine.module, engine.zero_stage, engine.trained) for engine in engines
+            ),
+            export_bytes=sum(full_shape(weight).numel() * weight.element_size() for weight in exported_weights),
         )
         time_limit = TimeLimit(flags.max_minutes, lambda: sum(self.progress.seconds.values()))
-        self.keeper = Keeper(self.directory, self.engines, policy, time_limit, self._remaining_sample_bytes)
+        self.keeper = Keeper(
+            self.directory, self.engines, self.progress, save_policy, time_limit, self._remaining_sample_bytes
+        )
 
     def _remaining_sample_bytes(self) -> int:
         fraction_left = 1 - self.progress.iteration / max(1, self.config.raft.num_raft_iteration)
         return int(fraction_left * self.sample_bytes)
 
     @contextmanager
-    def guarding(self) -> Iterator[None]:
+    def around_loop(self) -> Iterator[None]:
         """Wrap the loop: save a checkpoint on a stop signal, and start and join the writer thread if there is one."""
-        policy = self.keeper.policy
-        if policy.minutes and not self.config.raft.save_every_minutes:
-            size = f"about {policy.checkpoint_bytes / 2**30:.1f} GiB"
-            say(self.directory, f"--save_every_minutes {policy.minutes}: a checkpoint has {size}")
-        if not self._writes_in_background():
-            with self._saving_when_stopped():
+        save_policy, backlog = self.keeper.policy, self.directory.backlog
+        if save_policy.minutes and not self.config.raft.save_every_minutes:
+            size = f"about {save_policy.checkpoint_bytes / 2**30:.1f} GiB"
+            say(self.directory, f"--save_every_minutes {save_policy.minutes}: a checkpoint has {size}")
+        in_background = self._writes_in_background()
+        with backlog.in_background() if in_background else nullcontext():
+            try:
                 yield
-            return
-        with self.directory.backlog.in_background():
-            with self._saving_when_stopped():
-                yield
-            with self.progress.timed("checkpoints"):
-                self.directory.backlog.wait()
+            except signals.Stopped:
+                # A signal during training has already caused a checkpoint. This one is for sampling and evaluation.
+                if self.keeper.has_unsaved_steps or self.keeper.has_failed("checkpoint"):
+                    self._save(self.recorded)
+                raise
+            if in_background:
+                with self.progress.timed("checkpoints"):
+                    backlog.wait()
 
     def _writes_in_background(self) -> bool:
         device = distributed.device()
@@ -128,22 +133,11 @@ class Checkpoints:
         in_background = writes_in_background(self.config.raft, num_weights, memory, on_gpu=device.type != "cpu")
         return distributed.broadcast(in_background)  # ranks may have different memory, but must agree
 
-    @contextmanager
-    def _saving_when_stopped(self) -> Iterator[None]:
-        """Write a checkpoint if a signal stops the run, and the policy has been trained since the last checkpoint."""
-        try:
-            yield
-        except signals.Stopped:
-            # A signal during training has already caused a checkpoint, so this is for sampling, scoring and evaluation.
-            if self.keeper.has_unsaved_steps or self.keeper.has_failed("checkpoint"):
-                self.save(self.recorded)
-            raise
-
     def resume(self) -> None:
         """Restore the last checkpoint. The run then repeats all later work that is not in the journal."""
         progress = self.progress
         state = self.keeper.resume()
-        progress.restore(state, self.config.stopping)
+        progress.reconsider_stopping(self.config.stopping)
         # Inside an iteration, the weights that sampled its responses are gone, so the journal must have every result.
         is_within_iteration = progress.steps_taken > 0
         self.journal.complete = is_within_iteration and state.get("needs_journal", True)
@@ -153,96 +147,74 @@ class Checkpoints:
         steps = f"+{progress.steps_taken} optimizer steps of the next"
         say(self.directory, f"resumed after iteration {progress.iteration} ({steps})")
         if not is_within_iteration:
-            self.keep_best()  # the process may have died between the checkpoint and the export to best/
+            # The process may have died between the checkpoint and the export to best/.
+            self.keeper.keep_best(partial(self._export, "best"))
 
     def after_iteration(self, is_last: bool) -> None:
         """Write a checkpoint if one is due, and export the policy if it is the best so far."""
-        if self._is_due(is_last):
-            self.keeper.try_checkpoint(self._save_after_iteration, is_required=self.keeper.policy.is_asked)
-        self.keep_best()
+        iteration, interval = self.progress.iteration, self.config.raft.save_every_n_iterations
 
-    def _save_after_iteration(self) -> None:
-        self.save(self.progress.iteration, is_default=not self.keeper.policy.is_asked)
-        self._clear_journal()
+        def save(*, is_default: bool) -> None:
+            self._save(iteration, is_default=is_default)
+            self._clear_journal()
 
-    def _is_due(self, is_last: bool) -> bool:
-        """Whether to write a checkpoint after the current iteration. All ranks must call this together."""
-        interval = self.config.raft.save_every_n_iterations
-        if self.keeper.is_overdue():
-            return True
-        if interval and self.progress.iteration % interval == 0:
-            return True
-        return is_last and (bool(interval) or self.keeper.policy.minutes is not None)
+        ends_interval = bool(interval and iteration % interval == 0)
+        self.keeper.save_if_due(save, ignores_age=is_last or ends_interval)
+        self.keeper.keep_best(partial(self._export, "best"))
 
     def within_iteration(self) -> None:
         """Write a checkpoint during training. A run that resumes from it reads the samples from the journal."""
-        self.save(self.progress.iteration - 1, within=True)
-        self.keeper.attempts.pop("checkpoint", None)
+        self._save(self.progress.iteration - 1, within=True)
+        self.keeper.attempts.pop("checkpoint", None)  # an earlier failure no longer matters
 
-    def save(self, number: int, *, within: bool = False, is_default: bool = False) -> None:
-        """Write the checkpoint after iteration ``number``. With ``within``, it includes steps of the next iteration."""
-        state = vars(self.progress) | {"iteration": number}
+    def _save(self, iteration: int, *, within: bool = False, is_default: bool = False) -> None:
+        """Write the checkpoint after ``iteration``. With ``within``, it includes steps of the next iteration."""
         with self.progress.timed("checkpoints"):
             self.directory.backlog.wait(until_mark=True)  # the backlog may still be deleting old files of the journal
             journal_files = self.journal.files_in_use() if within else ()
             with failing_together():
                 if distributed.is_main():  # first, so that the seen-prompts file covers every checkpoint
                     self._seen_writer()(self.directory.path)
-            self.keeper.save(number, state, is_default=is_default, within=within, needs=journal_files)
-
-    def keep_best(self) -> None:
-        """Export the policy to ``best/`` if it has been trained, and is the best so far."""
-        if 0 < self.progress.iteration == self.progress.best_iteration:
-            self.keeper.replace_best(self.progress.iteration, partial(self.export, "best"))
-
-    def _share_final_with_best(self) -> None:
-        """Link ``best/`` to ``final/`` if the last policy is the best, but had no time or space for an export."""
-        is_best = 0 < self.progress.iteration == self.progress.best_iteration
-        if not is_best or not self.keeper.policy.keeps_best or not distributed.is_main():
-            return
-        path = self.directory.path
-        if not (path / "best").is_dir():
-            with extra("sharing the weights of final/ with best/"):
-                export_again(path / "final", path / "best")
+            self.keeper.save(iteration, is_default=is_default, within=within, needs=journal_files)
 
     def export(self, name: str) -> None:
-        """Save the policy for transformers, or its adapter for peft, to the folder ``name`` of the run directory.
-
-        If another export already has the same weights, as ``best/`` and ``final/`` often do, its files are reused.
-        """
+        """Save the policy for transformers, or its adapter for peft, to the folder ``name`` of the run directory."""
+        path = self.directory.path
         if name != "final":
             self._export(name)
-        elif self.directory.backlog.defers:  # the end of the run tries again
-            with Extra("writing final/ in the background", is_joint=True).attempt() as saving:
+        elif self.directory.backlog.defers:  # if this write fails, the end of the run tries again
+            with Extra("writing final/ in the background", is_joint=True).attempt() as attempt:
                 self._export(name)
-            self.keeper.attempts[name] = saving
+            self.keeper.attempts[name] = attempt
         else:
-            write_freeing_space(self.directory.path, partial(self._export, name))
-            self._share_final_with_best()
+            write_freeing_space(path, partial(self._export, name))
+            should_have_best = self.keeper.is_at_best and self.keeper.policy.keeps_best
+            if should_have_best and distributed.is_main() and not (path / "best").is_dir():  # for lack of time or space
+                share_final_with_best(path)
+
+    def _export(self, name: str) -> None:
+        """Write an export. If another one has the same weights, as ``best/`` and ``final/`` may, reuse its files."""
+        policy = self.engines["policy"]
+        backlog = self.directory.backlog
+        path = self.directory.path / name
+        version = (self.progress.iteration, policy.num_steps)
+        with self.progress.timed("saving"):
+            same_version = [other for other, other_version in self.export_versions.items() if other_version == version]
+            reusable = [other for other in same_version if self._is_written(other)]
+            if not reusable:
+                base_model = self.config.model.model_name_or_path
+                export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=self._seen_writer())
+            elif name not in reusable:
+                with failing_together():
+                    if distributed.is_main():
+                        backlog.add(export_again, self.directory.path / reusable[0], path)
+        self.export_versions[name] = version
 
     def _is_written(self, name: str) -> bool:
         """Whether the export ``name`` exists, once any pending optional write of it has finished."""
         if name not in self.keeper.attempts:
             return True
         return not self.keeper.has_failed(name) and distributed.broadcast((self.directory.path / name).is_dir())
-
-    def _export(self, name: str) -> None:
-        policy = self.engines["policy"]
-        backlog = self.directory.backlog
-        path = self.directory.path / name
-        version = (self.progress.iteration, policy.num_steps)
-        equal_exports = [other for other, other_version in self.exported.items() if other_version == version]
-        with self.progress.timed("saving"):
-            equal_exports = [*filter(self._is_written, equal_exports)]
-            if not equal_exports:
-                base_model = self.config.model.model_name_or_path
-                complete = self._seen_writer()
-                export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=complete)
-            elif name not in equal_exports:
-                with failing_together():
-                    if distributed.is_main():
-                        backlog.add(export_again, self.directory.path / equal_exports[0], path)
-        self.exported[name] = version
 
     def _seen_writer(self) -> Callable[[Path], None]:
         """Return a function that writes the digests of the prompts that the policy has seen by now."""

@@ -21,11 +21,8 @@ from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
 from raft.algorithms.loop.branches import NUM_ROUNDS, Search, SpecialTokens
 from raft.algorithms.loop.candidates import WrittenResponses
 from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.correctness import skip_low_ties
-from raft.algorithms.loop.cut_off import avoids_cut_off, discard_cut_off, resolve_cut_off_responses
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.refusals import check_first_rewards
 from raft.algorithms.loop.reporter import say
 from raft.algorithms.loop.rounds import (
     drop_candidates_without_gain,
@@ -34,8 +31,17 @@ from raft.algorithms.loop.rounds import (
     next_responses,
     random_numbers,
 )
-from raft.algorithms.loop.scoring import PROMPTS_IN_A_RUN, Scorer, apply_discard_rules, assign_rewards, holes_of
+from raft.algorithms.loop.scoring import (
+    Scorer,
+    apply_discard_rules,
+    assign_rewards,
+    avoids_cut_off,
+    discard_cut_off,
+    resolve_cut_off_responses,
+    skip_low_ties,
+)
 from raft.algorithms.loop.second_try import SecondTry
+from raft.algorithms.loop.signal_checks import PROMPTS_IN_A_RUN, check_first_rewards, holes_of
 from raft.core.environment import without_full_gc
 from raft.engine.engine import Engine
 from raft.rewards.functions.trl_and_verl import trainer_state_context

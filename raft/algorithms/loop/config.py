@@ -23,12 +23,12 @@ from raft.algorithms.loop.config_groups import (
     HeldOutConfig,
     PoolConfig,
     StepSizeConfig,
+    StoppingConfig,
     keep_argument,
     num_kept,
     overruled_in_files,
 )
 from raft.algorithms.loop.defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
-from raft.algorithms.loop.stopping import StoppingConfig
 from raft.core.config import (
     LoraConfig,
     ModelConfig,

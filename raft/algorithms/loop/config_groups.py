@@ -1,4 +1,4 @@
-"""Groups of ``raft align``'s flags: held-out evaluation, rejection sampling, and the step size."""
+"""Groups of ``raft align``'s flags: held-out evaluation, early stopping, rejection sampling, and the step size."""
 
 import math
 import re
@@ -9,6 +9,7 @@ from raft.algorithms.loop.defaults import FIRST_RATE, HIGHEST_RATE, TARGET_STEP
 from raft.core.config import require
 from raft.core.flags import Group, Origin, argument
 from raft.core.settings import Given, is_given
+from raft.functional.stopping import Limits
 from raft.rewards.combination import SUM, Combination, parse_judge_gate
 from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.samplers.kinds import HELP
@@ -225,3 +226,40 @@ def describe_step_size(
 def highest_rate(first_rate: float, *, use_lora: bool, scale: float = 1.0) -> float:
     """Return the highest learning rate that the rate search may set, even if the policy hardly moves."""
     return max(first_rate, scale * HIGHEST_RATE["lora" if use_lora else "full"])
+
+
+class StoppingConfig(Group):
+    """Model selection and early stopping"""
+
+    # The limits of best/ cannot change on resume: new limits might choose a policy whose weights no longer exist.
+    best_min_distinct_2: float | None = argument(
+        None,
+        "best/ must keep at least this fraction of the initial held-out distinct-2, such as 0.8; none: no limit.",
+        ge=0,
+        le=1,
+    )
+    best_max_kl: float | None = argument(
+        None, "Maximum held-out KL of best/ to the reference policy, in nats per token; none: no limit.", ge=0
+    )
+    best_max_length_ratio: float | None = argument(
+        None,
+        "Maximum mean held-out response length of best/, relative to that before training; none: no limit.",
+        ge=1,
+    )
+    early_stopping: Literal["none", "level", "falling", "both"] = argument(
+        "none",
+        "level: stop after early_stopping_patience evaluations without improvement. falling: stop when held-out reward "
+        "drops significantly while training reward rises. none: report only.",
+        on_resume="free",
+    )
+    early_stopping_patience: int = argument(
+        3, "Evaluations without improvement after which the held-out reward has plateaued.", on_resume="free", ge=1
+    )
+    early_stopping_min_gain: float = argument(
+        0.0, "An improvement is a held-out reward that is higher by more than this.", on_resume="free", ge=0
+    )
+
+    @property
+    def limits(self) -> Limits:
+        """Limits of the best policy."""
+        return Limits(self.best_min_distinct_2, self.best_max_kl, self.best_max_length_ratio)

@@ -5,14 +5,15 @@ cannot decide, a response is correct if its reward reaches a threshold.
 """
 
 import math
-from collections.abc import Sequence
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Any
 
-from raft.algorithms.loop.config import OnPolicyConfig
 from raft.rewards.rewards import NamedSource, Rewards
-from raft.rollout.discards import (
-    discard_low_ties,
-)
-from raft.rollout.samples import Sample
+from raft.rollout.prompts import Prompt
+from raft.rollout.samples import POLICY, Sample
+from raft.runs.files import json_line
+from raft.runs.resume_policy import digest
 
 # If a checker's scores are one of these pairs, 1 means correct. In other pairs, the higher score may be partial credit.
 PASS_OR_FAIL = ({0.0, 1.0}, {-1.0, 1.0})
@@ -61,44 +62,80 @@ def _reaches_threshold(sample: Sample, threshold: float) -> bool:
     return (-math.inf if sample.reward is None else sample.reward) >= threshold
 
 
-def skip_low_ties(config: OnPolicyConfig, rewards: Rewards, samples: Sequence[Sample]) -> None:
-    """Discard the responses that would be selected only because their rivals are as bad. Penalties do not count."""
-    if not config.discards_wrong:
-        return
-    non_penalties = [reward for reward in rewards.sources if not reward.source.is_penalty]
-
-    def score_of(sample: Sample) -> float:
-        scores = [
-            reward.weight * sample.scores.get(reward.name, math.nan) for reward in non_penalties or rewards.sources
-        ]
-        finite = [score for score in scores if math.isfinite(score)]
-        # If all rewards are penalties, add 1, so that their best score, 0, does not count as low.
-        return sum(finite) + (not non_penalties) if finite else math.nan
-
-    raft = config.raft
-    is_top = raft.collection_strategy == "top"
-    groups = [None if is_top else sample.prompt_index for sample in samples]
-    discard_low_ties(samples, [*map(score_of, samples)], groups, raft.raft_batch_size if is_top else raft.num_kept)
+UNSOLVED_FILE = "unsolved.json"  # in the folder of an iteration
+_MAX_COLUMN_CHARACTERS = 1000  # characters; a longer column, such as a database, stays in the data
 
 
-def idle_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[str, float]:
-    """Find the reward sources that gave every response the same low score, by name; {} if there is only one source."""
-    if len(rewards.sources) < 2:
-        return {}
-    idle = {}
-    for reward in rewards.sources:
-        scores = _distinct_scores(samples, reward.name)
-        if len(scores) != 1:
-            continue
-        (score,) = scores
-        best = 0.0 if reward.source.is_penalty else reward.correct_score
-        is_low = score <= 0 if best is None else score < best
-        if is_low:
-            idle[reward.name] = score
-    return idle
+def unsolved_record(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
+    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
+    groups: dict[str, list[Sample]] = defaultdict(list)
+    for sample in samples:
+        is_extra = sample.source != POLICY or sample.branched_at is not None
+        is_unusable = is_extra and sample.correct and sample.discarded  # for example, because it is too long
+        if sample.correct is not None and not is_unusable:
+            groups[record_key(sample.prompt.prompt_id, sample.prompt.messages)].append(sample)
+    if not groups:
+        return None
+    solved = {key: None for key, group in groups.items() if any(sample.correct for sample in group)}
+    unsolved = [_row(iteration, group) for key, group in groups.items() if key not in solved]
+    return {"solved": [*solved], "unsolved": unsolved}
 
 
-def _distinct_scores(samples: Sequence[Sample], name: str) -> set[float]:
-    """Collect the finite scores that a source has given."""
-    scores = (sample.scores.get(name, math.nan) for sample in samples)
-    return {score for score in scores if math.isfinite(score)}
+def record_key(prompt_id: str, messages: Sequence[Mapping[str, str]]) -> str:
+    """Identify a prompt. Its ID does not suffice, because several files may number their rows alike."""
+    return digest([prompt_id, [turn["content"] for turn in messages]])
+
+
+def _row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
+    """Describe an unsolved prompt, with a typical one of its ``wrong`` responses."""
+    typical = _typical_wrong_sample(wrong)
+    prompt = typical.prompt
+    columns = {name: value for name, value in prompt.extra.items() if value is not None and name != "prompt_id"}
+    return {
+        "prompt_id": prompt.prompt_id,
+        "iteration": iteration,
+        "num_wrong": len(wrong),
+        "prompt": [*prompt.messages],
+        "columns": {name: value for name, value in columns.items() if _is_short(value)},
+        "wrong_response": typical.text,
+        "reason": reason_of(typical),
+    }
+
+
+def _typical_wrong_sample(wrong: Sequence[Sample]) -> Sample:
+    """Choose the policy's most frequent wrong answer, ignoring second tries and preferring a finished response."""
+    first_tries = [sample for sample in wrong if sample.source == POLICY and not sample.is_second_try] or wrong
+    counts = Counter(sample.reading.answer for sample in first_tries)
+    return max(first_tries, key=lambda sample: (sample.finish_reason != "length", counts[sample.reading.answer]))
+
+
+def reason_of(sample: Sample) -> str:
+    """Say why a response is wrong: the checkers' failure reasons, or else the scores, as for a user's function."""
+    scores = (f"{name} gave {score:g}" for name, score in sample.scores.items() if name != "log_ratio")
+    reasons = [*(sample.failures.values() or scores)]
+    if sample.finish_reason == "length":
+        reasons.append("cut off")
+    return "; ".join(reasons)
+
+
+def _is_short(value: object) -> bool:
+    try:
+        return len(json_line({"": value})) <= _MAX_COLUMN_CHARACTERS
+    except TypeError, ValueError, RecursionError:  # rows in memory can hold any object
+        return False
+
+
+def is_solution(sample: Sample) -> bool:
+    """Whether a response is correct, and may be trained on."""
+    return bool(sample.correct) and not sample.discarded
+
+
+def solved_prompts(samples: Iterable[Sample]) -> set[int]:
+    """Find the numbers of the prompts that have a solution."""
+    return {sample.prompt_index for sample in samples if is_solution(sample)}
+
+
+def unsolved_prompts(samples: Sequence[Sample]) -> dict[int, Prompt]:
+    """Find the prompts that have a wrong response, and no correct one from any source."""
+    wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
+    return {number: wrong[number] for number in sorted(wrong.keys() - solved_prompts(samples))}

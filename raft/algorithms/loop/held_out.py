@@ -22,11 +22,10 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.correctness import least_reward, pass_at
 from raft.algorithms.loop.metrics import episode_metrics, held_out_metrics, held_out_text, source_metrics
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
-from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.refusals import check_first_rewards
+from raft.algorithms.loop.progress import EvaluationDecision, Progress
 from raft.algorithms.loop.reporter import say
 from raft.algorithms.loop.scoring import Scorer, assign_rewards
-from raft.algorithms.loop.stopping import EvaluationDecision
+from raft.algorithms.loop.signal_checks import check_first_rewards
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files, token_usage
 from raft.core.config import require
@@ -354,7 +353,7 @@ class Evaluator:
 
         with progress.timed("evaluation"):
             why_worse = from_rank_0(partial(self.why_worse, progress.iteration, samples, metrics))
-        decision = progress.evaluated(metrics, samples, self.config.stopping, self.prompts, why_worse)
+        decision = progress.add_evaluation(metrics, samples, self.config.stopping, self.prompts, why_worse)
         self._record(samples, metrics, decision)
         if self.exports_now:
             self.export(f"exports/{progress.iteration:06d}")

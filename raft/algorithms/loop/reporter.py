@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 from raft.algorithms.loop.config import OnPolicyConfig
+from raft.algorithms.loop.correctness import UNSOLVED_FILE, unsolved_record
 from raft.algorithms.loop.metrics import episode_metrics, iteration_metrics, source_metrics
 from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.rounds import round_metrics
-from raft.algorithms.loop.unsolved_record import UNSOLVED_FILE, unsolved_record
 from raft.core import distributed
 from raft.core.progress import tqdm
 from raft.models.endpoints.answer_cache import Demand, forecast

@@ -14,44 +14,11 @@ from collections.abc import Sequence
 from math import ceil, isnan
 
 from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
-from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig, RaftConfig
-from raft.core.config import require
-from raft.core.errors import UserError
+from raft.algorithms.loop.config import OnPolicyConfig, RaftConfig
 from raft.functional.selection import prompts_with_signal, reward_above
-from raft.rewards.rewards import Rewards
 from raft.rollout.samples import Sample, rewards_of
 
 NO_SIGNAL = "no signal: equal rewards"
-
-
-def check_rounds(config: OnPolicyConfig) -> None:
-    """Raise UserError if no prompt can have a signal, because each has a single response."""
-    require(
-        config.rounds.sampling_strategy != "dynamic" or config.raft.samples_per_prompt > 1,
-        "--sampling_strategy dynamic: got 1 response per prompt, expected at least 2. Use --collection_strategy local "
-        "and --num_samples_per_prompt 2 or more.",
-    )
-
-
-def check_compares_responses(config: AlignConfig) -> None:
-    """Raise UserError if each prompt has a single response, for algorithms that compare them."""
-    raft = config.raft
-    if raft.samples_per_prompt < 2:
-        raise UserError(
-            f"--algorithm {config.algorithm.algorithm} compares the responses to a prompt: got --collection_strategy "
-            f"{raft.collection_strategy} and --num_samples_per_prompt {raft.samples_per_prompt}, expected local and an "
-            "integer >= 2."
-        )
-
-
-def check_keeps_duplicates(config: OnPolicyConfig, method: str) -> None:
-    """Raise UserError if duplicate responses are to be skipped, for methods that need all responses."""
-    require(
-        not config.raft.deduplicate_responses,
-        f"--deduplicate_responses: got true with {method}, expected --algorithm raft or raft++.",
-    )
-    kept = config.raft.keep_per_prompt
-    require(kept == "1", f"--keep_per_prompt: got {kept} with {method}, expected --algorithm raft or raft++.")
 
 
 def max_samples(config: OnPolicyConfig) -> int:
@@ -147,40 +114,6 @@ def round_metrics(config: OnPolicyConfig, samples: Sequence[Sample]) -> dict[str
 # which response ends first. Both strategies therefore select the same responses, up to rounding.
 
 ROUND_GROWTH = 3  # factor on a prompt's responses per round; it keeps rounds few, since each prefills the prompt again
-
-
-def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
-    """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
-    if config.rounds.sampling_strategy != UNTIL_CORRECT:
-        return
-    objection, budget, k = _objection(config, rewards), config.rounds.max_samples_per_prompt, config.raft.k
-    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy fixed.")
-    require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
-
-
-def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
-    """Say why a response after the first correct one might be trained on."""
-    raft = config.raft
-    if not config.needs.selects:
-        return "got an algorithm that learns from all responses, expected raft or raft++"
-    non_checkers = [reward.name for reward in rewards.sources if reward.name not in rewards.checkers]
-    if non_checkers:
-        return f"got the reward {non_checkers[0]}, expected only checkers, such as rule:math or FUNCTION,correct=SCORE"
-    if rewards.compares:
-        return "got a reward that ranks responses against each other, expected one that scores each alone"
-    if rewards.combination.deciding:
-        return "got a gate that reads scores, expected the same rewards for all responses to a prompt"
-    actual_and_expected = {
-        "collection_strategy": (raft.collection_strategy, "local"),
-        "keep_per_prompt": (raft.keep_per_prompt, "1"),
-        "deduplicate_responses": (str(raft.deduplicate_responses).lower(), "false"),
-        "kl_coefficient": (f"{raft.kl_coefficient:g}", "0"),
-        "reward_normalization": (" ".join(dict.fromkeys(config.reward.normalizations())), "none"),
-    }
-    for flag, (actual, expected) in actual_and_expected.items():
-        if actual != expected:
-            return f"got --{flag} {actual}, expected {expected}"
-    return None
 
 
 def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:

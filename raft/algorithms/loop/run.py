@@ -20,20 +20,22 @@ from raft.algorithms.loop.algorithm import Phases
 from raft.algorithms.loop.checkpoints import Checkpoints
 from raft.algorithms.loop.collector import Collector
 from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.correctness import idle_sources
-from raft.algorithms.loop.cut_off import cut_off_warning, is_harmful
 from raft.algorithms.loop.held_out import Evaluator
 from raft.algorithms.loop.metrics import mean_reward
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
-from raft.algorithms.loop.progress import ON_ITERATION, OnIteration, Progress
-from raft.algorithms.loop.reporter import Reporter, forecast_of_run, read_metrics_of, report_iteration, say
-from raft.algorithms.loop.step_size import Evidence
-from raft.algorithms.loop.time_limit import (
-    describe_budget,
+from raft.algorithms.loop.progress import (
+    ON_ITERATION,
+    OnIteration,
+    Progress,
+    describe_time_limit,
     estimate_last_iteration,
     last_iteration,
     why_nothing_to_train,
 )
+from raft.algorithms.loop.reporter import Reporter, forecast_of_run, read_metrics_of, report_iteration, say
+from raft.algorithms.loop.scoring import cut_off_warning, is_harmful
+from raft.algorithms.loop.signal_checks import idle_sources
+from raft.algorithms.loop.step_size import Evidence
 from raft.algorithms.loop.trainer import Trainer
 from raft.core import distributed, token_usage
 from raft.core.environment import without_full_gc
@@ -58,7 +60,7 @@ class OnPolicyRun:
 
     def run(self) -> None:
         """Run all remaining iterations. This is Algorithm 1 of arXiv 2304.06767, with an exchangeable update."""
-        with self.checkpoints.guarding():
+        with self.checkpoints.around_loop():
             if self.directory.resumes:
                 self.resume()
             if self.progress.at_the_start:
@@ -267,7 +269,7 @@ class OnPolicyRun:
             self._warn_about_rewards(samples)
             self._forecast()
         self._warn_about_truncation(phase.config, samples)
-        budget = describe_budget(self.config, progress, len(self.collector.prompts))
+        budget = describe_time_limit(self.config, progress, len(self.collector.prompts))
         for line in (try_announcement, switch_announcement, budget):
             if line:
                 self.say(line)

@@ -13,8 +13,7 @@ from math import ceil
 from typing import Any
 
 from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.second_try import may_have_second_try
-from raft.algorithms.loop.solutions import MAX_EXAMPLE_TOKENS
+from raft.algorithms.loop.second_try import MAX_EXAMPLE_TOKENS, may_have_second_try
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError, reason_of

@@ -16,13 +16,12 @@ from raft.algorithms.loop.data import check_texts, input_digests, load_replayed_
 from raft.algorithms.loop.held_out import Evaluator
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.refusals import check_signal
 from raft.algorithms.loop.reporter import Reporter
-from raft.algorithms.loop.rounds import check_until_correct
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.sampler_setup import check_policy_supported, load_sampler, sampling_context
 from raft.algorithms.loop.scoring import Scorer
 from raft.algorithms.loop.second_try import SecondTry, reason_against_second_try
+from raft.algorithms.loop.signal_checks import check_signal, check_until_correct
 from raft.algorithms.loop.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
 from raft.algorithms.loop.task_setup import TaskInputs, settle_task
 from raft.algorithms.loop.trainer import Schedule, Trainer

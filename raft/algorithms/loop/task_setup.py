@@ -14,7 +14,7 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.config_groups import GuidanceConfig
 from raft.algorithms.loop.data import settle_prompts
 from raft.algorithms.loop.free_text import reason_to_move_far
-from raft.algorithms.loop.refusals import check_discarding
+from raft.algorithms.loop.signal_checks import check_discarding
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import SeenInRun, seen_at_start, unknown_training, with_models_split
 from raft.core import distributed

@@ -22,8 +22,8 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
 from raft.engine.loop import NonfiniteHandler, Replay, rows_per_step, train_steps
+from raft.engine.progress import place_on_schedule
 from raft.engine.sums import LossFn, Sums
-from raft.engine.time_limit import place_on_schedule
 from raft.runs.run_directory import RunDirectory
 
 

@@ -21,8 +21,8 @@ from raft.algorithms.loop.checkpoints import writes_in_background
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.data import load_prompts
 from raft.algorithms.loop.policy_metrics import ROWS_AT_ONCE
-from raft.algorithms.loop.refusals import check_discarding, check_signal
 from raft.algorithms.loop.setup import lends_base, micro_batches_per_step, needs_reference_copy
+from raft.algorithms.loop.signal_checks import check_discarding, check_signal
 from raft.algorithms.ppo import Ppo, critic_lora, critic_source, critic_training, own_base_reason, reward_base
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.raft import anchored_loss, with_predictions

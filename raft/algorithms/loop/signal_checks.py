@@ -6,11 +6,18 @@ A *source* is one of the run's rewards. A *checker* is a source that gives a ver
 import math
 from collections.abc import Sequence
 
+from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.rounds import check_rounds
+from raft.algorithms.loop.rounds import penalty
+from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
+from raft.data.chat.templates import ConversationTemplate
+from raft.rewards.decoys import Exploit, ScoredResponse, find_exploits
+from raft.rewards.discard_rules import discard_reason
 from raft.rewards.kinds import correct_score, score_range
+from raft.rewards.rewards import Rewards
+from raft.rewards.source import Candidate
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.samples import Sample
 
@@ -126,3 +133,135 @@ def _refuse_equal_rewards(config: OnPolicyConfig, effect: str) -> None:
             f"{effect}, but {name} learns from the difference to wrong answers. Remove the flag, or use raft align "
             "--algorithm raft."
         )
+
+
+def check_rounds(config: OnPolicyConfig) -> None:
+    """Raise UserError if no prompt can have a signal, because each has a single response."""
+    require(
+        config.rounds.sampling_strategy != "dynamic" or config.raft.samples_per_prompt > 1,
+        "--sampling_strategy dynamic: got 1 response per prompt, expected at least 2. Use --collection_strategy local "
+        "and --num_samples_per_prompt 2 or more.",
+    )
+
+
+def check_compares_responses(config: AlignConfig) -> None:
+    """Raise UserError if each prompt has a single response, for algorithms that compare them."""
+    raft = config.raft
+    if raft.samples_per_prompt < 2:
+        raise UserError(
+            f"--algorithm {config.algorithm.algorithm} compares the responses to a prompt: got --collection_strategy "
+            f"{raft.collection_strategy} and --num_samples_per_prompt {raft.samples_per_prompt}, expected local and an "
+            "integer >= 2."
+        )
+
+
+def check_keeps_duplicates(config: OnPolicyConfig, method: str) -> None:
+    """Raise UserError if duplicate responses are to be skipped, for methods that need all responses."""
+    require(
+        not config.raft.deduplicate_responses,
+        f"--deduplicate_responses: got true with {method}, expected --algorithm raft or raft++.",
+    )
+    kept = config.raft.keep_per_prompt
+    require(kept == "1", f"--keep_per_prompt: got {kept} with {method}, expected --algorithm raft or raft++.")
+
+
+def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
+    """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
+    if config.rounds.sampling_strategy != UNTIL_CORRECT:
+        return
+    objection, budget, k = _objection(config, rewards), config.rounds.max_samples_per_prompt, config.raft.k
+    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy fixed.")
+    require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
+
+
+def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
+    """Say why a response after the first correct one might be trained on."""
+    raft = config.raft
+    if not config.needs.selects:
+        return "got an algorithm that learns from all responses, expected raft or raft++"
+    non_checkers = [reward.name for reward in rewards.sources if reward.name not in rewards.checkers]
+    if non_checkers:
+        return f"got the reward {non_checkers[0]}, expected only checkers, such as rule:math or FUNCTION,correct=SCORE"
+    if rewards.compares:
+        return "got a reward that ranks responses against each other, expected one that scores each alone"
+    if rewards.combination.deciding:
+        return "got a gate that reads scores, expected the same rewards for all responses to a prompt"
+    actual_and_expected = {
+        "collection_strategy": (raft.collection_strategy, "local"),
+        "keep_per_prompt": (raft.keep_per_prompt, "1"),
+        "deduplicate_responses": (str(raft.deduplicate_responses).lower(), "false"),
+        "kl_coefficient": (f"{raft.kl_coefficient:g}", "0"),
+        "reward_normalization": (" ".join(dict.fromkeys(config.reward.normalizations())), "none"),
+    }
+    for flag, (actual, expected) in actual_and_expected.items():
+        if actual != expected:
+            return f"got --{flag} {actual}, expected {expected}"
+    return None
+
+
+PROMPTS_IN_A_RUN, PROMPTS_IN_A_PROBE = 4, 12
+
+
+def holes_of(
+    config: OnPolicyConfig,
+    rewards: Rewards,
+    samples: Sequence[Sample],
+    template: ConversationTemplate | None,
+    *,
+    num_prompts: int,
+    has_penalties: bool = True,
+) -> list[Exploit]:
+    """Find the reward's *holes*: kinds of decoys that score like the best of these samples. Call on all ranks.
+
+    Args:
+        has_penalties: whether the samples' rewards include the penalties for KL and for a missing EOS.
+    """
+    responses = []
+    for sample in samples:
+        if (reward := sample.known_reward) is not None:
+            if has_penalties:
+                reward = round(reward + penalty(sample, config.raft), 6)
+            has_no_answer = any(reason.startswith("no ") for reason in sample.failures.values())
+            is_attempt = sample.finish_reason != "length" and not has_no_answer
+            responses.append(
+                ScoredResponse(sample.as_candidate(), sample.prompt_index, reward, sample.correct, is_attempt)
+            )
+
+    def encode(text: str) -> list[int] | None:
+        if template is None:
+            return None
+        return [*template.tokenizer.encode(text, add_special_tokens=False), template.tokenizer.eos_token_id]
+
+    def is_discarded(candidate: Candidate, reward: float) -> bool:
+        try:
+            return not distributed.is_main() or bool(discard_reason(config.discard, candidate, reward))
+        except UserError:  # the user's rule cannot read this decoy
+            return True
+
+    holes = find_exploits(
+        rewards, responses, num_prompts=num_prompts, name="decoys", encode=encode, is_discarded=is_discarded
+    )
+    return distributed.broadcast(holes)
+
+
+def idle_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[str, float]:
+    """Find the reward sources that gave every response the same low score, by name; {} if there is only one source."""
+    if len(rewards.sources) < 2:
+        return {}
+    idle = {}
+    for reward in rewards.sources:
+        scores = _distinct_scores(samples, reward.name)
+        if len(scores) != 1:
+            continue
+        (score,) = scores
+        best = 0.0 if reward.source.is_penalty else reward.correct_score
+        is_low = score <= 0 if best is None else score < best
+        if is_low:
+            idle[reward.name] = score
+    return idle
+
+
+def _distinct_scores(samples: Sequence[Sample], name: str) -> set[float]:
+    """Collect the finite scores that a source has given."""
+    scores = (sample.scores.get(name, math.nan) for sample in samples)
+    return {score for score in scores if math.isfinite(score)}
