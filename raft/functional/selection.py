@@ -12,7 +12,7 @@ Shapes: N scored responses, P prompts.
 
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass
 from statistics import fmean
 from typing import Literal
@@ -26,7 +26,6 @@ Floats = NDArray[np.float64]
 Integers = NDArray[np.intp]
 Rewards = Sequence[float | None] | NDArray[np.floating]
 Strategy = Literal["top", "local", "random"]
-NUM_SIMULATIONS = 400  # iterations that predict_selection simulates
 _ROUNDING_ERROR = 1e-12  # smaller differences count as 0
 
 
@@ -317,40 +316,6 @@ def share_estimate(per_prompt: ArrayLike, max_trials_per_prompt: float = 1) -> E
     return Estimate(mean, *wilson_interval(mean * trials, trials))
 
 
-def predict_selection(
-    sizes: Sequence[int], num_prompts: int, k: int, select: Callable[[Integers], Floats]
-) -> tuple[Estimate, float]:
-    """Predict the mean reward of the responses that one iteration selects, by simulating iterations.
-
-    Each simulation resamples the measured prompts, and then samples an iteration's prompts from that resample. The
-    interval therefore covers both the measurement error and the variation between iterations.
-
-    Args:
-        sizes: the number of responses to each measured prompt, at least k. Responses are numbered in this order.
-        num_prompts, k: prompts per iteration, and responses per prompt.
-        select: takes response numbers (num_prompts, k), and returns the rewards of the responses that it selects.
-
-    Returns:
-        The reward, and the expected number of selected responses.
-    """
-    generator, counts = np.random.default_rng(0), np.asarray(sizes)
-    first_responses = np.cumsum(counts) - counts
-    means, nums_selected = [], []
-    for _ in range(NUM_SIMULATIONS):
-        prompts = generator.choice(generator.integers(len(counts), size=len(counts)), num_prompts)
-        # Sorting random keys picks k responses without replacement. The keys of missing responses sort last.
-        sort_keys = generator.random((num_prompts, counts.max()))
-        sort_keys[np.arange(counts.max()) >= counts[prompts, None]] += 1
-        rewards = select(first_responses[prompts, None] + sort_keys.argsort(axis=1)[:, :k])
-        nums_selected.append(len(rewards))
-        if len(rewards):
-            means.append(float(rewards.mean()))
-    mean = float(np.mean(means)) if means else math.nan
-    num_selected = float(np.mean(nums_selected))
-    if len(counts) < MIN_PAIRS or not means or _is_constant(np.array(means)):
-        return Estimate(mean), num_selected
-    margin = _t_quantile(len(counts) - 1) * float(np.std(means)) * math.sqrt(len(counts) / (len(counts) - 1))
-    return Estimate(mean, mean - margin, mean + margin), num_selected
 
 
 def _is_constant(values: Floats) -> bool:

@@ -315,8 +315,8 @@ def test_learning_rates_are_those_of_transformers(results: Results, case: Case) 
     assert num_warmup == 0 or expected[0] == 0.0
 
 
-def test_an_unknown_schedule_is_rejected_with_a_list_of_the_known_ones() -> None:
-    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    training = TrainingConfig(lr_scheduler_type="linaer")  # type: ignore[arg-type]
-    with pytest.raises(UserError, match=r"--lr_scheduler_type.*linaer.*linear.*cosine"):
+def test_a_schedule_that_rejects_the_learning_rate_names_its_flag() -> None:
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1e-8)
+    training = TrainingConfig(lr_scheduler_type="polynomial")  # it ends at 1e-7
+    with pytest.raises(UserError, match=r"--lr_scheduler_type.*1e-08"):
         make_scheduler(optimizer, training, total_steps=4)

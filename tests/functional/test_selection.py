@@ -8,7 +8,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raft.functional import selection
 from raft.functional.selection import (
     PairSelection,
     Strategy,
@@ -18,7 +17,6 @@ from raft.functional.selection import (
     differ_share,
     expected_random_reward,
     mean_estimate,
-    predict_selection,
     prompts_with_signal,
     reward_above,
     reward_stds,
@@ -306,33 +304,5 @@ def test_interval_of_pass_at_4_covers_the_truth(a, b):
     assert np.mean([one.low <= truth <= one.high for one in estimates]) >= 0.92
 
 
-DISTRIBUTIONS = {
-    "normal": lambda generator, shape: generator.normal(size=shape) + generator.normal(size=(shape[0], 1)),
-    "exponential": lambda generator, shape: generator.exponential(size=shape),
-    "coins": lambda generator, shape: 1.0 * (generator.random(shape) < generator.beta(1, 3, size=(shape[0], 1))),
-}
 
 
-@pytest.mark.parametrize("name", DISTRIBUTIONS)
-@pytest.mark.parametrize("strategy", ["local", "top"])
-def test_a_new_iteration_falls_within_the_prediction(name, strategy, monkeypatch):
-    monkeypatch.setattr(selection, "NUM_SIMULATIONS", 60)
-    generator, shape = np.random.default_rng(1), (32, 4) if strategy == "local" else (128, 1)
-
-    def select(rewards):
-        return rewards.max(axis=1) if strategy == "local" else np.sort(rewards.flatten())[-32:]
-
-    hits, errors, margins, means = [], [], [], []
-    for _ in range(100):
-        measured = DISTRIBUTIONS[name](generator, (16, 8)).flatten()
-        estimate, count = predict_selection([8] * 16, *shape, lambda numbers, known=measured: select(known[numbers]))
-        actual = select(DISTRIBUTIONS[name](generator, shape)).mean()
-        hits.append(estimate.low <= actual <= estimate.high)
-        errors.append(estimate.mean - actual)
-        margins.append(estimate.high - estimate.mean)
-        means.append(estimate.mean)
-    assert count == 32
-    assert np.mean(hits) >= 0.89
-    assert np.nanmean(margins) < 3 * np.std(errors)  # not wider than it has to be
-    if (name, strategy) == ("normal", "local"):
-        assert np.mean(means) == pytest.approx(BEST_OF_FOUR_NORMALS, abs=0.08)

@@ -34,11 +34,10 @@ function verdictBox(verdict) {
     command ? el("p", {}, el("b", {}, "Next, "), visible(purpose), ": ", el("code", { class: "command" }, visible(command))) : null);
 }
 
-// One response before and after for each cost, and the setting that counters it.
+// One response before and after for each cost.
 function costsSection(costs) {
-  const cards = costs.map(({ title, remedy, example, name }) => el("div", { class: "cost" },
-    el("h3", {}, name ? [visible(name), ": "] : null, visible(title)), exampleCard(example, []),
-    remedy ? el("p", {}, remedy.split(/(--\w+)/).map((part, i) => (i % 2 ? el("code", {}, part) : visible(part)))) : null));
+  const cards = costs.map(({ title, example, name }) => el("div", { class: "cost" },
+    el("h3", {}, name ? [visible(name), ": "] : null, visible(title)), exampleCard(example, [])));
   return cards.length ? section("costs", "Costs", el("div", { class: "evidence" }, cards)) : null;
 }
 
