@@ -1,10 +1,12 @@
-"""Choose the settings that change only speed and memory, so that training fits into the memory.
+"""Fit a run into the memory of its machine, or refuse it before it loads a model.
 
-These are the tokens per micro-batch, gradient checkpointing and the ZeRO stage. Only *open* flags are chosen: those
-that the user has not set. If no choice fits, the run stops measuring the KL.
+:func:`fit_into_memory` chooses the flags that change only speed and memory: ``--micro_batch_tokens``,
+``--gradient_checkpointing`` and ``--deepspeed``. It estimates the memory for several values, and takes the fastest that
+fit. A flag that the user has set stays as it is. If nothing fits on a GPU, the run also stops measuring the KL.
 
-Sampling and scoring batches are ignored, because these phases halve their batches after an OOM. The first part of this
-file is for GPUs, and the second for machines without them.
+Only training counts, because sampling and scoring halve their batches after an OOM.
+
+:func:`with_length_of_data` raises the default ``--max_length`` to the longest rows, and checks that those fit too.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,17 +15,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeGuard
 
 from transformers import AutoModelForCausalLM
 
 from raft.algorithms.loop.config import OnPolicyConfig
+from raft.algorithms.loop.task_defaults import context_length_of
 from raft.core import distributed, text_files
 from raft.core.config import StageConfig
 from raft.core.default_rules import decided
 from raft.core.errors import UserError, reason_of
 from raft.core.progress import tqdm
-from raft.core.settings import is_given, with_derived, with_flags
+from raft.core.settings import flat_settings, is_given, with_derived, with_flags
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.loading import Dataset
@@ -44,43 +47,44 @@ from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract_resolution import context_length
 from raft.runs.run_directory import RunDirectory, environment
 from raft.runs.upgrade import ENVIRONMENT
-from raft.stages.offline.data_set import context_of
 from raft.stages.offline_config import RewardModelingConfig
 from raft.stages.planning.advice import KL_FLAG, remedies_on_cpus, remedies_on_gpus
-from raft.stages.planning.estimate import TIGHT, RunParts, estimate, numel
+from raft.stages.planning.estimate import FP32_BYTES, TIGHT, RunParts, estimate, numel
 from raft.stages.planning.machine import Machine, format_bytes, this_machine
 from raft.stages.planning.meta_device import caching_plans, score_model
 from raft.stages.planning.plans import describe_run
 from raft.stages.reward_setup import pair_reader
 from raft.stages.sft_config import SFTConfig
 
-BUSY_TOKENS = 2048
-"""Below this many tokens per micro-batch, a GPU is assumed to be so idle that gradient checkpointing is faster."""
-SMALL_SAVING = 0.05
-"""ZeRO-3 and offloading are slow, so they must save more than this fraction of the memory."""
-REFUSAL_FACTOR = 2 - TIGHT
-"""A run is refused if it needs more than this multiple of the free memory. Below that, the estimate may be too high."""
+# Below these tokens per micro-batch, a device is assumed to be partly idle.
+_GPU_BUSY_TOKENS = 2048
+_CPU_BUSY_TOKENS = 512
+_ACTIVATION_BYTES = 2**30  # the activations of a default micro-batch on a CPU take about this much
+_MIN_SAVING_FRACTION = 0.05  # ZeRO-3 and offloading are slow, so they must save more than this part of the memory
+_REFUSAL_FACTOR = 2 - TIGHT  # refuse a run only above this multiple of the free memory, as the estimate may be too high
+_BYTES_PER_TOKEN = 3  # a low guess for text that is not tokenised yet
+_Encoder = Callable[..., Sequence[Any]]  # takes rows and ``max_length``, and returns token rows or pairs
 
 
 @dataclass(frozen=True)
 class Choice:
-    """Values for the flags that the user has not set.
+    """Values for the flags that the user has not set, and the memory that a run on GPUs needs with them.
 
     Attributes:
         flags: the chosen values, by flag name.
         needed: the peak bytes per GPU with these values, excluding batches that are halved after an OOM.
-        longest: the tokens of the largest micro-batch.
+        num_tokens: the tokens of the largest micro-batch.
         offloaded: the bytes that one process keeps in host memory.
-        on_host: the most bytes of host memory that one process needs, also while it loads.
+        host_peak: the most bytes of host memory that one process needs, also while it loads.
         is_for_vllm: whether the peak comes from vLLM's copy of the weights.
     """
 
     flags: Mapping[str, Any]
     needed: int
-    longest: int
+    num_tokens: int
     offloaded: int
-    on_host: int = 0
-    is_for_vllm: bool = False
+    host_peak: int
+    is_for_vllm: bool
 
     def __str__(self) -> str:
         return _format_flags(self.flags)
@@ -91,7 +95,9 @@ def _format_flags(flags: Mapping[str, Any]) -> str:
 
 
 def fit_into_memory[C: StageConfig](config: C, run: RunDirectory, data: Any) -> C:
-    """Choose the open flags, print them, and return the config with them. Call this before loading a model.
+    """Choose the memory flags that the user has not set, print them, and return the config with them.
+
+    Call this on all ranks, before loading a model.
 
     Args:
         data: see ``raft.stages.planning.plans.describe_run``.
@@ -100,8 +106,11 @@ def fit_into_memory[C: StageConfig](config: C, run: RunDirectory, data: Any) -> 
         UserError: on all ranks, if the run is far from fitting with any choice.
     """
     machine = this_machine(Path(), distributed.world_size())
-    if not machine.on_gpu:
-        return _fit_on_cpus(config, run, machine, data)
+    fit = _fit_on_gpus if machine.on_gpu else _fit_on_cpus
+    return fit(config, run, machine, data)
+
+
+def _fit_on_gpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine, data: Any) -> C:
     machines = distributed.all_gather(machine)
     machine = min(machines, key=lambda rank_machine: rank_machine.free)
     machine = replace(machine, host_memory=min(rank_machine.host_memory for rank_machine in machines))
@@ -109,37 +118,37 @@ def fit_into_memory[C: StageConfig](config: C, run: RunDirectory, data: Any) -> 
     if distributed.is_main():
         try:
             with distributed.alone(), caching_plans():
-                choice = _kept_choice(config, run, machine, data) or choose_for_gpus(config, machine, data)
+                choice = _choice_on_resume(config, run, machine, data) or choose_for_gpus(config, machine, data)
         except Exception as error:  # the model cannot run on the meta device, or loading will report a bad input
             warn_once(f"memory: nothing was chosen or checked, because planning failed: {reason_of(error)}")
-    choice, free_memory = distributed.broadcast(choice), machine.free
+    choice = distributed.broadcast(choice)
     if choice is None:
         return config
 
     needs_text = f"per GPU, the run needs about {format_bytes(choice.needed)} of {machine.describe_free()}"
-    if choice.needed > free_memory:
+    if choice.needed > machine.free:
         advice = ["--rollout_backend native"] if choice.is_for_vllm else remedies_on_gpus(config)
-        _refuse_or_warn(config, _format_problem(needs_text, choice.flags, advice), choice.needed, free_memory)
+        _refuse_or_warn(config, _format_problem(needs_text, choice.flags, advice), choice.needed, machine.free)
     elif choice.flags and distributed.is_main():
         print(f"memory: chose {choice}; {needs_text}")
-    if 0 < machine.host_memory < choice.on_host:
+    if 0 < machine.host_memory < choice.host_peak:
         problem = (
-            f"a process needs up to {format_bytes(choice.on_host)} of host memory, but "
+            f"a process needs up to {format_bytes(choice.host_peak)} of host memory, but "
             f"{format_bytes(machine.host_memory)} are free. Close other programs, or choose a smaller model."
         )
-        _refuse_or_warn(config, problem, choice.on_host, machine.host_memory)
+        _refuse_or_warn(config, problem, choice.host_peak, machine.host_memory)
     run.chosen = dict(choice.flags)
-    if KL_FLAG in run.chosen:  # unlike the other flags, this choice is kept on resume
+    if KL_FLAG in run.chosen:  # unlike the other flags, this one goes into config.yaml, and so holds on resume
         config = with_derived(config, kl_num_responses=run.chosen.pop(KL_FLAG))
         warn_once("memory: the run does not measure entropy and KL, because that does not fit")
     return with_flags(config, run.chosen)
 
 
 def _fit_on_cpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine, data: Any) -> C:
-    """Implement :func:`fit_into_memory` without GPUs. A resumed run keeps the choices of its previous start."""
-    flags, needed = chosen_on_cpus(config, data), 0  # ``needed`` stays 0 if training fits
+    flags = _default_cpu_flags(config, data)
+    needed = 0  # stays 0 if training fits
     if distributed.is_main():
-        earlier = _chosen_before(config, run)
+        earlier = _flags_of_last_start(config, run)
         # Skip equal values, so that a SoftLimit is not replaced by a plain int.
         flags |= {name: value for name, value in earlier.items() if value != flags.get(name)}
         try:
@@ -163,13 +172,13 @@ def _format_problem(needs_text: str, flags: Mapping[str, Any], advice: Sequence[
 
 def _refuse_or_warn(config: StageConfig, problem: str, needed: int, free: int) -> None:
     """Refuse a run that does not fit. Warn if the estimate may merely be too high, or if the user insists."""
-    if needed > REFUSAL_FACTOR * free and _checks_memory(config):
+    if needed > _REFUSAL_FACTOR * free and flat_settings(config)["check_memory"]:
         raise UserError(f"{problem} See --dry_run; --no_check_memory starts anyway.")
     warn_once(problem)
 
 
-def _chosen_before(config: StageConfig, run: RunDirectory) -> dict[str, Any]:
-    """Return the open flags that a resumed run's last start chose, if that was on the same devices."""
+def _flags_of_last_start(config: StageConfig, run: RunDirectory) -> dict[str, Any]:
+    """Return the flags that a resumed run chose at its last start on the same devices, and the user has not set."""
     if not run.resumes:
         return {}
     previous, current = text_files.read_json_object(run.path / ENVIRONMENT, "--resume"), environment()
@@ -179,27 +188,22 @@ def _chosen_before(config: StageConfig, run: RunDirectory) -> dict[str, Any]:
     return {name: value for name, value in previous.get("chosen", {}).items() if values[name] is None}
 
 
-def _kept_choice(config: StageConfig, run: RunDirectory, machine: Machine, data: Any) -> Choice | None:
+def _choice_on_resume(config: StageConfig, run: RunDirectory, machine: Machine, data: Any) -> Choice | None:
     """Reuse a resumed run's previous choice if it still fits on the same GPUs, so that rounding stays the same."""
-    flags = _chosen_before(config, run)
+    flags = _flags_of_last_start(config, run)
     if not flags:
         return None
     choice = choose_for_gpus(with_flags(config, flags), machine, data)
-    kept = replace(choice, flags=flags | dict(choice.flags))
-    if kept.needed <= machine.free:
-        return kept
+    previous = replace(choice, flags=flags | dict(choice.flags))
+    if previous.needed <= machine.free:
+        return previous
     new_choice = choose_for_gpus(config, machine, data)
-    if new_choice.flags != kept.flags:
+    if new_choice.flags != previous.flags:
         warn_once(
-            f"memory: the run's earlier choice, {kept}, needs {format_bytes(kept.needed)} of "
+            f"memory: the run's earlier choice, {previous}, needs {format_bytes(previous.needed)} of "
             f"{machine.describe_free()}. Another choice changes the rounding of the following steps."
         )
     return new_choice
-
-
-def _checks_memory(config: Any) -> bool:
-    group = config.sharing if isinstance(config, OnPolicyConfig) else config.data
-    return bool(group.check_memory)
 
 
 def choose_for_gpus(config: StageConfig, machine: Machine, data: Any = None) -> Choice:
@@ -210,9 +214,9 @@ def choose_for_gpus(config: StageConfig, machine: Machine, data: Any = None) -> 
     choice = _fastest_choice(config, machine, data)
     if choice.needed > machine.free and _may_skip_kl(config):
         with suppress(UserError):  # another flag needs the metric
-            leaner = _fastest_choice(with_flags(config, {KL_FLAG: 0}), machine, data)
-            if leaner.needed < min(choice.needed, REFUSAL_FACTOR * machine.free):
-                return replace(leaner, flags={**leaner.flags, KL_FLAG: 0})
+            without_kl = _fastest_choice(with_flags(config, {KL_FLAG: 0}), machine, data)
+            if without_kl.needed < min(choice.needed, _REFUSAL_FACTOR * machine.free):
+                return replace(without_kl, flags={**without_kl.flags, KL_FLAG: 0})
     return choice
 
 
@@ -221,18 +225,19 @@ def _may_skip_kl(config: StageConfig) -> bool:
 
     The anchor's default depends on this measurement, and the anchor needs the reference policy anyway.
     """
-    measures = any(vars(group).get(KL_FLAG) for group in vars(config).values())
+    measures = bool(flat_settings(config).get(KL_FLAG))
     return measures and not is_given(config, KL_FLAG) and not getattr(config, "is_anchored", False)
 
 
 def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
+    """Try the flags from fastest to slowest until the run fits. If it never does, prefer less memory over speed."""
     budget = TIGHT * machine.free
     tried = []
     for flags in tqdm([*_engine_flags(config, machine)], "planning memory", unit="setting", leave=False):
         choice = _with_largest_micro_batches(config, machine, data, flags)
         lacks_host_memory = machine.host_memory and choice.offloaded > TIGHT * machine.host_memory
         if lacks_host_memory and flags.get("deepspeed", "").endswith("offload"):
-            needed, free = format_bytes(choice.offloaded), format_bytes(machine.host_memory or 0)
+            needed, free = format_bytes(choice.offloaded), format_bytes(machine.host_memory)
             warn_once(f"memory: not choosing {flags['deepspeed']}, which needs {needed} of the host's free {free}")
             continue
         tried.append(choice)
@@ -241,8 +246,9 @@ def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
     leanest = min(tried, key=lambda choice: choice.needed)
     if not leanest.flags.get("deepspeed", "").endswith(("zero3", "offload")):
         return leanest
-    nearly_as_lean = max(leanest.needed, min(leanest.needed + SMALL_SAVING * machine.free, machine.free))
-    return next(choice for choice in tried if choice.needed <= nearly_as_lean)
+    # Prefer a faster choice that needs only slightly more memory, as long as it fits.
+    slightly_more = min(leanest.needed + _MIN_SAVING_FRACTION * machine.free, machine.free)
+    return next(choice for choice in tried if choice.needed <= max(leanest.needed, slightly_more))
 
 
 def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, Any]]:
@@ -260,7 +266,7 @@ def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, A
 
 
 def _zero_tiers(config: StageConfig, machine: Machine) -> list[list[str]]:
-    """List the usable ZeRO presets in tiers. Each tier is assumed slower than the last with gradient checkpointing."""
+    """List the usable ZeRO presets in tiers. A tier is slower than the one before, even with checkpointing there."""
     if machine.num_processes == 1:  # there is nothing to shard
         return [["zero0"], ["zero2_offload"]]
     if allows_zero3(config):
@@ -269,6 +275,7 @@ def _zero_tiers(config: StageConfig, machine: Machine) -> list[list[str]]:
 
 
 def allows_zero3(config: StageConfig) -> bool:
+    """Whether ZeRO-3 can shard the run's model. It cannot shard a shared base, an encoder or quantised weights."""
     if isinstance(config, OnPolicyConfig) and config.sharing.share_base_model:
         return False
     if isinstance(config, RewardModelingConfig) and is_encoder(config.model):
@@ -292,14 +299,14 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
     single_row = with_flags(config, flags | {"micro_batch_tokens": 1})
     min_tokens = _max_micro_batch_tokens(describe_run(single_row, machine, data, only_training=True))
     if flags.get("gradient_checkpointing") is False:
-        min_tokens = max(min_tokens, BUSY_TOKENS)
-    if min_tokens >= unlimited.longest:
+        min_tokens = max(min_tokens, _GPU_BUSY_TOKENS)  # below this, gradient checkpointing is the faster way
+    if min_tokens >= unlimited.num_tokens:
         return unlimited
     smallest = limited_to(min_tokens)
     if smallest.needed > budget:  # smaller micro-batches can even need more memory, for fp32 gradient sums
         return min(unlimited, smallest, key=lambda choice: choice.needed)
 
-    num_tokens = unlimited.longest // 2
+    num_tokens = unlimited.num_tokens // 2
     while num_tokens > min_tokens:
         if (choice := limited_to(num_tokens)).needed <= budget:
             return choice
@@ -311,12 +318,19 @@ def _plan_choice(config: StageConfig, machine: Machine, data: Any, flags: Mappin
     """Estimate the memory that the run needs with ``flags``."""
     parts = describe_run(with_flags(config, flags), machine, data, only_training=True)
     plan = estimate(parts, machine)
-    other_phases = sum(plan.held.values()) + _temporary_weights(config, machine, parts)
-    has_vllm = isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm"
-    needed, offloaded = max(plan.peak, other_phases), plan.host.get("offloaded", 0)
+    outside_training = sum(plan.held.values()) + _temporary_weights(config, machine, parts)
     return Choice(
-        flags, needed, _max_micro_batch_tokens(parts), offloaded, plan.host_peak, has_vllm and other_phases > plan.peak
+        flags,
+        needed=max(plan.peak, outside_training),
+        num_tokens=_max_micro_batch_tokens(parts),
+        offloaded=plan.host.get("offloaded", 0),
+        host_peak=plan.host_peak,
+        is_for_vllm=_uses_vllm(config) and outside_training > plan.peak,
     )
+
+
+def _uses_vllm(config: StageConfig) -> TypeGuard[OnPolicyConfig]:
+    return isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm"
 
 
 def _temporary_weights(config: StageConfig, machine: Machine, parts: RunParts) -> int:
@@ -324,11 +338,14 @@ def _temporary_weights(config: StageConfig, machine: Machine, parts: RunParts) -
 
     Examples are an offloaded reference policy, with the logits of one response, and vLLM's copy of the policy.
     """
-    sizes = [model.memory(machine).layer + parts.measured * model.role.endswith("policy") for model in parts.models]
-    if isinstance(config, OnPolicyConfig) and config.backend.rollout_backend == "vllm":
+    sizes = []
+    for model in parts.models:
+        logit_bytes = parts.kl_logits if model.role in ("policy", "reference policy") else 0
+        sizes.append(model.memory(machine).layer + logit_bytes)
+    if _uses_vllm(config):
         policy = parts.models[0]
         num_parameters = sum(map(numel, policy.module.parameters()))  # vLLM gets dequantised weights
-        sizes.append(policy.width * num_parameters // config.backend.vllm_tensor_parallel_size)
+        sizes.append(policy.bytes_per_weight * num_parameters // config.backend.vllm_tensor_parallel_size)
     return max(sizes)
 
 
@@ -336,46 +353,40 @@ def _max_micro_batch_tokens(parts: RunParts) -> int:
     return max(training_pass.batch.input_ids.numel() for training_pass in parts.passes if training_pass.trains)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Fit training into the memory of a machine without GPUs, where the OS kills a run that uses too much.
-#
-# A plan takes seconds, so a rough formula first decides whether a run is large enough to need one.
-
-# A micro-batch gets the multiple of _CPU_BUSY_TOKENS tokens whose fp32 activations take about _ACTIVATION_BYTES.
-_CPU_BUSY_TOKENS, _ACTIVATION_BYTES = 512, 2**30
-
-
 def choose_for_cpus(
     config: Any, machine: Machine, data: Any = None, *, first: dict[str, Any] | None = None
 ) -> tuple[dict[str, Any], int]:
-    """Choose the fastest values of the open flags with which training fits, or else those that need the least.
+    """Choose the fastest flags with which training fits without GPUs, or else those that need the least memory.
 
     Args:
         data: see ``describe_run``.
-        first: the values to start from; by default, those of :func:`chosen_on_cpus`.
+        first: the values to start from; by default, those of :func:`_default_cpu_flags`.
 
     Returns:
         The flags, and the bytes that training needs with them, or 0 if training fits.
     """
     tried = []
-    for flags in _ways_to_save(config, first or chosen_on_cpus(config, data)):
-        tried.append((flags, needed_if_too_large(with_flags(config, flags), machine, data)))
-        if not tried[-1][1]:
-            break
-    return min(tried, key=lambda choice: choice[1])
+    for flags in _cpu_flags(config, first or _default_cpu_flags(config, data)):
+        needed = _needed_if_too_large(with_flags(config, flags), machine, data)
+        if not needed:
+            return flags, 0
+        tried.append((flags, needed))
+    return min(tried, key=lambda flags_and_bytes: flags_and_bytes[1])
 
 
-def _ways_to_save(config: Any, flags: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    """Yield values of the open flags. Smaller micro-batches come last, because they change the rounding."""
+def _cpu_flags(config: Any, flags: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yield flags that need less and less memory. Smaller micro-batches come last, as they change the rounding."""
     yield flags
     if config.model.gradient_checkpointing is None:
-        yield (flags := flags | {"gradient_checkpointing": True})
+        flags = flags | {"gradient_checkpointing": True}
+        yield flags
     if config.training.micro_batch_tokens is None:
         yield from (flags | {"micro_batch_tokens": limit} for limit in (_CPU_BUSY_TOKENS, 1))
 
 
-def needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
+def _needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
     """Return the bytes that training needs, or 0 if it fits into the free memory."""
+    # An estimate takes seconds, so a rough formula first decides whether the run is large enough to need one.
     if data is not None and machine.libraries + _rough_bytes(config, data) <= machine.free:
         return 0
     with distributed.alone(), caching_plans():
@@ -383,24 +394,27 @@ def needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
     return needed if needed > machine.free else 0
 
 
-def chosen_on_cpus(config: Any, data: Any = None) -> dict[str, Any]:
+def _default_cpu_flags(config: Any, data: Any = None) -> dict[str, Any]:
     """Limit the micro-batches of SFT, reward modelling or DPO. On a CPU, larger batches only take more memory."""
     if isinstance(config, OnPolicyConfig) or config.training.micro_batch_tokens is not None:
         return {}
-    if not (activations_per_token := _rough_sizes(config)[1]):
+    _, activations_per_token = _rough_sizes(config)
+    if not activations_per_token:
         return {}
-    limit = _CPU_BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / (4 * activations_per_token * _CPU_BUSY_TOKENS)))
+    busy_batch_bytes = FP32_BYTES * activations_per_token * _CPU_BUSY_TOKENS
+    limit = _CPU_BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / busy_batch_bytes))
     longest = _longest_row(config, data) if data else config.data.max_length
-    saves_much = config.training.per_device_train_batch_size * longest > 2 * limit  # else extra passes cost too much
-    return {"micro_batch_tokens": SoftLimit(limit)} if saves_much else {}
+    if config.training.per_device_train_batch_size * longest <= 2 * limit:  # more passes would cost more than they save
+        return {}
+    return {"micro_batch_tokens": SoftLimit(limit)}
 
 
 def _rough_bytes(config: Any, data: Any) -> int:
     """Overestimate the memory for training a dense transformer in fp32; 0 if its sizes are unknown."""
     num_weights, activations_per_token = _rough_sizes(config)
-    num_copies = 2 if config.lora.use_lora else 6  # plus a frozen model, or also gradients and optimizer state
+    num_copies = 2 if config.lora.use_lora else 6  # a frozen model too; without LoRA also the optimizer's tensors
     num_activations = config.training.per_device_train_batch_size * _longest_row(config, data) * activations_per_token
-    return int(4 * (num_copies * num_weights + num_activations))
+    return int(FP32_BYTES * (num_copies * num_weights + num_activations))
 
 
 def _longest_row(config: Any, data: Any) -> int:
@@ -415,24 +429,21 @@ def _rough_sizes(config: Any) -> tuple[int, int]:
     name, trust = config.model.model_name_or_path, config.model.trust_remote_code
     try:
         model_config = load_merged_config(name, AutoModelForCausalLM, trust_remote_code=trust).get_text_config()
-        hidden, num_layers, vocabulary = map(
-            int, (model_config.hidden_size, model_config.num_hidden_layers, model_config.vocab_size)
-        )
+        hidden, num_layers = int(model_config.hidden_size), int(model_config.num_hidden_layers)
+        vocabulary = int(model_config.vocab_size)
     except UserError, AttributeError, TypeError, ValueError:  # an encoder's adapter; loading reports other errors
         return 0, 0
-    return (16 * hidden * num_layers + 2 * vocabulary) * hidden, 32 * hidden * num_layers + vocabulary
+    # A layer has up to 16 square matrices' worth of weights, and keeps up to 32 vectors per token for its gradient.
+    num_weights = 16 * hidden**2 * num_layers + 2 * vocabulary * hidden
+    return num_weights, 32 * hidden * num_layers + vocabulary
 
 
 def _num_tokens(row: TokenRow | PreferencePair | Row) -> int:
     """Count the tokens of a row, or guess them if it is not tokenised yet."""
     if isinstance(row, Row):
         texts = (row.chosen, row.rejected, *(message["content"] for message in row.messages))
-        return sum(len((text or "").encode(errors="replace")) for text in texts) // 3
+        return sum(len((text or "").encode(errors="replace")) for text in texts) // _BYTES_PER_TOKEN
     return len(row.tokens) if isinstance(row, TokenRow) else sum(map(_num_tokens, row.rows))
-
-
-Encoder = Callable[..., Sequence[Any]]
-"""Takes rows and ``max_length``, and returns token rows or pairs."""
 
 
 def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = None) -> Any:
@@ -443,7 +454,8 @@ def with_length_of_data(config: Any, data: Dataset, machine: Machine | None = No
 def _needed_max_length(config: Any, data: Dataset, machine: Machine | None) -> int:
     """Return the limit that truncates no row. Raise UserError if only a lower limit fits into memory."""
     machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
-    machine, lengths = min(machines, key=lambda rank_machine: rank_machine.free), (0, 0)
+    machine = min(machines, key=lambda rank_machine: rank_machine.free)
+    lengths = (0, 0)
     if distributed.is_main():
         with distributed.alone():
             lengths = _needed_and_affordable_lengths(config, data, machine)
@@ -466,25 +478,25 @@ def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine)
         return default_length, default_length
     try:
         encode, context = _encoder(config)
-        length = needed = max(
-            default_length, needed_length(map(_longest_side, encode(longest_rows, max_length=NO_LIMIT)), context)
-        )
+        row_lengths = map(_longest_side, encode(longest_rows, max_length=NO_LIMIT))
+        needed = max(default_length, needed_length(row_lengths, context))
     except UserError:  # the error is reported later, when all rows are tokenised
         return default_length, default_length
+    length = needed
     while config.data.check_memory and needed > default_length:
         if _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
             return needed, length
-        if length == default_length:  # the row length is not the cause; fit() suggests other remedies
+        if length == default_length:  # the row length is not the cause; fit_into_memory suggests other remedies
             break
-        length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))
+        length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))  # two thirds, in whole units
     return needed, needed
 
 
-def _encoder(config: Any) -> tuple[Encoder, int]:
-    """Return the stage's encoder and the highest allowed limit. A third-party reward model keeps its own limit."""
+def _encoder(config: Any) -> tuple[_Encoder, int]:
+    """Return a function that tokenises the command's rows, and the highest ``--max_length`` that its model allows."""
     if isinstance(config, RewardModelingConfig):
         reader, limit = pair_reader(config, needs_weights=False), config.data.max_length
-        if not reader.has_own_limit:
+        if not reader.has_own_limit:  # a reward model of another tool keeps the limit that it was trained with
             limit = context_length(score_model(config.model, config.lora).classifier) or NO_LIMIT
         return lambda rows, max_length: reader.encode(rows, max_length=max_length, overlong="truncate")[0], limit
     template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
@@ -494,10 +506,10 @@ def _encoder(config: Any) -> tuple[Encoder, int]:
             return encode_rows(rows, template, max_length=max_length).rows
         return encode_preferences(rows, template, max_length=max_length)[0]
 
-    return encode, context_of(config)
+    return encode, context_length_of(config)
 
 
-def _fits(config: Any, rows: Sequence[Row], encode: Encoder, machine: Machine) -> bool:
+def _fits(config: Any, rows: Sequence[Row], encode: _Encoder, machine: Machine) -> bool:
     try:
         data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
         if not machine.on_gpu:
@@ -509,4 +521,5 @@ def _fits(config: Any, rows: Sequence[Row], encode: Encoder, machine: Machine) -
 
 
 def _longest_side(row: Any) -> int:
+    """Count the tokens of a row, or of the longer row of a pair."""
     return len(row.tokens) if isinstance(row, TokenRow) else max(map(_longest_side, row.rows))

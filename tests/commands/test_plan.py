@@ -19,7 +19,7 @@ from raft.models import loading
 from raft.runs.run_directory import RunDirectory
 from raft.stages.planning.estimate import estimate
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.plans import align_parts, ppo_parts
+from raft.stages.planning.plans import describe_run
 
 Capture = pytest.CaptureFixture[str]
 SLOTS = ["--inference_batch_size_per_device", 4]  # choosing them takes two passes through the model
@@ -121,7 +121,7 @@ def test_offloaded_models_are_on_the_gpu_only_in_their_phases(align: list[object
 
     def planned_on_gpu(*flags: str) -> Any:
         config = parse(PpoRunConfig, [*map(str, align[1:] + SLOTS), "--no_use_lora", *flags], prog="raft ppo")
-        return estimate(ppo_parts(config, gpu), gpu)
+        return estimate(describe_run(config, gpu), gpu)
 
     held, away = planned_on_gpu(), planned_on_gpu("--offload_reward_model", "--offload_reference_model")
     reward, reference = (held.held[f"{role}: weights"] for role in ("reward model", "reference policy"))
@@ -153,7 +153,7 @@ def test_the_batch_size_of_each_phase(phase: str, flag: str, align: list[object]
     def peak(batch_size: int) -> int:
         flags = [*align[1:], *SLOTS, "--raft_batch_size", 64, flag, batch_size]
         config = parse(AlignConfig, list(map(str, flags)), prog="raft align")
-        parts = align_parts(config, machine)
+        parts = describe_run(config, machine)
         return estimate(replace(parts, passes=[one for one in parts.passes if one.phase == phase]), machine).peak
 
     assert peak(1) < peak(8)

@@ -95,5 +95,5 @@ def test_the_backward_pass_has_the_gradients_of_the_copies_for_every_head():
     )
     peaks = [count_pass(replace(training, batch=batch), model, on_gpu=True).peak for batch in (training.batch, more)]
     num_heads = (config.num_hidden_layers + 1) * config.num_key_value_heads + config.num_attention_heads
-    per_key = 2 * num_heads * config.head_dim * model.width
+    per_key = 2 * num_heads * config.head_dim * model.bytes_per_weight
     assert peaks[1] - peaks[0] == pytest.approx(per_key * (copied(more) - copied(training.batch)), rel=0.15)

@@ -1,4 +1,9 @@
-"""Advise the user on flags that save memory, for a run that does not fit."""
+"""Advise the user on flags that save memory.
+
+``raft plan`` uses :func:`tried_remedies`, which plans the run with each change, and so lists only changes that help. A
+run that is refused at its start must answer quickly, so :func:`remedies_on_gpus` and :func:`remedies_on_cpus` judge by
+the flags only.
+"""
 
 import math
 from collections.abc import Callable, Iterator
@@ -16,7 +21,7 @@ from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.of_peft import routed_experts
 from raft.core.internals.of_transformers import without_downloaded_kernels
-from raft.core.settings import is_given, with_flags
+from raft.core.settings import flat_settings, is_given, with_flags
 from raft.core.terminal import warn_once
 from raft.engine.settings import deepspeed_config
 from raft.models.adapter_loading import load_merged_config
@@ -28,6 +33,8 @@ from raft.stages.planning.estimate import (
 )
 from raft.stages.planning.machine import Machine, format_bytes
 
+KL_FLAG = "kl_num_responses"
+_GIB = 2**30
 _MIN_SAVING_FRACTION = 0.1  # the least fraction of the missing memory that a change must save
 
 
@@ -42,7 +49,7 @@ _NATIVE_SAMPLER_FLAGS = {
 }
 
 
-# The changes that can lower the peak of one phase. Each stage has only some of these flags.
+# The changes that can lower the peak of one phase. Each command has only some of these flags.
 _CHANGES_BY_PHASE: dict[str, dict[str, Any]] = {
     "sampling": {"inference_batch_size_per_device": 1, "sampling_weights": "layers", "merge_for_sampling": "false"},
     "scoring": {"reward_batch_size": 1},
@@ -66,28 +73,28 @@ def tried_remedies(
     phase = max((name for name in plan.peaks if name != "checks"), key=plan.peaks.__getitem__)
     if "checks" in plan.peaks and plan.peaks[phase] <= TIGHT * machine.free:
         phase = "checks"  # the checks matter only if all other phases fit
-    max_useful_peak = plan.peaks[phase] - _MIN_SAVING_FRACTION * (plan.peaks[phase] - TIGHT * machine.free)
+    missing_bytes = plan.peaks[phase] - TIGHT * machine.free
+    max_useful_peak = plan.peaks[phase] - _MIN_SAVING_FRACTION * missing_bytes
     helpful = []
     for text, flags, new_machine in _changes(config, machine, phase):
         with suppress(UserError), redirect_stdout(StringIO()), redirect_stderr(StringIO()):
             new_plan = planner(with_flags(config, flags), new_machine)
             if new_plan.peaks.get(phase, 0) <= max_useful_peak and new_plan.peak <= plan.peak:
-                helpful.append(
-                    (new_plan.peak, f"{text} ({new_plan.verdict(new_machine)}: {format_bytes(new_plan.peak)})")
-                )
+                outcome = f"{new_plan.verdict(new_machine)}: {format_bytes(new_plan.peak)}"
+                helpful.append((new_plan.peak, f"{text} ({outcome})"))
     sufficient = [(peak, text) for peak, text in helpful if peak <= machine.free]
     return [text for _, text in sorted(sufficient or helpful)]
 
 
 def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, dict[str, Any], Machine]]:
     """Yield the text, the flags and the machine of each change that may help in a phase."""
-    values = {name: value for group in vars(config).values() for name, value in vars(group).items()}
+    values = flat_settings(config)
     changes = _CHANGES_BY_PHASE[phase] | {"use_lora": True, "load_in_4bit": True}
     if machine.on_gpu:
         changes |= {"offload_reward_model": True, "offload_reference_model": True}
     if machine.num_processes > 1:
         changes["deepspeed"] = "raft:zero3"
-    if machine.on_gpu and phase == "training":  # the run has tried all values of the flags that it may choose
+    if machine.on_gpu and phase == "training":  # None lets the run choose the best value of a flag
         changes |= dict.fromkeys(("micro_batch_tokens", "gradient_checkpointing", "deepspeed"))
     if phase == "checks":
         skipped = [*values["skip"], "checks"]
@@ -95,64 +102,25 @@ def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, d
     if phase == "sampling" and values["rollout_backend"] == "vllm":
         yield "--rollout_backend native", _NATIVE_SAMPLER_FLAGS, machine
         changes["vllm_gpu_memory_utilization"] = None
-        if machine.num_processes % (size := 2 * values["vllm_tensor_parallel_size"]) == 0:
-            changes["vllm_tensor_parallel_size"] = size
-    length_flag = "max_length" if "max_length" in values else "output_max_length"
+        doubled = 2 * values["vllm_tensor_parallel_size"]
+        if machine.num_processes % doubled == 0:
+            changes["vllm_tensor_parallel_size"] = doubled
+    length_flag = _length_flag(config)
     changes[length_flag] = min(values[length_flag], max(_MIN_SUGGESTED_LENGTH, values[length_flag] // 4))
 
     for name, value in changes.items():
-        if values.get(name, value) != value:
+        if name in values and values[name] != value:
             text = f"--{name}" if value is True else f"--{name} {str(value).lower()}"
-            yield text, {name: value} | ({"load_in_8bit": False} if name == "load_in_4bit" else {}), machine
+            flags = {name: value}
+            if name == "load_in_4bit":
+                flags["load_in_8bit"] = False
+            yield text, flags, machine
     if machine.on_gpu:
         yield f"{2 * machine.num_processes} GPUs", {}, replace(machine, num_processes=2 * machine.num_processes)
 
 
-_GIB = 2**30
-
-
-def _body_with_experts(config: Any) -> Any:
-    """Build the run's model on the meta device if it has fused experts that are not stored quantised; else None."""
-    name, trust = config.model.model_name_or_path, config.model.trust_remote_code
-    auto: Any = AutoModel
-    try:
-        model_config = load_merged_config(name, auto, trust_remote_code=trust)
-        with torch.device("meta"), without_downloaded_kernels():
-            body = auto.from_config(model_config, trust_remote_code=trust).requires_grad_(False)
-    except Exception:  # a model's own code raises any type; loading reports what matters
-        return None
-    return body if routed_experts(body) and not is_published_quantised(body) else None
-
-
-def gains_from_quantising(config: Any) -> bool:
-    """Whether ``--load_in_4bit`` would reach most weights of a run's model."""
-    return _body_with_experts(config) is None
-
-
-def warn_of_unquantised_experts(config: Any) -> None:
-    """Warn if the flag for quantisation cannot do what the user expects, and name what saves that memory."""
-    bits = config.lora.bits
-    if not bits or (body := _body_with_experts(config)) is None:
-        return
-    dtype = resolve_dtype(config.model.dtype)
-    # ``width`` is the bytes per weight. ``total`` and ``experts`` count weights, and ``saved`` counts bytes.
-    width, total = DTYPES[dtype].itemsize, sum(weight.numel() for weight in body.parameters())
-    experts = sum(weight.numel() for weight in routed_experts(body).values())
-    saved = (width - BYTES_PER_WEIGHT[bits]) * sum(layer.weight.numel() for _, layer in quantizable_layers(body))
-    warn_once(
-        f"--load_in_{bits}bit quantises only linear layers. The experts, {experts / total:.0%} of this model's "
-        f"weights, stay in {dtype}: the weights take {(width * total - saved) / _GIB:.1f} GiB, and "
-        f"{width * total / _GIB:.1f} GiB without the flag. To get as little as {bits} bits would give, replace the "
-        f"flag with --deepspeed raft:zero3 on {math.ceil(width / BYTES_PER_WEIGHT[bits])} GPUs, or choose a model "
-        "without experts."
-    )
-
-
-KL_FLAG = "kl_num_responses"
-
-
 def remedies_on_gpus(config: StageConfig) -> list[str]:
-    """List the ways to save GPU memory in training that the user must choose, for error messages."""
+    """List the ways to save GPU memory in training, except for those that the run chooses by itself."""
     lora = config.lora
     is_fixed_by_user = {
         "--micro_batch_tokens": config.training.micro_batch_tokens is not None,
@@ -169,22 +137,66 @@ def remedies_on_gpus(config: StageConfig) -> list[str]:
             advice.append(f"--{KL_FLAG} 0")
     if not lora.use_lora:
         advice.append("--use_lora")
-    elif not lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") != 3:
-        advice += ["--load_in_4bit"] if gains_from_quantising(config) else []
-    length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
-    return [*advice, f"a smaller {length_flag}", "a larger GPU" if lora.bits else "more GPUs"]
+    elif _gains_from_4bit(config):
+        advice.append("--load_in_4bit")
+    return [*advice, f"a smaller --{_length_flag(config)}", "a larger GPU" if lora.bits else "more GPUs"]
 
 
 def remedies_on_cpus(config: Any) -> list[str]:
-    """List the memory-saving flags to suggest. Skip flags that are already set, chosen automatically or unsupported."""
+    """Like :func:`remedies_on_gpus`, for a machine without GPUs."""
     lora = config.lora
-    is_sharded = deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3
     may_help = {
         "--use_lora": not lora.use_lora,
         "--gradient_checkpointing": config.model.gradient_checkpointing is False,
         "a smaller --micro_batch_tokens": config.training.micro_batch_tokens not in (None, 1),
-        "--load_in_4bit": lora.use_lora and not lora.bits and not is_sharded and gains_from_quantising(config),
-        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not is_sharded,
+        "--load_in_4bit": lora.use_lora and _gains_from_4bit(config),
+        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not _uses_zero3(config),
     }
-    length_flag = "--output_max_length" if isinstance(config, OnPolicyConfig) else "--max_length"
-    return [*(flag for flag in may_help if may_help[flag]), f"a smaller {length_flag}"]
+    return [*(flag for flag in may_help if may_help[flag]), f"a smaller --{_length_flag(config)}"]
+
+
+def _length_flag(config: Any) -> str:
+    return "output_max_length" if isinstance(config, OnPolicyConfig) else "max_length"
+
+
+def _uses_zero3(config: Any) -> bool:
+    return bool(deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3)
+
+
+def _gains_from_4bit(config: Any) -> bool:
+    """Whether a LoRA run can add ``--load_in_4bit``, and that flag would reach most weights of its model."""
+    return not config.lora.bits and not _uses_zero3(config) and _body_with_experts(config) is None
+
+
+def warn_of_unquantised_experts(config: Any) -> None:
+    """Warn that quantisation skips the experts of a mixture, which are most of its weights, and suggest ZeRO-3."""
+    bits = config.lora.bits
+    if not bits or (body := _body_with_experts(config)) is None:
+        return
+    dtype = resolve_dtype(config.model.dtype)
+    bytes_per_weight = DTYPES[dtype].itemsize
+    num_weights = sum(weight.numel() for weight in body.parameters())
+    num_in_experts = sum(weight.numel() for weight in routed_experts(body).values())
+    num_quantised = sum(layer.weight.numel() for _, layer in quantizable_layers(body))
+    full_bytes = bytes_per_weight * num_weights
+    saved_bytes = (bytes_per_weight - BYTES_PER_WEIGHT[bits]) * num_quantised
+    num_gpus = math.ceil(bytes_per_weight / BYTES_PER_WEIGHT[bits])
+    warn_once(
+        f"--load_in_{bits}bit quantises only linear layers. The experts, {num_in_experts / num_weights:.0%} of this "
+        f"model's weights, stay in {dtype}: the weights take {(full_bytes - saved_bytes) / _GIB:.1f} GiB, and "
+        f"{full_bytes / _GIB:.1f} GiB without the flag. To get as little as {bits} bits would give, replace the "
+        f"flag with --deepspeed raft:zero3 on {num_gpus} GPUs, or choose a model without experts."
+    )
+
+
+def _body_with_experts(config: Any) -> Any:
+    """Build the run's model on the meta device if it is a mixture of experts with unquantised experts; else None."""
+    name, trust = config.model.model_name_or_path, config.model.trust_remote_code
+    auto: Any = AutoModel
+    try:
+        model_config = load_merged_config(name, auto, trust_remote_code=trust)
+        with torch.device("meta"), without_downloaded_kernels():
+            body = auto.from_config(model_config, trust_remote_code=trust).requires_grad_(False)
+    except Exception:  # a model's own code raises any type; loading reports what matters
+        return None
+    return body if routed_experts(body) and not is_published_quantised(body) else None

@@ -1,5 +1,15 @@
-"""Estimate the memory and disk space of a run from a description of its models and its largest batches."""
+"""Estimate the memory and the disk space of a run, before any weights are loaded.
 
+A run goes through *phases*, such as sampling, scoring and training. The peak memory of a phase is the sum of:
+
+- the weights and the optimizer state of all models, which follow from formulas for each ZeRO stage, and
+- the activations of the phase's largest batch, which are counted by running that batch on torch's meta device.
+
+``raft.stages.planning.plans`` describes a run as :class:`RunParts`, and :func:`estimate` turns that description into a
+:class:`ResourcePlan`.
+"""
+
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
@@ -24,19 +34,26 @@ from raft.models.sharding import largest_layer, num_streamed
 from raft.stages.planning.machine import Machine
 from raft.stages.planning.meta_device import LiveBytes, cached_in_plan, cached_on_disk, counting
 
+TIGHT = 0.85
+"""A run that needs more than this fraction of the memory may not fit, because estimates are off by up to 15%."""
+BYTES_PER_TOKEN = 10  # in samples.jsonl, for the text and the ID of one response token; 9.7 in English
+BYTES_PER_SAMPLE = 1500  # in samples.jsonl, for the prompt, the scores and the field names of one sample
+REPORT_BYTES = 5 << 20  # metrics, plots and the HTML report
+FP32_BYTES = 4
+
 
 @dataclass(frozen=True)
 class Model:
-    """A model of a run.
+    """A model of a run, and how the run stores it.
 
     Attributes:
         role: such as policy, critic, reference policy or reward model; unique in the run.
-        module: on the meta device or loaded, also partitioned by ZeRO-3.
-        training: settings of its engine; None: frozen.
+        module: the torch module. It can be on the meta device, loaded, or sharded by ZeRO-3.
+        training: the training flags, or None for a frozen model.
         shares_base: whether its base weights are another model's, so that only trained parameters take memory.
         is_sharded: whether ZeRO-3 divides a frozen model over the processes.
         is_offloaded: whether a frozen model waits in host memory between uses. Ignored if it is sharded.
-        loads_narrow: whether a reward model is loaded into bf16 one weight at a time. Ignored if it is sharded.
+        loads_in_bf16: whether a reward model is loaded into bf16 one weight at a time. Ignored if it is sharded.
         num_micro_batches: micro-batches per step in one process. None follows the flags.
         is_streamed: whether an offloaded model moves to the GPU one layer at a time, because only metrics use it.
     """
@@ -48,43 +65,41 @@ class Model:
     is_sharded: bool = False
     is_offloaded: bool = False
     num_micro_batches: int | None = None
-    loads_narrow: bool = False
+    loads_in_bf16: bool = False
     is_streamed: bool = False
 
     @property
     def num_trained(self) -> int:
-        """Trained parameters."""
+        """The number of trained parameters."""
         return sum(numel(parameter) for parameter in self.module.parameters() if parameter.requires_grad)
 
     @property
     def num_parameters(self) -> int:
-        """Parameters that take memory, frozen ones included; quantised ones count by their bytes."""
-        parameters = self.module.parameters()
-        cached_on_disk = (getattr(parameter, "stored_numel", None) or numel(parameter) for parameter in parameters)
-        return self.num_trained if self.shares_base else sum(cached_on_disk)
+        """The number of parameters that take memory. A quantised parameter counts as a fraction of one."""
+        if self.shares_base:
+            return self.num_trained
+        return sum(getattr(weight, "stored_numel", None) or numel(weight) for weight in self.module.parameters())
 
     @property
     def loading_bytes(self) -> int:
-        """An upper bound on the host memory for loading. It assumes fp32, unless ``meta_models`` recorded a size."""
+        """An upper bound on the host memory for loading. It assumes fp32, unless ``meta_device`` recorded a size."""
         if self.shares_base:
-            return 4 * self.num_trained
+            return FP32_BYTES * self.num_trained
         sizes = [*map(numel, self.module.parameters())]
-        if self.loads_narrow and not (self.is_sharded or self.zero_stage == 3):
-            return min(2 * sum(sizes) + 12 * max(sizes), 4 * sum(sizes))  # three copies of one weight in fp32
-        return getattr(self.module, "raft_loading_bytes", None) or 4 * sum(sizes)
+        in_fp32 = FP32_BYTES * sum(sizes)
+        if self.loads_in_bf16 and not self.has_shards:
+            conversion_bytes = 3 * FP32_BYTES * max(sizes)  # three copies of the largest weight
+            return min(torch.bfloat16.itemsize * sum(sizes) + conversion_bytes, in_fp32)
+        return getattr(self.module, "raft_loading_bytes", None) or in_fp32
 
     @property
-    def width(self) -> int:
-        """Bytes per parameter."""
+    def bytes_per_weight(self) -> int:
+        """2 in bf16, and 4 in fp32."""
         return int(next(self.module.parameters()).element_size())
 
     @property
     def zero(self) -> dict[str, Any]:
-        """ZeRO settings of its engine.
-
-        Raises:
-            UserError: if ``--deepspeed`` cannot be read.
-        """
+        """The section ``zero_optimization`` of the model's DeepSpeed config; empty for a frozen model."""
         return deepspeed_config(self.training, bf16=False)["zero_optimization"] if self.training else {}
 
     @property
@@ -92,28 +107,43 @@ class Model:
         """The ZeRO stage of its engine, from 0 to 3."""
         return int(self.zero.get("stage", 0))
 
+    @property
+    def has_shards(self) -> bool:
+        """Whether ZeRO-3 divides the weights over the processes, be they frozen or trained."""
+        return self.is_sharded or self.zero_stage == 3
+
+    @property
+    def optimizer_offload(self) -> str:
+        """The place to which DeepSpeed offloads the optimizer state: cpu, nvme or none."""
+        return str((self.zero.get("offload_optimizer") or {}).get("device", "none"))
+
     def memory(self, machine: Machine) -> EngineBytes:
-        """Bytes in one process; a frozen model has only its weights."""
-        layer = self.width * largest_layer(self.module) if self.is_sharded or self.zero_stage == 3 else 0
+        """Compute the bytes of weights, gradients and optimizer state on the device of one process."""
+        layer_bytes = self.bytes_per_weight * largest_layer(self.module) if self.has_shards else 0
         if not self.training:
-            num_shards = machine.num_processes if self.is_sharded else 1
-            weights = self.width * -(-self.num_parameters // num_shards)
-            is_on_host = self.is_offloaded and machine.on_gpu and not self.is_sharded
-            if is_on_host and self.is_streamed:
-                weights = self.width * num_streamed(self.module)
-            return EngineBytes(0, 0, layer=weights) if is_on_host else EngineBytes(weights, optimizer=0, layer=layer)
-        engine = engine_bytes(
+            return self._frozen_memory(machine, layer_bytes)
+        sizes = engine_bytes(
             self.num_parameters,
             self.num_trained,
-            width=self.width,
+            width=self.bytes_per_weight,
             stage=self.zero_stage,
             num_processes=machine.num_processes,
             bucket=int(self.zero.get("reduce_bucket_size", BUCKET)),
-            offloads=machine.on_gpu and (self.zero.get("offload_optimizer") or {}).get("device", "none") != "none",
+            offloads=machine.on_gpu and self.optimizer_offload != "none",
             fp32_sums=sums_in_fp32(self.training, self.num_micro_batches),
         )
-        # A rank keeps its own shard next to the gathered weights.
-        return replace(engine, layer=layer, gathered=engine.gathered and engine.gathered + engine.weights)
+        if sizes.gathered:  # a rank keeps its own shard next to the gathered weights
+            sizes = replace(sizes, gathered=sizes.gathered + sizes.weights)
+        return replace(sizes, layer=layer_bytes)
+
+    def _frozen_memory(self, machine: Machine, layer_bytes: int) -> EngineBytes:
+        if self.is_offloaded and machine.on_gpu and not self.is_sharded:
+            # ``layer`` stands for the weights that are on the GPU only while the model is in use.
+            num_moved = num_streamed(self.module) if self.is_streamed else self.num_parameters
+            return EngineBytes(0, optimizer=0, layer=self.bytes_per_weight * num_moved)
+        num_shards = machine.num_processes if self.is_sharded else 1
+        weight_bytes = self.bytes_per_weight * math.ceil(self.num_parameters / num_shards)
+        return EngineBytes(weight_bytes, optimizer=0, layer=layer_bytes)
 
 
 def numel(parameter: torch.nn.Parameter) -> int:
@@ -123,13 +153,13 @@ def numel(parameter: torch.nn.Parameter) -> int:
 
 @dataclass(frozen=True)
 class Pass:
-    """The largest batch that a phase runs through a model.
+    """A forward pass, or a forward and backward pass, over the largest batch of a phase.
 
     Attributes:
         phase: such as sampling, scoring or training.
-        role: the role of the model.
+        role: the ``role`` of the model that reads the batch.
         batch: collated as in the run.
-        forward: (module, batch) -> anything; with ``trains``, the :class:`LossSums` of a loss function.
+        forward: takes the module and the batch. With ``trains``, it must return the ``LossSums`` of a loss function.
         trains: whether a backward pass and an optimizer step follow.
         gathers: whether ZeRO-3 gathers all weights for the phase, instead of one layer at a time.
         halved: returns the pass with half of its rows, if the run falls back to that after an OOM.
@@ -154,35 +184,32 @@ class RunParts:
         models: all models that are in memory together.
         passes: in the order of the run.
         disk: bytes that the run writes, by kind.
-        unwritten: bytes of the state copy from which a background thread writes a checkpoint. 0 on GPUs, where the copy
-            is in host memory.
-        kept_copy: bytes of the weights that the sampler keeps between iterations.
-        sketches: bytes of host memory for the reference's predictions, which the KL loss reads during training.
-        measured: bytes of the logits from which the KL of one response is measured.
+        checkpoint_copy: bytes of the copy from which a background thread writes a checkpoint. 0 on GPUs, where that
+            copy is in host memory.
+        sampler_copy: bytes of the copy of the weights that the sampler keeps between iterations.
+        anchor_predictions: bytes of host memory for the reference policy's next-token predictions. RAFT's *anchor*, a
+            KL loss towards the reference policy, reads them during training.
+        kl_logits: bytes of the logits from which the KL of one response is measured.
     """
 
     models: Sequence[Model]
     passes: Sequence[Pass]
     disk: Mapping[str, int]
-    unwritten: int = 0
-    kept_copy: int = 0
-    sketches: int = 0
-    measured: int = 0
-
-
-TIGHT = 0.85
-"""A run that needs more than this fraction of the memory may not fit, because estimates are off by up to 15%."""
+    checkpoint_copy: int = 0
+    sampler_copy: int = 0
+    anchor_predictions: int = 0
+    kl_logits: int = 0
 
 
 @dataclass(frozen=True)
 class ResourcePlan:
-    """Bytes that a run needs.
+    """The bytes of memory and disk space that a run needs.
 
     Attributes:
         held: the memory that one process holds throughout the run, by content.
         peaks: the peak memory of one process in each phase, including ``held``.
         disk: the disk space, by kind of file.
-        host: the host memory of one process that has a GPU.
+        host: the host memory of one process that has a GPU, in each situation.
     """
 
     held: Mapping[str, int]
@@ -196,7 +223,7 @@ class ResourcePlan:
         return max(self.peaks.values())
 
     def verdict(self, machine: Machine) -> str:
-        """Whether a process has enough memory."""
+        """Compare the peak with the free memory: "fits", "tight" or "does not fit"."""
         return _verdict(self.peak, machine.free)
 
     @property
@@ -205,7 +232,7 @@ class ResourcePlan:
         return max(self.host.values(), default=0)
 
     def host_verdict(self, machine: Machine) -> str | None:
-        """Whether a process with a GPU has enough host memory; None if that is unknown."""
+        """Like :meth:`verdict`, for the host memory of a process with a GPU; None if the free amount is unknown."""
         return _verdict(self.host_peak, machine.host_memory) if machine.host_memory else None
 
 
@@ -218,79 +245,89 @@ def _verdict(needed: int, free: int) -> str:
 def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     """Estimate each phase's peak: the memory that all models hold, plus the phase's largest pass."""
     models = {model.role: model for model in parts.models}
-    engines = {role: model.memory(machine) for role, model in models.items()}
+    model_bytes = {role: model.memory(machine) for role, model in models.items()}
     held = {"libraries": machine.libraries}
-    for role, engine in engines.items():
-        held |= {f"{role}: weights": engine.weights, f"{role}: optimizer state": engine.optimizer}
-    held["checkpoint being written"] = parts.unwritten
-    held["sampler's copy of the weights"] = parts.kept_copy
-    held["the anchor's predictions"] = 0 if machine.on_gpu else parts.sketches
+    for role, sizes in model_bytes.items():
+        held |= {f"{role}: weights": sizes.weights, f"{role}: optimizer state": sizes.optimizer}
+    held["checkpoint being written"] = parts.checkpoint_copy
+    held["sampler's copy of the weights"] = parts.sampler_copy
+    held["the anchor's predictions"] = 0 if machine.on_gpu else parts.anchor_predictions
+    total_held = sum(held.values())
+
     counted_passes = []
     for model_pass in parts.passes:
-        live = count_pass(model_pass, models[model_pass.role], on_gpu=machine.on_gpu)
-        free = TIGHT * machine.free - sum(held.values()) - engines[model_pass.role].layer
+        model = models[model_pass.role]
+        free = TIGHT * machine.free - total_held - model_bytes[model.role].layer
+        live = count_pass(model_pass, model, on_gpu=machine.on_gpu)
         while machine.on_gpu and model_pass.halved and 0 < free < live.peak:  # on a CPU, an OOM kills the run instead
             model_pass = model_pass.halved()
-            live = count_pass(model_pass, models[model_pass.role], on_gpu=True)
+            live = count_pass(model_pass, model, on_gpu=True)
         counted_passes.append((model_pass, live))
-    # Small blocks that the allocator keeps after one pass count in every phase.
-    allocator_kept, peaks = max(live.kept for _, live in counted_passes), dict[str, int]()
+
+    # The allocator keeps the small blocks of a pass after it ends, so the most of any pass count in every phase.
+    small_blocks = max(live.small_blocks for _, live in counted_passes)
+    peaks: dict[str, int] = {}
     for model_pass, live in counted_passes:
-        engine, needed = engines[model_pass.role], live.peak - live.kept + allocator_kept
+        sizes, needed = model_bytes[model_pass.role], live.peak - live.small_blocks
         if model_pass.trains:
-            needed = max(needed + engine.backward, allocator_kept + engine.step)
+            needed = max(needed + sizes.backward, sizes.step)
         else:
-            needed += engine.gathered if model_pass.gathers else engine.layer
-        peaks[model_pass.phase] = max(peaks.get(model_pass.phase, 0), sum(held.values()) + needed)
-    return ResourcePlan(
-        {name: size for name, size in held.items() if size}, peaks, parts.disk, host_bytes(parts, machine)
-    )
+            needed += sizes.gathered if model_pass.gathers else sizes.layer
+        peaks[model_pass.phase] = max(peaks.get(model_pass.phase, 0), total_held + small_blocks + needed)
+    host = _host_bytes(parts, machine) if machine.on_gpu else {}
+    return ResourcePlan(_without_zeros(held), peaks, parts.disk, _without_zeros(host))
 
 
-def host_bytes(parts: RunParts, machine: Machine) -> dict[str, int]:
-    """Bound the host memory of a process with a GPU: all that is offloaded, and a model while it loads."""
-    loading = offloaded = 0
-    for model in parts.models if machine.on_gpu else ():
-        num_shards = machine.num_processes if model.is_sharded or model.zero_stage == 3 else 1
-        loading = max(loading, offloaded + model.loading_bytes // num_shards)
-        if model.is_offloaded and not model.is_sharded:
-            offloaded += model.width * model.num_parameters
-        if (model.zero.get("offload_optimizer") or {}).get("device") == "cpu":
-            offloaded += 16 * model.num_trained // machine.num_processes  # weights, gradients, two moments
-    sizes = {"loading, at most": loading, "offloaded": offloaded}
-    if machine.on_gpu and parts.sketches:
-        sizes["training with the anchor"] = offloaded + parts.sketches
+def _without_zeros(sizes: Mapping[str, int]) -> dict[str, int]:
     return {name: size for name, size in sizes.items() if size}
 
 
-def count_pass(part: Pass, model: Model, *, on_gpu: bool = False) -> LiveBytes:
-    """Run a pass on the meta device and count its tensors, gradients included."""
-    if not (part.trains and model.training):
-        return _count(part, model, num_passes=1, on_gpu=on_gpu)
+def _host_bytes(parts: RunParts, machine: Machine) -> dict[str, int]:
+    """Bound the host memory of a process with a GPU. Each model loads while the earlier ones are already offloaded."""
+    loading = offloaded = 0
+    for model in parts.models:
+        num_shards = machine.num_processes if model.has_shards else 1
+        loading = max(loading, offloaded + model.loading_bytes // num_shards)
+        if model.is_offloaded and not model.is_sharded:
+            offloaded += model.bytes_per_weight * model.num_parameters
+        if model.optimizer_offload == "cpu":  # four values per parameter: weight, gradient and Adam's two moments
+            offloaded += 4 * FP32_BYTES * model.num_trained // machine.num_processes
+    sizes = {"loading, at most": loading, "offloaded": offloaded}
+    if parts.anchor_predictions:
+        sizes["training with the anchor"] = offloaded + parts.anchor_predictions
+    return sizes
+
+
+def count_pass(model_pass: Pass, model: Model, *, on_gpu: bool = False) -> LiveBytes:
+    """Run a pass on the meta device and count its tensors, gradients included. Training passes are slow, and cached."""
+    if not (model_pass.trains and model.training):
+        return _count(model_pass, model, num_passes=1, on_gpu=on_gpu)
     # With accumulation, count two passes, because the second one starts with the first one's gradients in memory.
     num_passes = min(2, most_micro_batches(model.training, model.num_micro_batches))
-    size = (part.batch.input_ids.shape, part.batch.weight, getattr(part.batch, "tree", None))
-    loss = getattr(part.forward, "__code__", part.forward)  # every plan makes its own closure of a loss
-    key = (model.module, loss, size, num_passes, model.zero_stage >= 2, on_gpu)
-    is_toolkit_code = isinstance(part.batch, Batch) and getattr(part.forward, "__module__", "").startswith("raft.")
-    counter = _stored_count if is_toolkit_code else _count  # the cache cannot notice changes in other code
-    return cached_in_plan(key, lambda: counter(part, model, num_passes=num_passes, on_gpu=on_gpu))
+    batch, forward = model_pass.batch, model_pass.forward
+    batch_shape = (batch.input_ids.shape, batch.weight, getattr(batch, "tree", None))
+    loss_code = getattr(forward, "__code__", forward)  # every plan makes a new closure of the same loss
+    key = (model.module, loss_code, batch_shape, num_passes, model.zero_stage >= 2, on_gpu)
+    # The cache on disk notices changes only in this package's code.
+    is_toolkit_code = isinstance(batch, Batch) and getattr(forward, "__module__", "").startswith("raft.")
+    count = _count_with_disk_cache if is_toolkit_code else _count
+    return cached_in_plan(key, lambda: count(model_pass, model, num_passes=num_passes, on_gpu=on_gpu))
 
 
-def _stored_count(part: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
-    """Count a training pass, or read the result from the disk cache. It does not depend on the free memory."""
+def _count_with_disk_cache(model_pass: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
+    """Count a training pass, or read the result that an earlier command has cached for an equal pass."""
 
     def sizes() -> list[int]:
-        counted = _count(part, model, num_passes=num_passes, on_gpu=on_gpu)
-        return [counted.peak, counted.kept]
+        counted = _count(model_pass, model, num_passes=num_passes, on_gpu=on_gpu)
+        return [counted.peak, counted.small_blocks]
 
-    loss: Any = part.forward
+    loss: Any = model_pass.forward
     loss_settings = [cell.cell_contents for cell in getattr(loss, "__closure__", None) or ()]
-    batch = (part.batch.input_ids.shape, len(part.batch.columns), part.batch.tree)
+    batch = (model_pass.batch.input_ids.shape, len(model_pass.batch.columns), model_pass.batch.tree)
     device = (on_gpu, torch.cuda.is_available() and torch.cuda.get_device_capability())
     description = (getattr(loss, "__qualname__", loss), loss_settings, batch, num_passes, model.zero_stage >= 2, device)
     live = LiveBytes()
-    live.peak, live.kept = cached_on_disk(repr((description, _structure(model.module))), sizes)
+    live.peak, live.small_blocks = cached_on_disk(repr((description, _structure(model.module))), sizes)
     return live
 
 
@@ -303,24 +340,25 @@ def _structure(module: Any) -> list[Any]:
     return [settings, layers, weights]
 
 
-def _count(part: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
-    module, batch = model.module.train(part.trains), part.batch.to(torch.device("meta"))
+def _count(model_pass: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
+    module = model.module.train(model_pass.trains)
+    batch = model_pass.batch.to(torch.device("meta"))
     module.to("meta")  # some models create a few parameters on the CPU in any case
     module.zero_grad()
-    with ExitStack() as hooks, counting(on_gpu=on_gpu) as live, torch.set_grad_enabled(part.trains):
-        if model.zero_stage >= 2:  # reduces and frees each gradient during the backward pass
+    with ExitStack() as hooks, counting(on_gpu=on_gpu) as live, torch.set_grad_enabled(model_pass.trains):
+        if model.zero_stage >= 2:  # ZeRO-2 and ZeRO-3 reduce and free each gradient during the backward pass
             for parameter in module.parameters():
                 if parameter.requires_grad:
                     hooks.enter_context(parameter.register_post_accumulate_grad_hook(_free_gradient))
         for _ in range(num_passes):
             try:
-                output = part.forward(module, batch)
+                output = model_pass.forward(module, batch)
             except NotImplementedError as error:
                 raise UserError(
                     f"the {model.role} cannot be planned: the sizes of its tensors depend on its weights, as when it "
                     "routes tokens to experts in Python. It can still be trained."
                 ) from error
-            if part.trains:
+            if model_pass.trains:
                 output.loss.backward()
     return live
 
@@ -329,62 +367,49 @@ def _free_gradient(parameter: torch.Tensor) -> None:
     parameter.grad = None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Suggest changes that save memory. Each change is planned first, so that the advice is true for this run.
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Warn before loading a mixture of experts that quantisation skips the experts, which are most of its weights.
-
-
-BYTES_PER_TOKEN = 10
-"""Bytes in samples.jsonl for the text and ID of one response token; 9.7 in English."""
-BYTES_PER_SAMPLE = 1500
-"""Bytes in samples.jsonl for the prompt, scores and names of one sample."""
-REPORT_BYTES = 5 << 20
-"""Metrics, plots and the HTML report."""
-
-
 def training_disk(config: Any, *modules: Any, with_extras: bool = False) -> dict[str, int]:
-    """Files of ``raft sft``, ``raft reward`` or ``raft dpo``.
+    """Estimate the bytes of each kind of file that ``raft sft``, ``raft reward`` or ``raft dpo`` writes.
 
     Args:
         modules: the trained models, on the meta device or in their engines.
         with_extras: also count default checkpoints and ``best/``, which a run omits on a full disk.
     """
-    stopping = getattr(config, "stopping", None)
-    minutes = getattr(stopping, "save_every_minutes", None)
-    has_checkpoints = config.data.save_steps or minutes or (with_extras and has_default_checkpoints(config))
-    num_kept, num_exports = getattr(stopping, "save_total_limit", 1) if has_checkpoints else 0, 1
+    asks_for_checkpoints = config.data.save_steps or config.stopping.save_every_minutes
+    has_checkpoints = asks_for_checkpoints or (with_extras and has_default_checkpoints(config))
+    num_checkpoints = config.stopping.save_total_limit if has_checkpoints else 0
+    num_exports = 1  # final/
     if with_extras and may_keep_best(config):
-        num_exports += 1 + num_kept  # a checkpoint keeps the best model of its time
-    return _file_bytes(config, modules, num_checkpoints=num_kept, num_exports=num_exports)
+        num_exports += 1 + num_checkpoints  # each checkpoint keeps the model that was the best when it was written
+    return _file_bytes(config, modules, num_checkpoints=num_checkpoints, num_exports=num_exports)
 
 
 def on_policy_disk(
     config: OnPolicyConfig, *modules: Any, num_held_out: int, num_rows: int, with_extras: bool = True
 ) -> dict[str, int]:
-    """Files of an on-policy run, whose ``best/`` and ``final/`` hold the first of its trained models.
+    """Estimate the bytes of each kind of file that ``raft align`` or ``raft ppo`` writes.
 
     Args:
+        modules: the trained models, the policy first.
         num_rows: responses trained on per iteration, which ``selected.jsonl`` repeats.
         with_extras: see :func:`training_disk`.
     """
-    raft, eval_interval = config.raft, config.held_out.eval_every_n_iterations
-    num_evaluations = 2 + (raft.num_raft_iteration // eval_interval if eval_interval else 0)
-    num_samples = max_samples(config) + num_rows
-    num_samples = raft.num_raft_iteration * num_samples + num_evaluations * num_held_out
-    sample_bytes = BYTES_PER_SAMPLE + BYTES_PER_TOKEN * config.sampling.output_max_length
-    exports = raft.num_raft_iteration // raft.export_every_n_iterations if raft.export_every_n_iterations else 0
+    raft = config.raft
+
+    def times_in_run(every_n_iterations: int) -> int:
+        return raft.num_raft_iteration // every_n_iterations if every_n_iterations else 0
+
+    num_evaluations = 2 + times_in_run(config.held_out.eval_every_n_iterations)  # 2: at the start and at the end
+    num_samples = raft.num_raft_iteration * (max_samples(config) + num_rows) + num_evaluations * num_held_out
+    bytes_per_sample = BYTES_PER_SAMPLE + BYTES_PER_TOKEN * config.sampling.output_max_length
+
     minutes = minutes_between_checkpoints(raft, sum(Model("", module).num_trained for module in modules))
     has_checkpoints = raft.save_every_n_iterations or raft.save_every_minutes or (with_extras and minutes is not None)
-    num_kept = raft.save_total_limit if has_checkpoints else 0
-    if with_extras and "best" not in config.run.skip:
-        # Each checkpoint may keep an earlier best model.
-        exports += 1 + num_kept if minutes else max(1, num_kept)
-    return _file_bytes(config, modules, num_checkpoints=num_kept, num_exports=1 + exports) | {
-        "samples": num_samples * sample_bytes
-    }
+    num_checkpoints = raft.save_total_limit if has_checkpoints else 0
+    num_exports = 1 + times_in_run(raft.export_every_n_iterations)  # final/ and exports/
+    if with_extras and "best" not in config.run.skip:  # each checkpoint may keep an earlier best model
+        num_exports += 1 + num_checkpoints if minutes else max(1, num_checkpoints)
+    sizes = _file_bytes(config, modules, num_checkpoints=num_checkpoints, num_exports=num_exports)
+    return sizes | {"samples": num_samples * bytes_per_sample}
 
 
 def _file_bytes(config: Any, modules: Sequence[Any], *, num_checkpoints: int, num_exports: int) -> dict[str, int]:
@@ -392,8 +417,12 @@ def _file_bytes(config: Any, modules: Sequence[Any], *, num_checkpoints: int, nu
     checkpoint = sum(map(checkpoint_bytes, models))
     tokenizer_bytes = sum(path.stat().st_size for path in Path(config.model.model_name_or_path).glob("*token*"))
     num_exported = models[0].num_trained if config.lora.use_lora else models[0].num_parameters
-    export_bytes = models[0].width * num_exported + tokenizer_bytes
-    if models[0].width == 4 and not config.lora.use_lora and config.training.export_rounding != "none":
+    export_bytes = models[0].bytes_per_weight * num_exported + tokenizer_bytes
+    if (
+        models[0].bytes_per_weight == FP32_BYTES
+        and not config.lora.use_lora
+        and config.training.export_rounding != "none"
+    ):
         export_bytes *= 2  # an fp32 export also keeps its unrounded weights in exact/
     return {
         "checkpoints": num_checkpoints * checkpoint,
@@ -404,22 +433,18 @@ def _file_bytes(config: Any, modules: Sequence[Any], *, num_checkpoints: int, nu
 
 
 def checkpoint_bytes(model: Model) -> int:
-    """Bytes of a model in a checkpoint, over all ranks."""
+    """Count the bytes of a model in a checkpoint, over all ranks."""
     return checkpoint_size(model.module, model.zero_stage)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The files that SFT, reward modelling and DPO write without being asked.
-
-
 def has_default_checkpoints(config: Any) -> bool:
-    """Whether the run writes default checkpoints: no flag sets an interval. Custom configs may lack ``stopping``."""
-    minutes = getattr(getattr(config, "stopping", None), "save_every_minutes", None)
-    return minutes is None and not config.data.save_steps and not is_choice(config, "save_steps")
+    """Whether a run of SFT, reward modelling or DPO chooses when to write checkpoints, because no flag says so."""
+    has_interval = config.stopping.save_every_minutes is not None or config.data.save_steps
+    return not has_interval and not is_choice(config, "save_steps")
 
 
 def may_keep_best(config: Any) -> bool:
-    """Whether the run may write ``best/``, which requires an evaluation during training."""
+    """Whether a run of SFT, reward modelling or DPO may write ``best/``, which needs an evaluation during training."""
     if "best" in config.run.skip:
         return False
     if config.training.eval_steps or config.data.export_steps:

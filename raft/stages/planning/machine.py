@@ -1,7 +1,8 @@
-"""Memory and disk space of the machine that a run is planned for."""
+"""Measure the memory and the disk space of the machine that a run is planned for."""
 
 import shutil
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 import torch
@@ -16,16 +17,16 @@ SETUP_BYTES = 130 << 20
 
 @dataclass(frozen=True)
 class Machine:
-    """The machine of a run, in bytes.
+    """The resources of a machine. All sizes are in bytes.
 
     Attributes:
         memory: the total memory of one process, free or not.
-        libraries: the part of ``memory`` that a process needs in addition to its models.
+        libraries: the part of ``memory`` that Python and its libraries need in addition to the models.
         free_disk: the free space in the output directory.
         num_processes: the number of processes in the run.
         on_gpu: whether every process has a GPU; otherwise they share the host's memory.
         host_memory: the free host memory of one process with a GPU; 0 if unknown.
-        taken: the part of ``memory`` that is in use outside the run.
+        taken: the part of ``memory`` that other programs use.
         is_unified: whether the GPU uses the host's memory, so that offloading frees nothing.
     """
 
@@ -51,19 +52,27 @@ class Machine:
 
 def this_machine(output_dir: Path, num_processes: int, memory: int | None = None) -> Machine:
     """Measure this machine. ``memory`` overrides the bytes per process, to plan for another machine."""
-    host, disk, on_gpu = torch.device("cpu"), free_disk(output_dir), torch.cuda.is_available()
+    on_gpu = torch.cuda.is_available()
     libraries = 0 if on_gpu else resident_memory() + SETUP_BYTES
-    if memory:  # a plan for another machine
-        return Machine(memory, libraries, disk, num_processes, on_gpu)
+    machine = partial(
+        Machine, libraries=libraries, free_disk=free_disk(output_dir), num_processes=num_processes, on_gpu=on_gpu
+    )
+    if memory:
+        return machine(memory)
+    host = torch.device("cpu")
     if not on_gpu:
         memory = device_memory(host, num_processes)
-        used_by_others = memory - free_memory(host, num_processes) - resident_memory()  # the libraries count as needed
-        return Machine(memory, libraries, disk, num_processes, taken=max(0, used_by_others))
-    free = {gpu: free_memory(gpu, num_processes) for gpu in _gpus_to_measure(num_processes)}
-    fullest = min(free, key=free.__getitem__)
-    memory, host_memory = device_memory(fullest, num_processes), max(1, free_memory(host, num_processes))
-    used_by_others, is_unified = memory - free[fullest], has_unified_memory(fullest)
-    return Machine(memory, 0, disk, num_processes, on_gpu, host_memory, used_by_others, is_unified)
+        used_by_others = memory - free_memory(host, num_processes) - resident_memory()
+        return machine(memory, taken=max(0, used_by_others))
+    free_by_gpu = {gpu: free_memory(gpu, num_processes) for gpu in _gpus_to_measure(num_processes)}
+    fullest_gpu = min(free_by_gpu, key=free_by_gpu.__getitem__)
+    memory = device_memory(fullest_gpu, num_processes)
+    return machine(
+        memory,
+        host_memory=max(1, free_memory(host, num_processes)),  # 0 would mean unknown
+        taken=memory - free_by_gpu[fullest_gpu],
+        is_unified=has_unified_memory(fullest_gpu),
+    )
 
 
 def _gpus_to_measure(num_processes: int) -> list[torch.device]:
@@ -74,10 +83,10 @@ def _gpus_to_measure(num_processes: int) -> list[torch.device]:
 
 
 def free_disk(directory: Path) -> int:
-    """Bytes free on the file system of a directory, which may not exist yet."""
+    """Return the free bytes on the file system of a directory, which may not exist yet."""
     return shutil.disk_usage(existing_part(directory)).free
 
 
 def format_bytes(size: int) -> str:
-    """GiB from 1 GiB, otherwise MiB."""
+    """Format a size in GiB, or in MiB if it is below 1 GiB."""
     return f"{size / 2**30:.2f} GiB" if size >= 2**30 else f"{size / 2**20:.1f} MiB"

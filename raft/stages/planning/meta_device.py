@@ -1,4 +1,8 @@
-"""Build models and count their tensors on torch's meta device, where tensors have shapes but take no memory."""
+"""Build models and count their tensors on torch's meta device, where tensors have shapes but take no memory.
+
+:func:`language_model` and :func:`score_model` need only a model's config.json. Inside :func:`counting`, the model's own
+code then runs, so the count holds for every architecture. Both steps take seconds, so their results are cached.
+"""
 
 import hashlib
 import json
@@ -30,6 +34,7 @@ from raft.core.config import LoraConfig, ModelConfig
 from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.of_transformers import import_remote_code, without_downloaded_kernels
+from raft.core.internals.patching import patched
 from raft.engine.build import stored_16bit_dtype
 from raft.models import packed_attention
 from raft.models.adapter_loading import load_merged_config
@@ -55,7 +60,11 @@ from raft.runs.files import write_json
 from raft.runs.run_directory import package_versions
 from raft.stages.planning.machine import Machine
 
-_MIN_SECONDS_TO_CACHE = 0.5  # cache a result on disk only if it took at least this many seconds
+MMAP_THRESHOLD = 32 << 20
+"""The size in bytes from which glibc returns a freed block to the OS. It keeps smaller blocks (mallopt(3))."""
+_MIN_SECONDS_TO_CACHE = 0.5  # cache a result on disk only if it took at least this long
+_COPIES_TO_QUANTIZE = 4  # quantising holds this many fp32 copies of one layer's weights
+_QUADRATIC_ATTENTION = functional.scaled_dot_product_attention  # on the meta device, it builds the full score matrix
 _RESULTS: ContextVar[dict[Hashable, Any] | None] = ContextVar("results", default=None)
 
 
@@ -100,11 +109,8 @@ def _code_version() -> str:
     return f"{__file__}{last_edit}{package_versions()}"
 
 
-_COPIES_TO_QUANTIZE = 4  # quantising holds this many fp32 copies of one layer's weights
-
-
 def language_model(config: ModelConfig, lora: LoraConfig | None = None) -> Any:
-    """A policy as its engine holds it; without ``lora``, a frozen one.
+    """Build a language model for training, or a frozen one if ``lora`` is None.
 
     Raises:
         UserError: for a reward model.
@@ -124,20 +130,23 @@ def _loading_bytes(model: Any, config: ModelConfig, lora: LoraConfig) -> int:
     """Bound the host memory in which ``raft.engine.build`` loads a language model."""
     num_weights = sum(parameter.numel() for parameter in model.parameters())
     quantized_sizes = [layer.weight.numel() for _, layer in quantizable_layers(model)] if lora.bits else []
-    # Add the quantised weights on top, because the allocator may not release the original weights' memory.
-    quantising_bytes = _COPIES_TO_QUANTIZE * 4 * max(quantized_sizes, default=0) + int(
-        BYTES_PER_WEIGHT.get(lora.bits, 0) * sum(quantized_sizes)
-    )
+    fp32, bf16 = torch.float32.itemsize, torch.bfloat16.itemsize
     if resolve_dtype(config.dtype) == "bf16":
         loads_in_fp32 = is_adapter(config.model_name_or_path) or is_stored_in_fp32(config)
-        return (4 if loads_in_fp32 else 2) * num_weights + quantising_bytes
-    return 4 * num_weights - (2 * sum(quantized_sizes) if stored_16bit_dtype(config, lora) else 0) + quantising_bytes
+        loaded_bytes = (fp32 if loads_in_fp32 else bf16) * num_weights
+    else:
+        loaded_bytes = fp32 * num_weights
+        if stored_16bit_dtype(config, lora):  # the layers to quantise stay in 16 bits
+            loaded_bytes -= (fp32 - bf16) * sum(quantized_sizes)
+    # The quantised weights come on top, because the allocator may not release the original weights' memory.
+    quantized_bytes = int(BYTES_PER_WEIGHT.get(lora.bits, 0) * sum(quantized_sizes))
+    return loaded_bytes + quantized_bytes + _COPIES_TO_QUANTIZE * fp32 * max(quantized_sizes, default=0)
 
 
 def score_model(
     config: ModelConfig, lora: LoraConfig | None = None, *, base: str | None = None, flag: str = MODEL_FLAG
 ) -> ScoringModel:
-    """A reward model or critic as its engine holds it; without ``lora``, a frozen one.
+    """Build a reward model or critic for training, or a frozen one if ``lora`` is None.
 
     Args:
         base: the base model of an adapter. None uses the base that the adapter names.
@@ -168,7 +177,11 @@ def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None,
 
 
 def write_llama(shape: Sequence[str], model: ModelConfig, directory: str) -> None:
-    """Write the configuration of a Llama from NAME=VALUE texts, and the tokenizer of ``model`` if that exists."""
+    """Write an imaginary model for ``--model_shape``: a Llama's config.json, and the tokenizer of ``model``.
+
+    Args:
+        shape: texts such as ``hidden_size=2048``, each with a positive integer, true or false.
+    """
     sizes: dict[str, Any] = {"max_position_embeddings": 1 << 20}
     for text in shape:
         name, _, value = text.partition("=")
@@ -188,6 +201,7 @@ def write_llama(shape: Sequence[str], model: ModelConfig, directory: str) -> Non
 def _build(
     auto_class: Any, config: ModelConfig, *, base: str | None = None, flag: str = MODEL_FLAG, **settings: Any
 ) -> Any:
+    """Build a model in fp32 from its config.json, in which ``settings`` replace values."""
     name, trust = config.model_name_or_path, config.trust_remote_code
     model_config = load_merged_config(name, auto_class, base=base, flag=flag, trust_remote_code=trust)
     attention = attention_of(config, model_config)
@@ -209,6 +223,8 @@ def _build(
 
 
 def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options: Any) -> Any:
+    """Freeze the model or add LoRA, and cast it, as a run does. ``options`` go to ``adapt``."""
+    dtype = DTYPES[resolve_dtype(config.dtype)]
     if lora is None:
         model.requires_grad_(False)
     elif lora.use_lora:
@@ -216,20 +232,20 @@ def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options
             check_not_adapter(config, lora)
         with torch.device("meta"):
             model = adapt(model, lora, **options)
-        for _, layer in quantizable_layers(model) if lora.bits else ():
-            bytes_per_weight = DTYPES[resolve_dtype(config.dtype)].itemsize
-            layer.weight.stored_numel = int(layer.weight.numel() * BYTES_PER_WEIGHT[lora.bits] / bytes_per_weight)  # type: ignore[attr-defined]
+        if lora.bits:  # nothing is quantised here, so record how many weights in ``dtype`` would take the same memory
+            for _, layer in quantizable_layers(model):
+                weight: Any = layer.weight
+                weight.stored_numel = int(weight.numel() * BYTES_PER_WEIGHT[lora.bits] / dtype.itemsize)
     if lora is not None and config.gradient_checkpointing:
         enable_checkpointing(model)
-    return cast(model, DTYPES[resolve_dtype(config.dtype)])
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Describe a LoRA policy's base model, so that a plan decides on sharing it by the same rules as a run.
+    return cast(model, dtype)
 
 
 def planned_base(config: ModelConfig, lora: LoraConfig) -> SharedBase:
-    """Describe the policy's base. Without its weights on this machine, only its name identifies it."""
+    """Describe a LoRA policy's base model, so that a plan decides by a run's rules which adapters can share it.
+
+    If the weights are not on this machine, only the model's name identifies it.
+    """
     policy, name = language_model(config, lora), config.model_name_or_path
     if lora.use_lora:
         policy.raft_base_bits = lora.bits
@@ -250,27 +266,24 @@ def _stored_fingerprint(config: ModelConfig) -> str | None:
         return None
 
 
-MMAP_THRESHOLD = 32 << 20
-"""The size in bytes from which glibc returns a freed block to the OS. It keeps smaller blocks (mallopt(3))."""
-_QUADRATIC_ATTENTION = functional.scaled_dot_product_attention  # on the meta device
-
-
 class LiveBytes(TorchDispatchMode):
     """A counter of the bytes in live tensors that operations create.
 
     Args:
-        keeps_below: size below which freed blocks stay with the process: ``MMAP_THRESHOLD`` on a CPU, 0 on a GPU.
+        keeps_below: the size below which the allocator keeps freed blocks: ``MMAP_THRESHOLD`` on a CPU, 0 on a GPU.
 
     Attributes:
         peak: the most bytes that the process needs at a time.
-        kept: the part of ``peak`` in small blocks, which the allocator does not return to the OS.
+        small_blocks: the part of ``peak`` in small blocks, which the allocator does not return to the OS.
     """
 
     def __init__(self, keeps_below: int = 0) -> None:
         super().__init__()
         self.keeps_below = keeps_below
-        self.peak = self.kept = self._small = self._large = 0  # the last two: live bytes in small and large blocks
-        self._known: set[int] = set()  # the addresses of the storages that are being counted
+        self.peak = self.small_blocks = 0
+        self._live_small = self._live_large = 0  # the bytes that are in use now, in small and in large blocks
+        self._addresses: set[int] = set()  # of the storages that are being counted
+        # The shape, strides and dtype of each earlier result, by its operation and arguments.
         self._layouts: dict[Hashable, tuple[torch.Size, tuple[int, ...], torch.dtype]] = {}
 
     def __torch_dispatch__(
@@ -285,31 +298,32 @@ class LiveBytes(TorchDispatchMode):
             output = torch.empty_strided(shape, strides, dtype=dtype, device="meta")
             self._add(output.untyped_storage())
             return output
+        # ``_cdata`` is the address of a storage. An output with a known address is a view, and takes no new memory.
         inputs = {tensor.untyped_storage()._cdata for tensor in tree_leaves((args, kwargs)) if torch.is_tensor(tensor)}
         outputs = func(*args, **(kwargs or {}))
         for tensor in tree_leaves(outputs):
-            if torch.is_tensor(tensor) and (storage := tensor.untyped_storage())._cdata not in inputs | self._known:
-                self._add(storage)
+            if torch.is_tensor(tensor) and tensor.untyped_storage()._cdata not in inputs | self._addresses:
+                self._add(tensor.untyped_storage())
                 if tensor is outputs and not func._schema.is_mutable and _fills_meta_storage(tensor):
                     self._layouts[call] = (tensor.shape, tensor.stride(), tensor.dtype)
         return outputs
 
     def _add(self, storage: torch.UntypedStorage) -> None:
-        self._known.add(storage._cdata)
+        self._addresses.add(storage._cdata)
         self._count(storage.nbytes())
         weakref.finalize(storage, self._free, storage._cdata, storage.nbytes())
 
     def _free(self, key: int, size: int) -> None:
-        self._known.discard(key)
+        self._addresses.discard(key)
         self._count(-size)
 
     def _count(self, size: int) -> None:
         if abs(size) < self.keeps_below:
-            self._small += size
+            self._live_small += size
         else:
-            self._large += size
-        self.kept = max(self.kept, self._small)
-        self.peak = max(self.peak, self.kept + self._large)
+            self._live_large += size
+        self.small_blocks = max(self.small_blocks, self._live_small)
+        self.peak = max(self.peak, self.small_blocks + self._live_large)
 
 
 def _signature(value: Any) -> Hashable:
@@ -330,9 +344,10 @@ def _fills_meta_storage(tensor: torch.Tensor) -> bool:
 
 def _attention(*inputs: torch.Tensor, attn_mask: torch.Tensor | None = None, **options: Any) -> torch.Tensor:
     """Call the fused attention kernel, which ``scaled_dot_product_attention`` does not select on the meta device."""
-    mask = attn_mask if attn_mask is None else attn_mask.detach().to(inputs[0].dtype)
+    query, _, value = inputs
+    mask = None if attn_mask is None else attn_mask.detach().to(query.dtype)
     output: torch.Tensor = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu(*inputs, attn_mask=mask)[0]
-    missing = inputs[2].shape[-1] - output.shape[-1]  # latent attention has values of another size
+    missing = value.shape[-1] - output.shape[-1]  # latent attention has values of another size
     return functional.pad(output, (0, missing)) if missing else output
 
 
@@ -379,28 +394,21 @@ def _autocast(*arguments: Any, **options: Any) -> Any:
 def counting(*, on_gpu: bool = False) -> Iterator[LiveBytes]:
     """Count the tensors created in this block, with stand-ins for what the meta device lacks."""
     lacks_fused_bf16 = on_gpu and is_before_ampere()
-    stand_ins: list[tuple[Any, str, Any]] = [
-        (functional, "scaled_dot_product_attention", _attention_before_ampere if lacks_fused_bf16 else _attention),
-        (functional, "grouped_mm", _grouped_mm),
-        (torch, "autocast", _autocast),
-    ]
-    if on_gpu:  # packed rows take the path of a GPU
-        stand_ins += [(packed_attention, name, lambda *_: True) for name in ("varlen_runs_on", "is_varlen_proven")]
-        stand_ins.append((kernels, "varlen_attn", _varlen_attn))
+    attention = _attention_before_ampere if lacks_fused_bf16 else _attention
     with ExitStack() as stack:
-        for module, name, stand_in in stand_ins:
-            if hasattr(module, name):
-                stack.callback(setattr, module, name, getattr(module, name))
-                setattr(module, name, stand_in)
+        stack.enter_context(patched(functional, {"scaled_dot_product_attention": attention, "grouped_mm": _grouped_mm}))
+        stack.enter_context(patched(torch, {"autocast": _autocast}))
+        if on_gpu:  # packed rows take the path of a GPU
+            kernel_tests = dict.fromkeys(("varlen_runs_on", "is_varlen_proven"), lambda *_: True)
+            stack.enter_context(patched(packed_attention, kernel_tests))
+            stack.enter_context(patched(kernels, {"varlen_attn": _varlen_attn}))
         yield stack.enter_context(LiveBytes(0 if on_gpu else MMAP_THRESHOLD))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Tell whether a run will pack its rows. Padded rows need an attention mask, which grows with their length squared.
-
-
 def will_pack(module: Any, machine: Machine, length: int | None = None) -> bool:
-    """Whether the run will pack this model's rows, assuming that the loaded model passes the packing test.
+    """Whether the run will join this model's rows without padding, unless its test of the loaded model fails.
+
+    Padded rows need more memory, for an attention mask that grows with the square of their length.
 
     Args:
         length: the most tokens of a row, if known. A sliding window of at least this length then allows packing.

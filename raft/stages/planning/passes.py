@@ -1,25 +1,61 @@
-"""Build the largest batches of a run, for the estimate of its memory."""
+"""Build the largest batch of each phase of a run: sampling, scoring, measuring the KL, and training.
 
+A ``Pass`` pairs such a batch with a function that runs it through a model on the meta device, where the estimate counts
+its memory. Mostly the shapes matter, so most batches have dummy tokens. Two terms recur:
+
+- A *slot* is the place of one response in the batch of a decode step.
+- A *packed* batch joins its rows without padding, and computes a prefix that several rows share only once.
+"""
+
+import heapq
+import math
 import sys
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from copy import replace
 from functools import partial
+from itertools import chain, product
+from random import Random
 from typing import Any
 
+import numpy as np
 import torch
 
-from raft.algorithms.loop.config import OnPolicyConfig
+from raft.algorithms.clipped_loss import clipped_loss
+from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
+from raft.algorithms.loop.policy_metrics import ROWS_AT_ONCE
 from raft.algorithms.loop.sampler_setup import filling_advice
+from raft.algorithms.raft import anchored_loss, with_predictions
+from raft.core.config import PreferenceLossConfig, TrainingConfig
 from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes
 from raft.core.internals.of_torch import layers_to_pack
 from raft.core.internals.of_transformers import accepted_arguments, cache_of
-from raft.data.tokens.batching import Batch, collate
-from raft.data.tokens.token_rows import TokenRow
+from raft.data.tokens.batching import (
+    LONG_PREFIX,
+    PACKED,
+    Batch,
+    Batching,
+    Neighbours,
+    SoftLimit,
+    batching_for_pairs,
+    collate,
+    collate_packed,
+    fills,
+    padded,
+    plan_epoch,
+    shard_rows,
+)
+from raft.data.tokens.prefix_tree import MIN_SHARED, common_prefix_length
+from raft.data.tokens.token_rows import PreferencePair, TokenRow
+from raft.engine.losses import next_token_loss, preference_loss
 from raft.engine.sums import LossSums
 from raft.functional.engine_memory import can_gather_weights
+from raft.functional.logprobs import kl_divergence
+from raft.functional.policy_loss import NUM_COMPARED
 from raft.functional.sampling import draw_tokens
-from raft.models.forward import row_scores
+from raft.models.forward import PLAIN_SAMPLING, TARGETS_AT_ONCE, in_slices, read_outputs, row_scores, target_logits
 from raft.models.kv_cache import has_kv_cache, measured_cache_bytes
+from raft.models.scoring import has_score_head
+from raft.rewards.models.contract_resolution import context_length
 from raft.rollout.decoding.capacity import (
     HOST_FRACTION,
     GpuMemory,
@@ -32,168 +68,77 @@ from raft.rollout.decoding.decoders import EagerDecoder
 from raft.rollout.generation import SamplingParams
 from raft.stages.planning.estimate import Model, Pass
 from raft.stages.planning.machine import Machine
-from raft.stages.planning.meta_device import cached_in_plan, counting, will_pack
+from raft.stages.planning.meta_device import (
+    cached_in_plan,
+    counting,
+    will_pack,
+)
+
+# The anchor, RAFT's KL loss, stores the reference policy's likely next tokens and their probabilities.
+ANCHOR_VALUES_PER_TOKEN = 2 * NUM_COMPARED + 1
+# Limits on the training steps that a plan simulates with real rows, so that planning stays fast.
+MAX_SIMULATED_ROWS = 1024
+MAX_SIMULATED_TOKENS = 2**22
+_Forward = Callable[[Any, Batch], Any]
+_Collate = Callable[[Sequence[TokenRow]], Batch]
 
 
 def sampling_pass(
-    config: OnPolicyConfig, models: Sequence[Model], length: int, num_held_out: int, machine: Machine
+    config: OnPolicyConfig, models: Sequence[Model], prompt_length: int, num_held_out: int, machine: Machine
 ) -> Pass:
-    """Plan responses to prompts of ``length`` tokens; an evaluation samples one response to each held-out prompt.
+    """Plan the sampling of an iteration or an evaluation, with the batch size that the run will choose.
 
     Args:
         models: all models that share the device, the policy first.
+        num_held_out: the prompts of an evaluation, each of which gets one response.
     """
     policy, raft, sampling = models[0], config.raft, config.sampling
-    room, advice = _memory_budget(models, machine), None
-    if machine.on_gpu and not sampling.inference_batch_size_per_device:
-        free, bytes_per_slot = _budget_and_slot_bytes(config, policy, room, machine)
-        advice = filling_advice(config, policy.module, free, bytes_per_slot, machine.num_processes)
-    make_pass = partial(Pass, "sampling", "policy", advice=advice)
-    if config.backend.rollout_backend == "vllm":
-        size = _vllm_bytes(config, policy, room, machine)
-        return make_pass(_dummy_prompts(1, 1), lambda _, batch: batch.input_ids.new_empty(size, dtype=torch.uint8))
-
-    batch_size = _batch_size(config, policy, room, machine)
+    memory = _memory_before_sampling(models, machine)
     num_samples = raft.num_prompts * raft.samples_per_prompt
+    batch_size, advice = sampling.inference_batch_size_per_device, None
+    if machine.on_gpu and not batch_size:
+        slot_memory, bytes_per_slot = _memory_for_slots(config, policy, memory, machine)
+        advice = filling_advice(config, policy.module, slot_memory, bytes_per_slot, machine.num_processes)
+        batch_size = num_slots(
+            policy.module, slot_memory, bytes_per_slot, num_samples=num_samples, num_processes=machine.num_processes
+        )
+    if config.backend.rollout_backend == "vllm":
+        num_bytes = _vllm_bytes(config, policy, memory, machine)
+        reserve = partial(_reserve, num_bytes)
+        return Pass("sampling", "policy", collate(dummy_rows(1, 1), 0), reserve, advice=advice)
+
+    batch_size = batch_size or _batch_size_on_cpu(config, policy, num_samples, machine)
     num_responses = min(batch_size, max(num_samples, num_held_out))
     num_prompts = min(num_responses, max(raft.num_prompts, num_held_out))
-    copy_bytes = _weight_copy_bytes(config, policy, machine) - kept_copy(config, policy, machine)
     generate = partial(
-        simulate_sampling, num_responses=num_responses, sampling=sampling.at(sampling.temperature), beside=copy_bytes
+        simulate_sampling,
+        num_responses=num_responses,
+        sampling=sampling.at(sampling.temperature),
+        extra_bytes=_weight_copy_bytes(config, policy, machine) - lasting_copy_bytes(config, policy, machine),
     )
-    prompts = _dummy_prompts(num_prompts, length)
-    if will_pack(policy.module, machine, length + sampling.output_max_length):
+    prompts = collate(dummy_rows(num_prompts, prompt_length), 0)
+    if will_pack(policy.module, machine, prompt_length + sampling.output_max_length):
         prompts = replace(prompts, attention_mask=None)
-    return make_pass(prompts, generate, gathers=_gathers_all_weights(config, policy, room, machine))
-
-
-def _memory_budget(models: Sequence[Model], machine: Machine) -> GpuMemory:
-    """Return the device's total memory, and the part of it that is already in use before sampling."""
-    engines = [model.memory(machine) for model in models]
-    held = machine.libraries + sum(engine.weights + engine.optimizer for engine in engines)
-    return GpuMemory(machine.memory, held + (machine.taken if machine.on_gpu else 0))  # as a run measures it
-
-
-def _gathers_all_weights(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> bool:
-    """Whether ZeRO-3 would gather all weights for the built-in sampler."""
-    if config.backend.sampling_weights == "auto":
-        return can_gather_weights(room.held, policy.memory(machine).gathered, machine.memory)
-    return config.backend.sampling_weights == "whole"
-
-
-def _weight_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
-    """Count the bytes of the packed or merged weights that the built-in sampler reads."""
-    merges_all = machine.on_gpu and config.backend.merge_for_sampling == "true"
-    return _linear_copy_bytes(config, policy, machine) + (
-        0 if merges_all else _expert_copy_bytes(config, policy, machine)
-    )
-
-
-def _expert_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
-    """Count the merged copy of an adapter's experts, unless the run would do without it."""
-    merging, expert_bytes = config.backend.merge_for_sampling, merged_expert_bytes(policy.module)
-    if not expert_bytes or merging == "false" or config.backend.rollout_backend == "vllm" or policy.zero_stage == 3:
-        return 0
-    if merging != "auto":
-        return expert_bytes
-    if machine.on_gpu:
-        return expert_bytes if policy.memory(machine).weights + expert_bytes < machine.memory - machine.taken else 0
-    return expert_bytes if experts_fit_on_cpu(expert_bytes, machine.memory) else 0
-
-
-def _linear_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
-    must_merge = config.lora.use_lora and config.backend.merge_for_sampling == "true"
-    if not machine.on_gpu:
-        return sum(
-            layer.weight.nbytes
-            for layer in layers_to_pack(policy.module, sys.maxsize if must_merge else machine.memory)
-        )
-    return policy.memory(machine).weights if must_merge else 0
-
-
-def kept_copy(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
-    """Count the bytes of weight copies that remain after sampling: on a CPU, a LoRA policy's base in 16 bits."""
-    merging = config.backend.merge_for_sampling
-    merges = config.lora.use_lora and (merging == "true" or (merging == "auto" and not config.uses_ratios))
-    is_built_in = not machine.on_gpu and config.backend.rollout_backend != "vllm"
-    return _linear_copy_bytes(config, policy, machine) // 2 if merges and is_built_in else 0
-
-
-def _batch_size(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> int:
-    """Return ``--inference_batch_size_per_device``, or choose its default."""
-    if config.sampling.inference_batch_size_per_device:
-        return config.sampling.inference_batch_size_per_device
-    module, prompt_length = policy.module.eval(), config.sampling.prompt_max_length
-    max_length, num_processes = prompt_length + config.sampling.output_max_length, machine.num_processes
-    num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
-    if machine.on_gpu:
-        room, bytes_per_slot = _budget_and_slot_bytes(config, policy, room, machine)
-        return num_slots(module, room, bytes_per_slot, num_samples=num_samples, num_processes=num_processes)
-    with counting():
-        row_bytes = measured_cache_bytes(module, max_length)
-    return default_rollout_batch_size(
-        module.config,
-        max_length,
-        module.dtype,
-        num_samples=num_samples,
-        num_processes=num_processes,
-        memory=machine.memory,
-        row_bytes=row_bytes,
-    )
-
-
-def _budget_and_slot_bytes(
-    config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine
-) -> tuple[GpuMemory, int]:
-    """Return the GPU's memory budget for slots, and the bytes of one slot."""
-    prompt_length = config.sampling.prompt_max_length
-    max_length = prompt_length + config.sampling.output_max_length
-    with counting():
-        bytes_per_slot = cached_in_plan(
-            ("slot", max_length), partial(slot_bytes, policy.module.eval(), max_length, prompt_length)
-        )
-    gathered = policy.memory(machine).gathered if _gathers_all_weights(config, policy, room, machine) else 0
-    return room.holding(gathered + _weight_copy_bytes(config, policy, machine)), bytes_per_slot
-
-
-def _vllm_bytes(config: OnPolicyConfig, policy: Model, room: GpuMemory, machine: Machine) -> int:
-    backend = config.backend
-    if machine.on_gpu:
-        backend = with_vllm_memory(backend, room, policy.module, policy.module.dtype)
-    return int((backend.vllm_gpu_memory_utilization or HOST_FRACTION) * machine.memory)
-
-
-def _dummy_prompts(num_prompts: int, length: int) -> Batch:
-    return collate([TokenRow([i] * length, [False] * length) for i in range(num_prompts)], 0)
-
-
-def score_batch(module: Any, batch: Batch) -> LossSums:
-    """Score a batch, as a reward model or critic does."""
-    return LossSums((row_scores(module, batch) if batch.tree else module(batch.input_ids, batch.attention_mask)).sum())
+    gathers = _gathers_all_weights(config, policy, memory, machine)
+    return Pass("sampling", "policy", prompts, generate, gathers=gathers, advice=advice)
 
 
 def simulate_sampling(
-    module: Any, batch: Batch, *, num_responses: int, sampling: SamplingParams, beside: int = 0
+    module: Any, batch: Batch, *, num_responses: int, sampling: SamplingParams, extra_bytes: int = 0
 ) -> None:
-    """Prefill P prompts and begin to decode R responses; the KV cache has capacity for all their tokens.
+    """Prefill the prompts, and begin to decode the responses with a KV cache that has capacity for all their tokens.
 
     Args:
         batch: one row per prompt. It has no attention mask if the run packs its prompts.
-        beside: additional bytes that sampling holds, such as merged weights.
+        extra_bytes: other memory that sampling holds, such as merged weights.
     """
-    held = batch.input_ids.new_empty(beside, dtype=torch.uint8)
-    _sample(module, batch, num_responses, sampling)
-    del held
-
-
-def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingParams) -> None:
+    _reserved = [_reserve(extra_bytes, module, batch)]  # counted until this function returns
     padding, positions = batch.attention_mask, batch.position_ids
     mask = torch.ones_like(positions) if padding is None else padding
-    if not has_kv_cache(module):
-        size = num_responses * measured_cache_bytes(module, mask.shape[1] + sampling.max_tokens)
-        states = mask.new_empty(size, dtype=torch.uint8)
+    if not has_kv_cache(module):  # a recurrent model has states instead
+        state_bytes = num_responses * measured_cache_bytes(module, mask.shape[1] + sampling.max_tokens)
+        _reserved.append(_reserve(state_bytes, module, batch))
         module(input_ids=batch.input_ids, use_cache=False, **accepted_arguments(module, logits_to_keep=1))
-        del states
         return
     prompt_indices = torch.arange(num_responses, device=mask.device) * len(mask) // num_responses
     output = module(
@@ -202,6 +147,414 @@ def _sample(module: Any, batch: Batch, num_responses: int, sampling: SamplingPar
     decoder = EagerDecoder(module, cache_of(output), prompt_indices, mask, sampling.max_tokens)
     logits, uniforms = output.logits[prompt_indices, -1], torch.zeros(num_responses, device=mask.device)
     del output
-    options = {"temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k}
-    for _ in range(2):
-        logits = decoder.step(draw_tokens(logits, uniforms, **options))  # type: ignore[arg-type]
+    options: dict[str, Any] = {"temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k}
+    for _ in range(2):  # later decode steps need the same memory as the second
+        logits = decoder.step(draw_tokens(logits, uniforms, **options))
+
+
+def _reserve(num_bytes: int, module: Any, batch: Batch) -> torch.Tensor:
+    """Allocate a tensor that stands for memory which is not simulated in detail."""
+    return batch.input_ids.new_empty(num_bytes, dtype=torch.uint8)
+
+
+def _memory_before_sampling(models: Sequence[Model], machine: Machine) -> GpuMemory:
+    """Return the device's total memory, and the part that is in use before sampling, as a run would measure them."""
+    model_bytes = [model.memory(machine) for model in models]
+    held = machine.libraries + sum(sizes.weights + sizes.optimizer for sizes in model_bytes)
+    if machine.on_gpu:
+        held += machine.taken
+    return GpuMemory(machine.memory, held)
+
+
+def _gathers_all_weights(config: OnPolicyConfig, policy: Model, memory: GpuMemory, machine: Machine) -> bool:
+    """Whether ZeRO-3 would gather all weights for the built-in sampler."""
+    if config.backend.sampling_weights == "auto":
+        return can_gather_weights(memory.held, policy.memory(machine).gathered, machine.memory)
+    return config.backend.sampling_weights == "whole"
+
+
+def _weight_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
+    """Count the copies of weights that the built-in sampler makes to decode faster."""
+    linear_bytes = _linear_copy_bytes(config, policy, machine)
+    if machine.on_gpu and config.backend.merge_for_sampling == "true":  # that copy includes the experts
+        return linear_bytes
+    return linear_bytes + _expert_copy_bytes(config, policy, machine)
+
+
+def _expert_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
+    """Count the copy of a mixture's experts with LoRA merged into them; 0 if the run would not make one."""
+    merging, expert_bytes = config.backend.merge_for_sampling, merged_expert_bytes(policy.module)
+    if not expert_bytes or merging == "false" or config.backend.rollout_backend == "vllm" or policy.zero_stage == 3:
+        return 0
+    if merging != "auto":
+        return expert_bytes
+    if machine.on_gpu:
+        fits = policy.memory(machine).weights + expert_bytes < machine.free
+    else:
+        fits = experts_fit_on_cpu(expert_bytes, machine.memory)
+    return expert_bytes if fits else 0
+
+
+def _linear_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
+    """Count the copy of the linear layers: with LoRA merged into them on a GPU, and in oneDNN's layout on a CPU."""
+    must_merge = config.lora.use_lora and config.backend.merge_for_sampling == "true"
+    if machine.on_gpu:
+        return policy.memory(machine).weights if must_merge else 0
+    layers = layers_to_pack(policy.module, sys.maxsize if must_merge else machine.memory)
+    return sum(layer.weight.nbytes for layer in layers)
+
+
+def lasting_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
+    """Count the bytes of weight copies that remain after sampling: on a CPU, a LoRA policy's base in 16 bits."""
+    merging = config.backend.merge_for_sampling
+    merges = config.lora.use_lora and (merging == "true" or (merging == "auto" and not config.uses_ratios))
+    is_native_on_cpu = not machine.on_gpu and config.backend.rollout_backend != "vllm"
+    return _linear_copy_bytes(config, policy, machine) // 2 if merges and is_native_on_cpu else 0
+
+
+def _batch_size_on_cpu(config: OnPolicyConfig, policy: Model, num_samples: int, machine: Machine) -> int:
+    """Choose the default of ``--inference_batch_size_per_device`` without a GPU."""
+    module = policy.module.eval()
+    max_length = config.sampling.prompt_max_length + config.sampling.output_max_length
+    with counting():
+        row_bytes = measured_cache_bytes(module, max_length)
+    return default_rollout_batch_size(
+        module.config,
+        max_length,
+        module.dtype,
+        num_samples=num_samples,
+        num_processes=machine.num_processes,
+        memory=machine.memory,
+        row_bytes=row_bytes,
+    )
+
+
+def _memory_for_slots(
+    config: OnPolicyConfig, policy: Model, memory: GpuMemory, machine: Machine
+) -> tuple[GpuMemory, int]:
+    """Return the GPU's memory once the sampler has its weights, and the bytes of one slot."""
+    prompt_length = config.sampling.prompt_max_length
+    max_length = prompt_length + config.sampling.output_max_length
+    with counting():
+        bytes_per_slot = cached_in_plan(
+            ("slot", max_length), partial(slot_bytes, policy.module.eval(), max_length, prompt_length)
+        )
+    gathered = policy.memory(machine).gathered if _gathers_all_weights(config, policy, memory, machine) else 0
+    return memory.holding(gathered + _weight_copy_bytes(config, policy, machine)), bytes_per_slot
+
+
+def _vllm_bytes(config: OnPolicyConfig, policy: Model, memory: GpuMemory, machine: Machine) -> int:
+    """Count the memory that vLLM reserves for its weights and its KV cache."""
+    backend = config.backend
+    if machine.on_gpu:
+        backend = with_vllm_memory(backend, memory, policy.module, policy.module.dtype)
+    return int((backend.vllm_gpu_memory_utilization or HOST_FRACTION) * machine.memory)
+
+
+def scoring_passes(
+    config: OnPolicyConfig, reward_models: Sequence[Model], prompt_length: int, machine: Machine
+) -> Iterator[Pass]:
+    """Plan how each reward model scores a batch of the longest responses."""
+    num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
+    if config.reward.reward_batch_size is None:
+        num_samples = math.ceil(num_samples / machine.num_processes)
+    num_rows = min(config.reward.scoring_batch_size(on_gpu=machine.on_gpu), num_samples)
+    num_prompts = math.ceil(num_rows / config.raft.samples_per_prompt)
+    for model in reward_models:
+        classifier = model.module.classifier
+        num_tokens = min(prompt_length + config.sampling.output_max_length, context_length(classifier) or sys.maxsize)
+        response_length = min(config.sampling.output_max_length, num_tokens - 1)
+        rows = dummy_rows(num_rows, num_tokens - response_length, response_length)
+        packs = has_score_head(classifier) and will_pack(classifier, machine)
+        for collate_rows in _costliest_collations(num_prompts, machine, packs=packs):
+            yield _halvable_pass("scoring", model, rows, score_batch, collate_rows)
+
+
+def logprob_passes(
+    config: OnPolicyConfig, policies: Sequence[Model], prompt_length: int, machine: Machine, *, penalizes_kl: bool
+) -> Iterator[Pass]:
+    """Plan the log-probabilities of the samples, and the measurement of the KL to the reference policy.
+
+    Args:
+        policies: the policy, and then the reference policy if that is a separate model.
+    """
+    raft, packs = config.raft, will_pack(policies[0].module, machine)
+    num_samples = raft.num_prompts * raft.samples_per_prompt
+
+    def passes(phase: str, model: Model, forward: _Forward, *, num_rows: int, num_prompts: int) -> Iterator[Pass]:
+        rows = dummy_rows(min(num_rows, num_samples), prompt_length, config.sampling.output_max_length)
+        for collate_rows in _costliest_collations(num_prompts, machine, packs=packs):
+            yield _halvable_pass(phase, model, rows, forward, collate_rows)
+
+    if raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
+        num_rows = config.reward.scoring_batch_size(on_gpu=False)
+        num_prompts = math.ceil(num_rows / raft.samples_per_prompt)
+        for model in policies if penalizes_kl else policies[:1]:
+            yield from passes("scoring", model, _logprobs, num_rows=num_rows, num_prompts=num_prompts)
+    if config.is_anchored:  # the anchor halves its batch after an OOM, so plan one row
+        yield from passes("measuring", policies[-1], _logprobs, num_rows=1, num_prompts=1)
+    if num_rows := min(config.measuring.kl_num_responses, ROWS_AT_ONCE):
+        for model in policies:  # the rows are spread over all prompts
+            yield from passes("measuring", model, simulate_kl, num_rows=num_rows, num_prompts=raft.num_prompts)
+
+
+def _costliest_collations(num_prompts: int, machine: Machine, *, packs: bool) -> list[_Collate]:
+    """List the collate functions that need the most memory for responses to at least ``num_prompts`` prompts."""
+    if not packs:
+        return [padded(0).collate]
+    without_sharing = partial(collate_packed, sharing=False)
+    if machine.on_gpu:
+        return [without_sharing]
+
+    def with_shared_prompts(rows: Sequence[TokenRow]) -> Batch:
+        return collate_packed([replace(row, tokens=rows[i % num_prompts].tokens) for i, row in enumerate(rows)])
+
+    # Sharing a prompt saves activations, but on a CPU each response then needs an attention mask over the prompt.
+    return [without_sharing, with_shared_prompts]
+
+
+def _halvable_pass(
+    phase: str, model: Model, rows: Sequence[TokenRow], forward: _Forward, collate_rows: _Collate
+) -> Pass:
+    """Make a pass that the run repeats with half of its rows after an OOM."""
+    halved = None
+    if len(rows) > 1:
+        halved = partial(_halvable_pass, phase, model, rows[: (len(rows) + 1) // 2], forward, collate_rows)
+    return Pass(phase, model.role, collate_rows(rows), forward, halved=halved)
+
+
+def score_batch(module: Any, batch: Batch) -> LossSums:
+    """Score a batch, as a reward model or critic does."""
+    scores = row_scores(module, batch) if batch.tree else module(batch.input_ids, batch.attention_mask)
+    return LossSums(scores.sum())
+
+
+def _logprobs(module: Any, batch: Batch) -> torch.Tensor:
+    return read_outputs(module, batch, partial(in_slices, PLAIN_SAMPLING.logprobs))
+
+
+def simulate_kl(module: Any, batch: Batch) -> torch.Tensor:
+    """Hold the logits of two policies, as ``raft.models.forward.policy_statistics`` does."""
+    logits, _ = target_logits(module, batch)
+    reference_logits = torch.empty_like(logits)
+    return kl_divergence(*(tensor.flatten(0, 1)[:TARGETS_AT_ONCE] for tensor in (logits, reference_logits)))
+
+
+def update_passes(
+    config: OnPolicyConfig,
+    policy: Model,
+    prompt_length: int,
+    prompts: Sequence[list[int]],
+    num_trained: int,
+    machine: Machine,
+) -> Iterator[Pass]:
+    """Plan the largest micro-batch under each loss of an on-policy run.
+
+    Args:
+        prompt_length: the length of the longest prompt.
+        prompts: the token IDs of one iteration's prompts.
+        num_trained: the rows that one iteration trains on.
+    """
+    token_limit, response_length = config.training.micro_batch_tokens, config.sampling.output_max_length
+    num_rows = min(math.ceil(num_trained / machine.num_processes), config.training.per_device_train_batch_size)
+    row_length = prompt_length + response_length
+    row_sets = [dummy_rows(num_rows, prompt_length, response_length)]
+    if token_limit:
+        # Only a few of the longest rows fit the limit. More rows with shorter prompts would fit too, and need more
+        # logits. So give the few long rows as many response tokens as all those rows would have.
+        num_longest = min(num_rows, max(1, token_limit // row_length))
+        num_targets = min(row_length - 1, response_length * num_rows // num_longest)
+        row_sets = [dummy_rows(num_rows, row_length - num_targets, num_targets)]
+        has_spare_tokens = num_longest < num_rows and token_limit > row_length
+        if has_spare_tokens and prompt_length > LONG_PREFIX:  # more rows also fit if they share a prefix
+            row_sets.append(_with_short_responses(config, prompts, num_trained, num_rows))
+
+    for rows, needs in product(row_sets, config.needs_of_phases):  # a run can switch between algorithms
+        if needs.pairs and isinstance(config, AlignConfig):
+            pairs = [PreferencePair(row, row) for row in rows]
+            yield from preference_passes(pairs, config.dpo, planned_batching(policy.module, machine), policy, machine)
+        elif needs.ratios:
+            yield from _clipped_passes(config, rows, policy, machine)
+        elif config.is_anchored:
+            anchored = [with_predictions(row, np.zeros((row.num_targets, ANCHOR_VALUES_PER_TOKEN))) for row in rows]
+            yield from token_loss_passes(anchored, anchored_loss(1, 1), policy, machine)
+        else:
+            yield from token_loss_passes(rows, next_token_loss, policy, machine)
+    if config.replay.replay_dataset_path:  # these texts have a loss on every token
+        rows = dummy_rows(num_rows, 0, config.sampling.prompt_max_length + response_length)
+        yield from token_loss_passes(rows, next_token_loss, policy, machine)
+
+
+def _with_short_responses(
+    config: OnPolicyConfig, prompts: Sequence[list[int]], num_trained: int, num_rows: int
+) -> list[TokenRow]:
+    """Make one iteration's rows, with responses so short that ``num_rows`` rows fit ``--micro_batch_tokens``."""
+    prompts = sorted(prompts[i % len(prompts)] for i in range(num_trained))[:MAX_SIMULATED_ROWS]
+    prefix_length = common_prefix_length(prompts)
+    tokens_per_row = ((config.training.micro_batch_tokens or 0) - prefix_length) // num_rows - MIN_SHARED
+    unshared_prompt_tokens = max(map(len, prompts)) - prefix_length
+    length = min(config.sampling.output_max_length, max(1, tokens_per_row - unshared_prompt_tokens))
+    return [
+        TokenRow(prompt + [i] * length, [False] * len(prompt) + [True] * length) for i, prompt in enumerate(prompts)
+    ]
+
+
+def _clipped_passes(config: OnPolicyConfig, rows: Sequence[TokenRow], policy: Model, machine: Machine) -> list[Pass]:
+    """Plan training with the clipped loss of PPO and GRPO. The clip range does not affect the memory."""
+    entropy_coefficient = config.algorithm.entropy_coefficient if isinstance(config, AlignConfig) else 0.0
+    loss = clipped_loss(PLAIN_SAMPLING, clip_low=0.2, clip_high=0.2, entropy_coefficient=entropy_coefficient)
+    names = ("old_logprobs", "advantages", "weights")
+    rows = [replace(row, values=dict.fromkeys(names, [0.0] * len(row.tokens))) for row in rows]
+    return token_loss_passes(rows, loss, policy, machine)
+
+
+def preference_passes(
+    pairs: Sequence[PreferencePair],
+    loss: PreferenceLossConfig,
+    batching: Batching,
+    policy: Model,
+    machine: Machine,
+    prefix_length: int = 0,
+) -> list[Pass]:
+    """Plan DPO's training on the longest pairs. ``batching`` is that of single rows."""
+    pairs = [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
+    batches = largest_batches(pairs, batching_for_pairs(batching), policy, machine, prefix_length)
+    return [Pass("training", "policy", batch, preference_loss(loss), trains=True) for batch in batches]
+
+
+def token_loss_passes(
+    rows: Sequence[TokenRow], loss: _Forward, policy: Model, machine: Machine, prefix_length: int = 0
+) -> list[Pass]:
+    """Plan training on the longest rows, with a loss on each response token."""
+    batching, without_sharing = planned_batching(policy.module, machine), None
+    if batching is PACKED:
+        without_sharing = replace(PACKED, collate=partial(collate_packed, sharing=False), beginnings=None)
+    batches = largest_batches(rows, batching, policy, machine, prefix_length, without_sharing=without_sharing)
+    return [Pass("training", "policy", batch, loss, trains=True) for batch in batches]
+
+
+def dummy_rows(num_rows: int, prompt_length: int, response_length: int = 0) -> list[TokenRow]:
+    """Make rows of equal length that share no prefix."""
+    loss_mask = [False] * prompt_length + [True] * response_length
+    return [TokenRow([i] * len(loss_mask), loss_mask) for i in range(num_rows)]
+
+
+def planned_batching(module: Any, machine: Machine, *, may_pack: bool = True) -> Batching:
+    """Predict whether the run packs or pads its rows."""
+    return PACKED if may_pack and will_pack(module, machine) else padded(0)
+
+
+def rows_for_plan(rows: Sequence[Any], batching: Batching, training: TrainingConfig) -> tuple[list[Any], int]:
+    """Reduce a data set to one micro-batch of its longest rows or pairs, plus a random sample.
+
+    Returns:
+        These rows, and the length of the prefix that all rows of the data set share; 0 if that prefix is short.
+    """
+    batch_size = training.per_device_train_batch_size
+    longest = heapq.nlargest(batch_size, range(len(rows)), key=lambda i: batching.size([rows[i]]))
+    sampled = Random(0).sample(range(len(rows)), min(len(rows), _num_rows_to_simulate([rows[longest[0]]], batching)))
+    return [rows[i] for i in dict.fromkeys([*longest, *sampled])], _shared_prefix_length(rows, batching)
+
+
+def _num_rows_to_simulate(rows: Sequence[Any], batching: Batching) -> int:
+    return min(MAX_SIMULATED_ROWS, MAX_SIMULATED_TOKENS // max(batching.size([row]) for row in rows))
+
+
+def _shared_prefix_length(rows: Iterable[Any], batching: Batching) -> int:
+    """Count the tokens of the prefix that all rows share; 0 if it is shorter than ``LONG_PREFIX``."""
+    if batching.beginnings is None:
+        return 0
+    common: list[int] | None = None
+    for tokens in chain.from_iterable(map(batching.beginnings, rows)):
+        if common is None or tokens[: len(common)] != common:
+            common = tokens[: common_prefix_length([common or tokens, tokens])]
+        if len(common) < LONG_PREFIX:
+            return 0
+    return len(common or ())
+
+
+def largest_batches(
+    rows: Sequence[Any],
+    batching: Batching,
+    model: Model,
+    machine: Machine,
+    prefix_length: int,
+    *,
+    without_sharing: Batching | None = None,
+) -> list[Batch]:
+    """Build the micro-batches that need the most memory in the training of ``model``.
+
+    The first has as many of the longest rows or pairs as the flags allow. A long prefix that all rows have counts once.
+
+    A prefix that only some rows share can make a batch costlier: more rows then fit the token limit, and attention
+    copies the prefix's KV cache for each of them. So shuffled steps are simulated too, and their costliest batches are
+    added.
+
+    Args:
+        rows, prefix_length: see :func:`rows_for_plan`.
+        without_sharing: replaces ``batching`` for the longest rows if they share no long prefix.
+    """
+    training = model.training
+    assert training is not None
+    batch_size, token_limit = training.per_device_train_batch_size, training.micro_batch_tokens
+    longest = heapq.nlargest(batch_size, rows, key=batching.length)
+    batching_of_longest = without_sharing or batching
+    if _share_long_prefix(longest, batching):
+        longest = [_with_shared_prefix(row, prefix_length, number) for number, row in enumerate(longest, 1)]
+        batching_of_longest = batching
+    while token_limit and len(longest) > 1 and fills(longest[:-1], batching_of_longest, token_limit):
+        longest.pop()  # to be safe, the last row may exceed the limit
+    batches: list[Batch] = [batching_of_longest.collate(longest)]
+    if batch_size == 1 or not _share_long_prefix(rows, batching):
+        return batches
+
+    rows_per_step = training.rows_per_step(machine.num_processes)
+    row_sizes = tuple(batching.size([row]) for row in rows)
+    key = ("simulated steps", row_sizes, batch_size, rows_per_step, token_limit, isinstance(token_limit, SoftLimit))
+    costliest = cached_in_plan(key, lambda: _costliest_micro_batches(rows, batching, training, rows_per_step))
+    for cost_index, indices in enumerate(costliest):
+        batch = batching.collate([rows[i] for i in indices])
+        if all(_batch_costs(batch)[cost_index] > _batch_costs(other)[cost_index] for other in batches):
+            batches.append(batch)
+    return batches
+
+
+def _share_long_prefix(rows: Sequence[Any], batching: Batching) -> bool:
+    """Whether any two rows share a prefix of at least ``LONG_PREFIX`` tokens."""
+    if batching.beginnings is None or any(isinstance(row, TokenRow) and row.is_packed for row in rows):
+        return False
+    arranged = [rows[i] for i in batching.arranged(rows, range(len(rows)))]
+    return max(Neighbours(arranged, batching).num_shared_with_previous) >= LONG_PREFIX
+
+
+def _costliest_micro_batches(
+    rows: Sequence[Any], batching: Batching, training: TrainingConfig, rows_per_step: int
+) -> list[list[int]]:
+    """Simulate shuffled steps. For each of the :func:`_batch_costs`, return the row indices of the costliest batch."""
+    size, limit = training.per_device_train_batch_size, training.micro_batch_tokens
+    micro_batches: list[list[int]] = []
+    for epoch in range(max(1, _num_rows_to_simulate(rows, batching) // len(rows))):
+        for step in plan_epoch(len(rows), rows_per_step=rows_per_step, seed=0, epoch=epoch):
+            micro_batches += shard_rows(
+                rows, step, batching, micro_batch_size=size, rank=0, world_size=1, max_tokens=limit
+            )
+    costs = [_batch_costs(batching.collate([rows[i] for i in indices])) for indices in micro_batches]
+    return [micro_batches[column.index(max(column))] for column in zip(*costs, strict=True)]
+
+
+def _batch_costs(batch: Batch) -> tuple[int, int, int]:
+    """Return three costs of a batch: the keys that attention copies for a prefix tree, the tokens, and the targets."""
+    path_lengths: list[int] = []
+    for segment in batch.tree or ():
+        path_lengths.append(segment.length + (0 if segment.parent is None else path_lengths[segment.parent]))
+    return sum(path_lengths), batch.input_ids.numel(), len(batch.columns)
+
+
+def _with_shared_prefix(row: Any, length: int, number: int) -> Any:
+    """Rewrite a row or pair so that rows with different ``number`` share exactly their first ``length`` tokens."""
+    if isinstance(row, PreferencePair):
+        sides = {name: getattr(row, name) for name in ("chosen", "rejected", "spoiled")}
+        changed = {name: _with_shared_prefix(side, length, number) for name, side in sides.items() if side}
+        return replace(row, **changed)
+    tokens = row.tokens
+    return replace(row, tokens=[*[0] * length, number, *tokens[length + 1 :]][: len(tokens)])

@@ -35,7 +35,7 @@ def test_tensors_by_hand() -> None:
         del b, c, d
         gc.collect()
         torch.zeros(10)
-    assert (live.peak, live.kept) == (120, 0)
+    assert (live.peak, live.small_blocks) == (120, 0)
 
 
 def test_on_a_cpu_small_freed_blocks_stay_with_the_process() -> None:
@@ -43,7 +43,7 @@ def test_on_a_cpu_small_freed_blocks_stay_with_the_process() -> None:
         with counting(on_gpu=on_gpu) as live:
             for size in (MMAP_THRESHOLD, 1000, MMAP_THRESHOLD):
                 torch.empty(size, dtype=torch.int8, device="meta")
-        assert (live.peak, live.kept) == (MMAP_THRESHOLD + kept, kept)
+        assert (live.peak, live.small_blocks) == (MMAP_THRESHOLD + kept, kept)
 
 
 @pytest.fixture(scope="module")
