@@ -89,6 +89,11 @@ def test_reading_a_run_or_a_disk_does_not_import_the_hub() -> None:
     subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, check=True)
 
 
+def test_the_entry_point_imports_no_numerical_library() -> None:
+    code = "import sys, raft.cli.main; assert not {'numpy', 'torch'} & sys.modules.keys()"
+    subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY, check=True)
+
+
 def test_the_root_of_the_package_contains_only_its_api() -> None:
     assert {file.name for file in ROOT.glob("*.py")} == {"__init__.py", "__main__.py"}
     assert {folder.name for folder in ROOT.iterdir() if (folder / "__init__.py").exists()} == set(ORDER)

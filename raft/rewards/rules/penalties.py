@@ -11,7 +11,6 @@ from raft.core.requirements import install_command
 from raft.core.terminal import warn_once
 from raft.data.cells import truth_of
 from raft.data.chat.thoughts import names_markup
-from raft.functional.resemblance import copied_share, repeated_share
 from raft.functional.words import split_words, tokenize
 from raft.rewards.rules import languages
 from raft.rewards.source import Candidate, NoScore
@@ -105,6 +104,8 @@ class Repetition:
 
     @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
+        from raft.functional.resemblance import repeated_share  # imports numpy, which --help does not need
+
         fraction = repeated_share(tokenize(candidate.response), self.n)
         return -fraction if fraction > self.max else 0.0
 
@@ -121,6 +122,8 @@ class Echo:
 
     @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
+        from raft.functional.resemblance import copied_share  # imports numpy, which --help does not need
+
         question = languages.question_of(candidate)
         fraction = copied_share(split_words(candidate.response), split_words(question), self.n)
         return -fraction if fraction > self.max else 0.0

@@ -93,7 +93,7 @@ class BackendConfig(Group):
     )
 
     def check(self) -> None:
-        _fraction, uses_vllm = self.vllm_gpu_memory_utilization, self.rollout_backend == "vllm"
+        uses_vllm = self.rollout_backend == "vllm"
         require(
             not uses_vllm or self.sampling_weights != "layers",
             "--sampling_weights: got layers with --rollout_backend vllm, which divides large models by "
