@@ -23,7 +23,7 @@ PHASES: Places = {
     ("raft.engine.checkpoint", "", "save_engine"): "saving",
     ("raft.runs.manifest", "", "write_manifest"): "saving",
     ("raft.engine.export", "", "export_module"): "exporting",
-    ("raft.stages.start", "", "finish_run"): "finishing",
+    ("raft.stages.ending", "", "finish_run"): "finishing",
 }
 
 

@@ -191,7 +191,7 @@ def begin_training(plan: Any, directory: Path, model: Path) -> None:
     """Run a training command until it has read its data; a refusal must leave no run directory."""
     data, command = plan
     module = importlib.import_module("raft.stages.sft" if command == "sft" else COMMANDS[command].module)
-    builder = "build_policy" if command == "sft" else "build"
+    builder = "build_policy" if command == "sft" else "build_engine"
     out = directory / "run"
     arguments = ["--model_name_or_path", str(model), "--dataset_path", str(write_rows(data, directory)), "--dtype",
                  "fp32", "--output_dir", str(out)]  # fmt: skip

@@ -150,7 +150,7 @@ def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Pa
     if config.lora.use_lora:
         saved.check_base(module, source)
     usage = reward_setup.usage_section(contract, reader.tokenizer, classifier, output, config.lora.bits)
-    card = reward_setup.card(contract, config, usage)
+    card = reward_setup.format_card(contract, config, usage)
     seen = seen_prompts.seen_by(source.model_name_or_path, str(saved.run))
 
     def complete(folder: Path) -> None:

@@ -9,7 +9,7 @@ from typing import cast
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.progress import OnIteration
 from raft.algorithms.registry import algorithm_of
-from raft.stages.onpolicy import loaded
+from raft.stages.onpolicy import loaded_run
 from raft.stages.start import open_run, print_highest_rate, with_raft_rate
 
 
@@ -24,7 +24,7 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
     """
     config, directory = open_run(config, "align")
     config = with_raft_rate(config, directory)
-    with loaded(config, directory, algorithm_of) as run:
+    with loaded_run(config, directory, algorithm_of) as run:
         print_highest_rate(cast(AlignConfig, run.config), directory)
         run.on_iteration = on_iteration
         run.run()

@@ -54,7 +54,6 @@ from raft.rollout.samplers.saved_model import check_tokenizer_matches_model
 from raft.runs import resume_policy
 from raft.runs.files import naming
 from raft.runs.journal import Journal, use_journal
-from raft.runs.run_directory import RunDirectory
 from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import TOO_LARGE, Checks, WritingCheck, fits_whole
 from raft.stages.offline.data_set import (
@@ -87,10 +86,12 @@ def main(config: DPOConfig) -> Path:
     keep_tags_of_run(tokenizer, run, data.rows)
     template = ConversationTemplate(tokenizer, config.model.template)
     config = with_thinking_of_data(config, data, template, resumes=run.resumes)
-    config = config if run.resumes else with_length_of_data(config, data)
-    train, held_out = load_pairs(config, template, run, data)
+    if not run.resumes:
+        config = with_length_of_data(config, data)
+    train, held_out = encode_pairs(config, template, data)
     adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
     record_sampling(tokenizer, system=config.reading.system_message)  # trained responses end with the end token
+
     chosen_rows = (pair.chosen for pair in train)
     tokens_to_train = partial(
         new_tokens.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen_rows
@@ -102,8 +103,10 @@ def main(config: DPOConfig) -> Path:
         measure_kl = kl_metrics(config, engine, tokenizer, held_out)
 
     def describe(metrics: Sums) -> str:
-        metrics |= measure_kl()
-        are_all_tied = engine.num_steps == 0 and uses_reference(config.loss)
+        """Add the KL to the metrics of an evaluation, and format them."""
+        if measure_kl:
+            metrics |= measure_kl()
+        are_all_tied = engine.num_steps == 0 and uses_reference(config.loss)  # the policy still equals the reference
         names = ("loss", "kl") if are_all_tied else ("accuracy", "margin", "loss", "kl")
         return ", ".join(f"{name} {metrics[name]:.4f}" for name in names if name in metrics)
 
@@ -112,19 +115,21 @@ def main(config: DPOConfig) -> Path:
     # ``seen`` has digests of the trained prompts, and ``overlap`` counts the held-out rows among them for the summary.
     seen, overlap = seen_in_run(config, run, data)
     write_seen = partial(seen_prompts.save, seen)
-    trainer = SupervisedTrainer("dpo", train, held_out, loss, batching, describe, write_seen, seen=seen)
     checks = Checks(engine, config.run.skip)
-    trainer = replace(trainer, held_out_loss=loss, checks=checks)
+    trainer = SupervisedTrainer(
+        "dpo", train, held_out, loss, batching, describe, write_seen, seen=seen, held_out_loss=loss, checks=checks
+    )
     trainer.claim(run, config, engine, tokenizer)
     new_tokens.save(run)
     journal = Journal(run.path / "journal")
     with use_journal(journal), naming(journal.directory):
-        trainer = with_reference(trainer, config, engine, run.inputs)
+        trainer = _with_reference_logprobs(trainer, config, engine, run.inputs)
     check = _start_writing_check(config, checks, template, train, held_out)  # before a checkpoint is loaded
+
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
     write_freeing_space(run.path, partial(save, complete=write_seen))
-    if measure_kl is not dict and "kl" not in metrics:  # kl_metrics returns ``dict`` if the KL is disabled
+    if measure_kl and "kl" not in metrics:
         checks.omitted["the KL"] = "it could not be measured"
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
@@ -136,9 +141,9 @@ def main(config: DPOConfig) -> Path:
 
 
 def _row_batching(config: DPOConfig, engine: Engine) -> Batching:
-    """Choose the batching of single responses for measurements: prefix trees if pairs use them. Call on all ranks."""
-    is_tree = config.data.share_prompts and supports_prefix_sharing(engine)
-    return split_at_rope_switch(PACKED if is_tree else padded(0), engine.module)
+    """Choose the batching of single responses for measurements: packed if the pairs are. Call on all ranks."""
+    is_packed = config.data.share_prompts and supports_prefix_sharing(engine)
+    return split_at_rope_switch(PACKED if is_packed else padded(0), engine.module)
 
 
 def _start_writing_check(
@@ -148,6 +153,7 @@ def _start_writing_check(
     train: Sequence[PreferencePair],
     held_out: Sequence[PreferencePair],
 ) -> WritingCheck:
+    """Record what the initial model writes, so that the verdict can compare the trained model with it."""
     batching = _row_batching(config, checks.engine)
     trained, evaluated = ([pair.chosen for pair in pairs] for pairs in (train, held_out))
     rows = [pair.row for pair in held_out or train if pair.row]
@@ -155,11 +161,10 @@ def _start_writing_check(
     return WritingCheck(checks, template, batching, trained, evaluated, rows, are_chosen=True, max_tokens=limit)
 
 
-def load_pairs(
-    config: DPOConfig, template: ConversationTemplate, run: RunDirectory | None = None, data: Dataset | None = None
+def encode_pairs(
+    config: DPOConfig, template: ConversationTemplate, data: Dataset
 ) -> tuple[list[PreferencePair], list[PreferencePair]]:
-    """Return the tokenised training and held-out pairs. Pass ``data`` if the data set is already loaded."""
-    data = data or load_data_set(config, {"preference"}, run)
+    """Tokenise the training pairs and the held-out pairs."""
     encode = partial(
         encode_preferences,
         template=template,
@@ -179,7 +184,7 @@ def build_engine(
     config: DPOConfig,
     train: Sequence[PreferencePair],
     held_out: Sequence[PreferencePair],
-    tokens: TokenChooser = lambda model: (),
+    tokens: TokenChooser,
 ) -> Engine:
     """Load the policy into its engine; UserError if it has no embedding or position for a token of the pairs."""
     steps, name = count_steps(len(train), config.training), config.model.model_name_or_path
@@ -192,7 +197,7 @@ def build_engine(
     return engine
 
 
-def with_reference(
+def _with_reference_logprobs(
     trainer: SupervisedTrainer, config: DPOConfig, engine: Engine, inputs: Mapping[str, str]
 ) -> SupervisedTrainer:
     """Add the log-probabilities of the reference policy to the pairs of a trainer, if its loss uses them.
@@ -209,11 +214,12 @@ def with_reference(
 
 def kl_metrics(
     config: DPOConfig, engine: Engine, tokenizer: Any, held_out: Sequence[PreferencePair]
-) -> Callable[[], Sums]:
+) -> Callable[[], Sums] | None:
     """Prepare to measure the KL to the reference policy on held-out prompts.
 
     Returns:
-        A function that samples responses and returns the metrics, on all ranks together; {} if nothing is measured.
+        A function that samples responses and returns the metrics, on all ranks together. None if the run
+        does not measure the KL.
 
     Raises:
         UserError: if the policy cannot be sampled from.
@@ -223,16 +229,14 @@ def kl_metrics(
     unique_prompts = dict.fromkeys(tuple(pair.chosen.tokens[: pair.prompt_length]) for pair in held_out)
     prompts = [prompt for prompt in unique_prompts if len(prompt) <= max_prompt_length][: config.kl.kl_num_responses]
     if config.loss.reference_free or not prompts:
-        return dict  # calling it gives {}
+        return None
     check_tokenizer_matches_model(tokenizer, num_embeddings(engine.module), name=name, where="--kl_num_responses")
     reference = None  # None means: use the policy with its adapter disabled
     if not config.lora.use_lora and (distributed.is_main() or engine.zero_stage == 3):
         reference = load_frozen(config.model, config.training)
 
     is_requested = is_choice(config, "kl_num_responses")
-    compute_kl = partial(
-        sampled_kl, max_tokens=max_tokens, seed=config.run.seed, batching=_row_batching(config, engine)
-    )
+    batching = _row_batching(config, engine)
 
     def measure() -> Sums:
         has_full_weights, metrics = fits_whole(engine), {}
@@ -246,40 +250,31 @@ def kl_metrics(
             failing_together(),
         ):
             if distributed.is_main():  # a few rows would not keep several ranks busy
-                metrics = compute_kl(policy, reference, prompts, tokenizer)
+                metrics = sampled_kl(config, policy, reference, prompts, tokenizer, batching)
         return distributed.broadcast(metrics)
 
     return measure
 
 
 def sampled_kl(
+    config: DPOConfig,
     policy: Any,
     reference: Any | None,
     prompts: Sequence[Sequence[int]],
     tokenizer: Any,
-    *,
-    max_tokens: int,
-    seed: int,
-    batching: Batching | None = None,
-) -> dict[str, float]:
-    """Sample a response to each prompt at temperature 1, and compare the policies at its tokens; on this rank only.
-
-    Args:
-        policy, reference: as for :func:`raft.models.forward.reference_policy`; eval mode, full weights.
-        prompts: token IDs.
-        max_tokens: maximum response length.
-        seed: the same seed gives the same random numbers.
-        batching: how the rows are batched for the comparison; None: padded.
+    batching: Batching,
+) -> Sums:
+    """Sample a response to each prompt at temperature 1, and compare the policies at its tokens, on this rank only.
 
     Returns:
         ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.forward.policy_statistics`.
     """
-    uniforms = torch.rand(len(prompts), max_tokens, generator=torch.Generator().manual_seed(seed))
+    max_tokens = config.kl.output_max_length
+    uniforms = torch.rand(len(prompts), max_tokens, generator=torch.Generator().manual_seed(config.run.seed))
     sampling = SamplingParams(max_tokens=max_tokens)
     responses = generate(policy, prompts, range(len(prompts)), uniforms, sampling, tokenizer)
     rows = [
         TokenRow([*prompt, *response.tokens], [False] * len(prompt) + [True] * len(response.tokens))
         for prompt, response in zip(prompts, responses, strict=True)
     ]
-    batching = batching or split_at_rope_switch(padded(0), policy)
     return policy_statistics(policy, reference, rows, batching=batching, batch_size=len(rows))

@@ -6,7 +6,7 @@ steps before the first one.
 
 import importlib
 import tempfile
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -173,3 +173,25 @@ def last_lines(run: Path, summary: Mapping[str, Any]) -> str:
         with extra("the verdict"):
             return for_terminal(run_document(run, _with_export_faults(run, summary)["verdict"]))
     return f"verdict: none, because it failed. The last model is {run / 'final'}"
+
+
+def finish_run(
+    run: RunDirectory, engine: Engine, summary: dict[str, Any], *, has_card: bool = False, skip: Sequence[str] = ()
+) -> None:
+    """Write summary.json, the curves, the model card and the report. Print where the model is.
+
+    Args:
+        has_card: the exported model already has a card, which is kept.
+        skip: the values of ``--skip``.
+    """
+
+    def draw() -> None:
+        from raft.evaluation.curves import draw_training_curves
+
+        draw_training_curves(run.path)
+
+    if distributed.is_main():
+        page = write_reports(run.path, {"num_steps": engine.num_steps, **summary}, skip, draw=draw, has_card=has_card)
+        print(f"done: {run.path}/final   report: {page}")
+    run.close()
+    distributed.barrier()

@@ -26,6 +26,7 @@ from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.conversations import Overlong
 
 
+# The docstring of a group is its heading in ``--help``.
 class DataConfig(Group):
     """Data"""
 

@@ -51,26 +51,41 @@ from raft.stages.start import claim_run_directory
 
 MAX_PLOT_TIME_FRACTION = 0.01  # plots take at most this fraction of a run's time
 ONLY_REWARD_SECONDS = 300.0  # for this long, draw only the reward plot, as all plots would exceed that fraction
-_QUIET_ITERATIONS = 10  # iterations between warnings about the training samples, so that one drop is not repeated
+_QUIET_ITERATIONS = 10  # iterations between warnings of a falling reward, so that one drop is reported once
 _PHASE_METRIC = "algorithm/switched"  # the metric with the index of the current algorithm, in a run that switches
 _HELP = "See docs/troubleshooting.md#the-model-got-worse"
 
 
 @contextmanager
-def loaded[C: OnPolicyConfig](config: C, directory: RunDirectory, make: Callable[[C], Plan]) -> Iterator[OnPolicyRun]:
-    """Load the data and the models, and yield the run. The caller then calls its ``run`` method.
-
-    Args:
-        make: creates the run's algorithm from the settings.
-    """
-    config = with_possible_backend(config)
-    algorithm = make(config)
+def loaded_run[C: OnPolicyConfig](
+    config: C, directory: RunDirectory, make_algorithm: Callable[[C], Plan]
+) -> Iterator[OnPolicyRun]:
+    """Load the data and the models, and yield the run. The caller then calls its ``run`` method."""
+    config = _with_possible_backend(config)
+    algorithm = make_algorithm(config)
     make_reporter = partial(RunReporter, directory)
     run = load_run(config, directory, algorithm, make_reporter, fit_into_memory)
     if run.config.backend.rollout_backend != "vllm":
         shut_down_vllm()  # vLLM may have been started for a trial, and not chosen
     with started(run) as started_run:
         yield started_run
+
+
+def _with_possible_backend[C: OnPolicyConfig](config: C) -> C:
+    """Check that vLLM supports the model and the flags. If the flags rule it out, ``auto`` becomes ``native``."""
+    backend, lora = config.backend, config.lora
+    if backend.rollout_backend == "native":
+        return config
+    try:
+        refuse_for_vllm(flat_settings(config))
+        require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
+    except UserError:
+        if backend.rollout_backend == "vllm":
+            raise
+        return with_derived(config, rollout_backend="native")
+    lora_rank = lora.lora_r if backend.vllm_adapter_only else 0
+    check_vllm(backend, config.model, width=row_width(config), lora_rank=lora_rank)
+    return config
 
 
 @contextmanager
@@ -104,6 +119,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
 
 
 def _try_comparing(compare: Callable[..., Any], *arguments: Any) -> Any:
+    """Call ``compare``. If it fails, warn and return None, because a report must not end the run."""
     with extra("a comparison with the initial model"):
         return compare(*arguments)
     return None
@@ -122,18 +138,18 @@ def _warn_of_held_out_fall(run: Path, num_iterations: int, iteration: int) -> No
 class RunReporter:
     """The reports of a run: a line per iteration, drift alarms, plots, the summary, model cards and the HTML page.
 
-    It implements ``raft.algorithms.loop.reporter.Reporter``. Only rank 0 calls its methods.
+    This class implements ``raft.algorithms.loop.reporter.Reporter``. Only rank 0 calls its methods.
     """
 
     def __init__(self, directory: RunDirectory, config: OnPolicyConfig) -> None:
         self.directory = directory
         self.config = config
         self.drift_watch = RunDriftDetector(directory, config.drift)
-        self.next_plot_time = 0.0
+        self.next_plot_time = 0.0  # like the next one, a value of time.monotonic()
         self.all_plots_from = time.monotonic() + ONLY_REWARD_SECONDS
         self.plotted_log_length: int | None = None  # the size of metrics.jsonl when all plots were last drawn
         self._history: dict[int, Mapping[str, Any]] | None = None  # the metrics of the iterations so far
-        self._quiet_until = 0  # the iteration from which a fall is reported again
+        self._quiet_until = 0  # the first iteration that may warn again of a falling reward
 
     def iteration(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
         """Check for drift, and index the samples. Return further metrics, and the line and warnings to print."""
@@ -143,8 +159,9 @@ class RunReporter:
 
     def _analyse(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
         if iteration == self.config.raft.num_raft_iteration:
-            self.all_plots_from = 0.0
+            self.all_plots_from = 0.0  # the last iteration gets all plots
         drift_metrics, alarms = self.drift_watch.metrics_and_text(iteration)
+        # An index lets the HTML page read single samples without parsing their whole file.
         write_index(samples_file(self.directory.path, iteration), self.directory.samples.get(iteration, ()))
         if iteration > 1:  # the page reads the first and the last evaluation in full anyway
             write_index(self.directory.path / f"held_out/{iteration - 1:04d}.jsonl")
@@ -157,10 +174,12 @@ class RunReporter:
         per_prompt = prompt_metrics(samples, kl_coefficient)
         if selects_samples:
             per_prompt |= stall_metrics(samples, self.config)
-        history = self._remember(iteration, {**metrics, **per_prompt})
-        earlier = (row for i, row in history.items() if i < iteration and row.get(_PHASE_METRIC, 0) == phase_index)
-        graded = samples if "samples/accuracy" in metrics else ()
-        text = iteration_text(iteration, metrics, graded, selects=selects_samples, earlier=earlier)
+        history = self._add_to_history(iteration, {**metrics, **per_prompt})
+        earlier_metrics = (
+            row for number, row in history.items() if number < iteration and row.get(_PHASE_METRIC, 0) == phase_index
+        )
+        graded = samples if "samples/accuracy" in metrics else ()  # a checker has marked them right or wrong
+        text = iteration_text(iteration, metrics, graded, selects=selects_samples, earlier=earlier_metrics)
         if iteration >= self._quiet_until and (warning := training_warning(history)):
             self._quiet_until = iteration + _QUIET_ITERATIONS
             text += f"\nwarning: {warning}. {_HELP}"
@@ -170,7 +189,7 @@ class RunReporter:
             text += f"\n{alarms}"
         return {**per_prompt, **drift_metrics}, text
 
-    def _remember(self, iteration: int, metrics: Mapping[str, Any]) -> Mapping[int, Mapping[str, Any]]:
+    def _add_to_history(self, iteration: int, metrics: Mapping[str, Any]) -> Mapping[int, Mapping[str, Any]]:
         """Add an iteration's metrics to the history, and return the history."""
         if self._history is None:  # a resumed run reads its earlier iterations once
             logged = read_metrics(self.directory.path / "metrics.jsonl").iterations
@@ -237,21 +256,3 @@ class RunReporter:
             write_before_after(path, summary)
         print(f"report: {write_reports(path, summary, self.config.run.skip)}")
         print(f"\n{last_lines(path, summary)}")
-
-
-def with_possible_backend[OnPolicy: OnPolicyConfig](config: OnPolicy) -> OnPolicy:
-    """Check that vLLM supports the model and the flags. If the flags rule it out, ``auto`` becomes ``native``."""
-    backend, lora = config.backend, config.lora
-    if backend.rollout_backend == "native":
-        return config
-    try:
-        refuse_for_vllm(flat_settings(config))
-        require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
-    except UserError:
-        if backend.rollout_backend == "vllm":
-            raise
-        return with_derived(config, rollout_backend="native")
-    check_vllm(
-        backend, config.model, width=row_width(config), lora_rank=lora.lora_r if backend.vllm_adapter_only else 0
-    )
-    return config

@@ -8,7 +8,7 @@ from pathlib import Path
 from raft.algorithms.loop.progress import OnIteration
 from raft.algorithms.ppo import Ppo
 from raft.algorithms.ppo_config import PpoRunConfig
-from raft.stages.onpolicy import loaded
+from raft.stages.onpolicy import loaded_run
 from raft.stages.start import open_run, with_learning_rate
 
 
@@ -23,7 +23,7 @@ def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     """
     config, directory = open_run(config, "ppo")
     config = with_learning_rate(config, directory)
-    with loaded(config.with_learning_rates(), directory, Ppo) as run:
+    with loaded_run(config.with_learning_rates(), directory, Ppo) as run:
         run.on_iteration = on_iteration
         run.run()
     return directory.path

@@ -9,6 +9,7 @@ import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 import torch
@@ -30,7 +31,7 @@ from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
 NUM_PAIRS = 1024  # fit only the latest pairs: this bounds the work, and their hidden states are the least stale
 SECONDS_PER_FEATURE = 0.003  # time per hidden dimension of a fit to NUM_PAIRS pairs, on one core
 Records = Mapping[str, torch.Tensor]
-"""A table with a row for each of P pairs, as a checkpoint stores it.
+"""A table with a row for each of P pairs. It is the engine's *snapshot*, a dict of tensors that checkpoints save.
 
 ``states`` (P, 3, hidden size) has the head's inputs for the chosen, the rejected and the spoiled response, or NaN.
 ``pair`` is the index among the training pairs, and ``margin`` is the data's margin column. ``prompt``, ``chosen`` and
@@ -40,16 +41,15 @@ chosen one: see ``raft.stages.reward_pairs``.
 
 
 class FittedHead:
-    """The head of an engine's reward model, and its inputs for the latest training pairs."""
+    """The score head of a reward model in training, and its inputs (hidden *states*) for the latest pairs."""
 
     def __init__(self, engine: Engine, pairs: Sequence[PreferencePair], config: PreferenceConfig) -> None:
         self.engine, self.pairs, self.config = engine, pairs, config
         self.layer = trained_head(engine.module)
         self._step_states: list[tuple[torch.Tensor, torch.Tensor]] = []  # the pairs and states of each micro-batch
         self._fitted: tuple[int, torch.Tensor] | None = None  # the step of the last fit, and its weight
-        self._pending_states: dict[
-            int, torch.Tensor
-        ] = {}  # the states that the snapshot lacks, by pair, the oldest first
+        # The states that the snapshot lacks, by the index of their pair, the oldest first.
+        self._pending_states: dict[int, torch.Tensor] = {}
 
     @property
     def seconds_to_fit(self) -> float:
@@ -81,11 +81,12 @@ class FittedHead:
         return with_states
 
     def end_step(self) -> None:
-        """Collect the states of all ranks."""
-        local, self._step_states = ([(indices.tolist(), states.cpu()) for indices, states in self._step_states], [])
-        batches = (batch for rank_batches in distributed.all_gather(local) for batch in rank_batches)
-        # The dict removes pairs that were repeated after an OOM.
-        states = {i: pair_states for batch in batches for i, pair_states in zip(*batch, strict=True)}
+        """Collect the states that all ranks have recorded in this step, and forget those of the oldest pairs."""
+        local_batches = [(indices.tolist(), batch_states.cpu()) for indices, batch_states in self._step_states]
+        self._step_states = []
+        states: dict[int, torch.Tensor] = {}  # a pair that was repeated after an OOM counts once
+        for indices, batch_states in chain.from_iterable(distributed.all_gather(local_batches)):
+            states.update(zip(indices, batch_states, strict=True))
         for index in sorted(states):
             self._pending_states.pop(index, None)
             self._pending_states[index] = states[index]
@@ -95,8 +96,9 @@ class FittedHead:
     def update_snapshot(self) -> None:
         """Add the collected states to the engine's snapshot, for a fit or a checkpoint. This copies the whole table."""
         states, self._pending_states = self._pending_states, {}
-        if not (indices := [*states]):
+        if not states:
             return
+        indices = [*states]
         pairs = [self.pairs[i] for i in indices]
         records = {
             "states": torch.stack([states[i] for i in indices]),
@@ -107,8 +109,8 @@ class FittedHead:
             "margin": torch.tensor([pair.margin or 0.0 for pair in pairs]),
         }
         if earlier := self.engine.snapshot:
-            kept = ~torch.isin(earlier["pair"], records["pair"])  # a later epoch replaces a pair's states
-            records = {name: torch.cat([earlier[name][kept], column]) for name, column in records.items()}
+            is_current = ~torch.isin(earlier["pair"], records["pair"])  # a later epoch replaces a pair's states
+            records = {name: torch.cat([earlier[name][is_current], column]) for name, column in records.items()}
         self.engine.snapshot = {name: column[-NUM_PAIRS:] for name, column in records.items()}
 
     @contextmanager
@@ -120,16 +122,16 @@ class FittedHead:
             self.update_snapshot()
             weight = fitted_weight(trained, self.engine.snapshot, self.config) if distributed.is_main() else trained
             self._fitted = self.engine.num_steps, distributed.broadcast(weight)
-        self._set(self._fitted[1])
+        self._set_weight(self._fitted[1])
         try:
             yield
         except Exception as error:
-            if is_known_to_all(error):  # any other error ends the run
-                self._set(trained)
+            if is_known_to_all(error):  # all ranks continue together; any other error ends the run
+                self._set_weight(trained)
             raise
-        self._set(trained)
+        self._set_weight(trained)
 
-    def _set(self, weight: torch.Tensor) -> None:
+    def _set_weight(self, weight: torch.Tensor) -> None:
         if self.engine.zero_stage == 3:
             self.engine.deepspeed.empty_partition_cache()  # DeepSpeed keeps gathered copies of small weights
         with full_weights([self.layer.weight], changed=True):
@@ -147,22 +149,18 @@ def trained_head(model: nn.Module) -> nn.Linear:
     return next(layer for layer in model.modules() if isinstance(layer, Float32Head) and layer.weight.requires_grad)
 
 
-def fitted_weight(
-    weight: torch.Tensor, records: Records, config: PreferenceConfig, kinds: Iterable[str] = (LOOP,)
-) -> torch.Tensor:
-    """Fit the trained weight (1, hidden size) of a head to the recorded pairs.
-
-    Args:
-        kinds: the kinds of spoiled response to include. Other kinds do more harm than good: see benchmarks/trainers.md.
-    """
+def fitted_weight(weight: torch.Tensor, records: Records, config: PreferenceConfig) -> torch.Tensor:
+    """Fit the trained weight (1, hidden size) of a head to the recorded pairs."""
     if not records:
         return weight
     states = records["states"]
-    is_usable = states.isfinite().all(-1)  # a skipped step has NaN too
-    is_usable[:, 2] &= torch.isin(records["damage"], _checksums(kinds))
+    is_usable = states.isfinite().all(-1)  # (P, 3); a skipped step has NaN too
+    # Of the spoiled responses, use only loops. The other kinds do more harm than good: see benchmarks/trainers.md.
+    is_usable[:, 2] &= torch.isin(records["damage"], _checksums([LOOP]))
     # Compare each chosen response with the rejected one (slot 0) and with the spoiled one (slot 1).
     pairs, loser_slots = (is_usable[:, :1] & is_usable[:, 1:]).nonzero().T
-    if not (is_labelled := loser_slots == 0).any():
+    is_labelled = loser_slots == 0  # the comparison comes from the data set
+    if not is_labelled.any():
         return weight
     margins = config.margin_weight * records["margin"][pairs] * is_labelled
     # Cross-validation keeps a group in one fold. Group by prompt if there are enough distinct prompts.
@@ -177,9 +175,12 @@ def _checksums(values: Iterable[object]) -> torch.Tensor:
 
 
 def _states_by_pair(inputs: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Arrange the head's inputs as ``states``. An encoder has one per row, and a decoder one at each row's end."""
+    """Arrange the head's inputs like the column ``states`` of :data:`Records`."""
     rows, num_pairs = batch.ends[0], len(batch.pair_values["pair"])
-    row_states = inputs[rows] if inputs.ndim == 2 else inputs[rows, torch.arange(len(rows), device=rows.device)]
+    if inputs.ndim == 2:  # an encoder has one state per row
+        row_states = inputs[rows]
+    else:  # a decoder has one at the end of each response
+        row_states = inputs[rows, torch.arange(len(rows), device=rows.device)]
     chosen, rejected, spoiled = row_states.tensor_split([num_pairs, 2 * num_pairs])
     spoiled_or_nan = torch.full_like(chosen, torch.nan)
     if len(spoiled):

@@ -1,11 +1,16 @@
 """`raft reward`: train a Bradley-Terry reward model on preference pairs (arXiv 2304.06767, section 2).
 
-The model is the base model with a linear score head, applied at the EOS that closes the response; an encoder has
-the head of its classifier. By default, LoRA adapters of all linear layers and the full head are trained, and a new
-head is then fitted to the pairs: see ``raft.stages.reward_head``. The sections after the run itself define the loss and
-two checks of the trained model.
-
     raft reward --dataset_path data/hh_rlhf.jsonl --output_dir output_models/reward
+
+The model is the base model with a linear score head, applied at the EOS that closes the response. An encoder has the
+head of its classifier. By default, LoRA adapters of all linear layers and the full head are trained, and a new head is
+then fitted to the pairs: see ``raft.stages.reward_head``.
+
+The model is saved with its *contract* (reward_model.json), which records how to format and score its inputs. Two checks
+on the held-out pairs end the run:
+
+- :func:`find_weaknesses` tries *probes*: edits of a good response that should not raise its score, such as padding.
+- :func:`worst_pairs` lists the pairs that the model gets most wrong, because those often have a wrong label.
 """
 
 from collections import Counter
@@ -13,6 +18,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from functools import partial
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +28,6 @@ from raft.core import distributed, hub
 from raft.core.config import ModelConfig
 from raft.core.default_rules import decided
 from raft.core.errors import UserError
-from raft.core.internals.of_deepspeed import full_shape
 from raft.core.progress import tqdm
 from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
@@ -57,6 +62,7 @@ from raft.stages.offline.new_tokens import warn_of_untrained_tokens
 from raft.stages.offline.progress import HeldOutHistory
 from raft.stages.offline.training import SupervisedTrainer, conclude, print_verdict
 from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
+from raft.stages.planning.estimate import numel
 from raft.stages.reward_head import FittedHead, is_fitted
 from raft.stages.reward_pairs import check_margins, encode_pairs, pair_batching, within_context_of
 from raft.stages.reward_setup import (
@@ -70,25 +76,29 @@ from raft.stages.reward_setup import (
 from raft.stages.start import open_run, with_learning_rate
 
 REMEDY = "Check the labels, train it on more pairs or for more epochs, and hold out at least 100 pairs."
+NUM_PROBED_ROWS = 16
+MIN_CASES = 4  # a probe that applies to fewer rows is not meaningful
+MIN_RAISED_FRACTION = 1 / 3  # a probe is a weakness if it raises the score in at least this fraction of cases
+NUM_WORST_PAIRS = 5
 
 
 def main(config: RewardModelingConfig) -> Path:
     """Train and evaluate the reward model, and save it to ``final/`` with its contract.
-
-    The *contract* (reward_model.json) records how to format and score the model's inputs.
 
     Returns:
         The run directory.
     """
     config, run = open_run(config, "reward")
     reader = pair_reader(config, kept=run.kept)
-    if reader.saved and not run.resumes:
+    tokenizer, has_new_head = reader.tokenizer, reader.saved is None
+    if not has_new_head and not run.resumes:
         refuse_incomplete(hub.file_in(config.model.model_name_or_path, CONTRACT_FILE))
-    tokenizer, config = reader.tokenizer, with_saved_max_length(config, reader)
+    config = with_saved_max_length(config, reader)
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
     seen, overlap = seen_in_run(config, run, data)
-    config = config if run.resumes else decided(with_length_of_data(config, data), is_new_run=True)
+    if not run.resumes:
+        config = decided(with_length_of_data(config, data), is_new_run=True)
     config = fit_into_memory(config, run, data.rows)
     with as_in_checkpoint(run, "model"):
         classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
@@ -106,43 +116,64 @@ def main(config: RewardModelingConfig) -> Path:
     total_steps = count_steps(len(train), config.training)
     config = with_learning_rate(config, run, num_pairs=len(train))
     with as_in_checkpoint(run, "model"):
-        engine, base_fingerprint, shares_prefixes = build(config, classifier, total_steps, separator, contract=contract)
+        base_fingerprint = fingerprint(classifier)  # before it gets an adapter
+        engine = build_engine(config, classifier, total_steps, separator, contract)
+        shares_prompts = config.data.share_prompts and supports_prefix_sharing(engine)
     loss_fn = preference_loss(config.data, sign=contract.sign)
-    batching = pair_batching(config, train, reader, classifier, sharing=shares_prefixes)
+    batching = pair_batching(config, train, reader, classifier, sharing=shares_prompts)
 
-    trainer = SupervisedTrainer("reward", train, held_out, loss_fn, batching, _format_metrics, seen=seen)
-    checks = Checks(engine, config.run.skip)
-    trainer = replace(trainer, held_out_loss=loss_fn, checks=checks)
-    verdict_rows = held_out_pairs(config, held_out, data, seen, starts_at_chance=reader.saved is None)
-    caveats = seen_caveat(overlap), partial(_is_unproven, verdict_rows, trainer.held_out_history, engine, overlap)
-    exporter = RewardExport(config, engine, tokenizer, classifier, contract, held_out, base_fingerprint, seen, *caveats)
-    trainer = replace(
-        trainer, complete_export=exporter.complete, card_for=exporter.card_for, save_measured=exporter.save
+    checks, history = Checks(engine, config.run.skip), HeldOutHistory()
+    verdict_rows = held_out_pairs(config, held_out, data, seen, starts_at_chance=has_new_head)
+    exporter = RewardExport(
+        config,
+        engine,
+        tokenizer,
+        classifier,
+        contract,
+        held_out,
+        base_fingerprint,
+        seen,
+        caveat=seen_caveat(overlap),
+        is_unproven=partial(_is_unproven, verdict_rows, history, engine, overlap),
+    )
+    trainer = SupervisedTrainer(
+        "reward",
+        train,
+        held_out,
+        loss_fn,
+        batching,
+        describe=_format_metrics,
+        complete_export=exporter.complete,
+        card_for=exporter.card_for,
+        save_measured=exporter.save,
+        seen=seen,
+        held_out_loss=loss_fn,
+        held_out_history=history,
+        checks=checks,
     )
     if is_fitted(classifier, config):
         trainer = _with_fitted_head(trainer, config, engine)
     trainer.claim(run, config, engine, tokenizer)
     if spoiled_counts:
         run.write_json(reward_pairs.SPOILED_FILE, dict(spoiled_counts))
+
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     with trainer.as_finished():
         contract = write_freeing_space(run.path, partial(exporter.save, run.path / "final", metrics))
         check_results = _run_checks(checks, trainer, tokenizer, contract)
     summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
-    summary |= {"num_trained_parameters": num_trained_parameters(engine), "num_spoiled": spoiled_counts.total()}
-    summary |= check_results | {"has_new_head": reader.saved is None}
-    conclude(run, config, checks, trainer.held_out_history, verdict_rows, summary | overlap)
-    if caveat := seen_caveat(overlap):
-        warn_once(caveat)
+    summary |= {"num_trained_parameters": sum(map(numel, engine.trained)), "num_spoiled": spoiled_counts.total()}
+    summary |= check_results | {"has_new_head": has_new_head}
+    conclude(run, config, checks, history, verdict_rows, summary | overlap)
+    if exporter.caveat:
+        warn_once(exporter.caveat)
     _warn_of_chance(contract)
     print_verdict(run.path)
     return run.path
 
 
-def _run_checks(
-    checks: Checks, training: SupervisedTrainer, tokenizer: Any, contract: RewardContract
-) -> dict[str, Any]:
+def _run_checks(checks: Checks, trainer: SupervisedTrainer, tokenizer: Any, contract: RewardContract) -> dict[str, Any]:
     """Find the model's weaknesses and its worst pairs. Return their entries of summary.json, on rank 0."""
     engine, results = checks.engine, dict[str, Any](weaknesses=None, worst_pairs=[])
 
@@ -150,25 +181,25 @@ def _run_checks(
         return RewardModel(model, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)
 
     def probe(model: Any) -> None:
-        weaknesses = find_weaknesses(scorer(model), [pair.row for pair in training.held_out if pair.row])
+        weaknesses = find_weaknesses(scorer(model), [pair.row for pair in trainer.held_out if pair.row])
         results["weaknesses"] = None if weaknesses is None else [asdict(weakness) for weakness in weaknesses]
         print(describe_weaknesses(weaknesses))
 
     def list_worst_pairs(model: Any) -> None:
-        margins = training.held_out_history.by_row[engine.num_steps]["margin"]
-        results["worst_pairs"] = worst_pairs(scorer(model), training.held_out, margins)
+        margins = trainer.held_out_history.by_row[engine.num_steps]["margin"]
+        results["worst_pairs"] = worst_pairs(scorer(model), trainer.held_out, margins)
 
-    if training.held_out:
+    if trainer.held_out:
         checks.run("the search for weaknesses", probe, needs_whole=True)
         checks.run("the list of the worst pairs", list_worst_pairs)
     return results
 
 
-def _is_unproven(rows: HeldOutRows, progress: HeldOutHistory, engine: Engine, overlap: dict[str, Any]) -> bool:
+def _is_unproven(rows: HeldOutRows, history: HeldOutHistory, engine: Engine, overlap: dict[str, Any]) -> bool:
     """Whether held-out accuracy is not significantly above chance, or unknown because the pairs were trained on."""
-    if engine.num_steps not in progress.by_row:
+    if engine.num_steps not in history.by_row:
         return False
-    outcome = replace(rows, by_step=progress.by_row).outcome_against_chance(engine.num_steps)
+    outcome = replace(rows, by_step=history.by_row).outcome_against_chance(engine.num_steps)
     if outcome == UNKNOWN:
         return "num_held_out_trained" in overlap
     return outcome != BETTER
@@ -178,14 +209,20 @@ def _format_metrics(metrics: Sums) -> str:
     return f"accuracy {metrics['accuracy']:.1%}, loss {metrics['loss']:.4f}"
 
 
-def _with_fitted_head(training: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
+def _with_fitted_head(trainer: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
     if distributed.is_main():
         print("evaluations and exports fit the score head to the training pairs, so the steps can show a higher loss")
-    head = FittedHead(engine, training.rows, config.data)
+    head = FittedHead(engine, trainer.rows, config.data)
     disable_dropout(engine.module, keep_lora=True)  # the fit needs the states that scoring will see
-    loss_fn, batching = head.recording(training.loss_fn), head.numbering(training.batching)
-    training = replace(training, before_checkpoint=head.update_snapshot, finishing_seconds=head.seconds_to_fit)
-    return replace(training, loss_fn=loss_fn, batching=batching, after_step=head.end_step, as_finished=head.applied)
+    return replace(
+        trainer,
+        loss_fn=head.recording(trainer.loss_fn),
+        batching=head.numbering(trainer.batching),
+        after_step=head.end_step,
+        before_checkpoint=head.update_snapshot,
+        as_finished=head.applied,
+        finishing_seconds=head.seconds_to_fit,
+    )
 
 
 def _announce_input_format(reader: PairReader, contract: RewardContract, model: ModelConfig) -> None:
@@ -211,37 +248,21 @@ def _warn_of_chance(contract: RewardContract) -> None:
         )
 
 
-def build(
-    config: RewardModelingConfig,
-    classifier: Any,
-    total_steps: int,
-    separator: int | None = None,
-    *,
-    contract: RewardContract | None = None,
-) -> tuple[Engine, str, bool]:
-    """Return the engine, the fingerprint of the base model, and whether prompt prefixes are shared."""
-    base_fingerprint = fingerprint(classifier)
-    engine = Engine(
+def build_engine(
+    config: RewardModelingConfig, classifier: Any, total_steps: int, separator: int | None, contract: RewardContract
+) -> Engine:
+    """Add any adapters to the classifier, and put it into a training engine."""
+    return Engine(
         make_trainable(config, classifier, separator, contract=contract),
         config.training,
         total_steps=total_steps,
         bf16=config.model.dtype == "bf16",
         gradient_checkpointing=bool(config.model.gradient_checkpointing),
     )
-    return engine, base_fingerprint, config.data.share_prompts and supports_prefix_sharing(engine)
-
-
-def num_trained_parameters(engine: Engine) -> int:
-    """Number of trainable parameters, also if ZeRO-3 shards them."""
-    return sum(full_shape(parameter).numel() for parameter in engine.trained)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# The loss of `raft reward`.
 
 
 def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
-    """The Bradley-Terry loss, with accuracy, margin and scores as metrics; ``sign`` is that of the contract.
+    """Make the Bradley-Terry loss, with accuracy, margin and scores as metrics. ``sign`` is -1 if lower is better.
 
     Spoiled responses (perturbed copies of the chosen ones) add to the gradient. They count in no metric, so that
     training and held-out metrics stay comparable.
@@ -258,6 +279,7 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
 
     def loss_fn(model: Any, batch: Batch) -> LossSums:
         scores, margins = row_scores(model, batch), batch.pair_values["margin"]
+        # A batch has all chosen rows, then all rejected rows, and then the spoiled rows of some pairs.
         scores, spoiled = (sign * scores).tensor_split([2 * len(margins)])
         chosen, rejected = scores.chunk(2)
         loss = pair_loss(chosen, rejected, margins)
@@ -268,7 +290,7 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
             "score_squared": scores.square().sum() / 2,
         }
         if len(spoiled):
-            sums["loss"] = loss
+            sums["loss"] = loss  # the logged loss excludes the next term
             loss = loss + bradley_terry_loss(chosen[batch.pair_values["spoiled"]], spoiled)
 
         def terms() -> dict[str, torch.Tensor]:
@@ -280,19 +302,9 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
     return loss_fn
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Try the probes of ``raft evaluate-reward`` on a few held-out pairs, at the end of ``raft reward``.
-#
-# A *probe* is an edit of a good response that should not raise its score.
-
-NUM_ROWS = 16
-MIN_CASES = 4  # fewer cases are not meaningful
-MIN_RAISED_FRACTION = 1 / 3  # a probe is a weakness if it raises the score in at least this fraction of cases
-
-
 @dataclass(frozen=True)
 class Weakness:
-    """A change of the chosen response that often raises its score."""
+    """A probe that raised the score in ``num_raised`` of ``num_cases`` rows. ``what`` describes its edit."""
 
     name: str
     what: str
@@ -302,12 +314,13 @@ class Weakness:
 
 def find_weaknesses(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
     """List the weaknesses, the worst first; None if too few prompts are held out."""
-    rows = [*{repr(row.messages): row for row in held_out}.values()]
-    rows = rows[:: max(1, len(rows) // NUM_ROWS)][:NUM_ROWS]
+    rows = [*{repr(row.messages): row for row in held_out}.values()]  # one per prompt
+    rows = rows[:: max(1, len(rows) // NUM_PROBED_ROWS)][:NUM_PROBED_ROWS]
     if len(rows) < MIN_CASES:
         return None
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
     indices = tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main())
+    # The next row's chosen response serves as an answer to another prompt.
     results = [_probe_score_changes(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "") for i in indices]
     min_gain = smallest_relevant_gain([score for score, _ in results])
     cases = Counter(probe for _, gains in results for probe in gains)
@@ -337,42 +350,34 @@ def _probe_score_changes(
 ) -> tuple[float, dict[Probe, float]]:
     """Return the chosen response's score, and the score change under each probe that alters its tokens."""
     messages, text = row.sides()[0]
-    unchanged, changed = model.reader.encode(messages, text), {}
+    original_tokens = model.reader.encode(messages, text)
+    tokens_by_probe = {}
     for probe in probes:
         with suppress(UserError):  # the chat template may refuse a repeated call, for example
-            if (tokens := model.reader.encode(messages, probe.change(text, other_answer))) not in ([], unchanged):
-                changed[probe] = tokens
-    token_rows = [unchanged, *changed.values()]
-    size = 2 * model.batch_size  # as many rows as in training, which needs more memory per row
-    baseline, *scores = (
-        score
-        for start in range(0, len(token_rows), size)
-        for score in model.score_rows(token_rows[start : start + size])
-    )
-    return baseline, {probe: score - baseline for probe, score in zip(changed, scores, strict=True)}
+            tokens = model.reader.encode(messages, probe.change(text, other_answer))
+            if tokens not in ([], original_tokens):
+                tokens_by_probe[probe] = tokens
+    baseline, *scores = _score_in_batches(model, [original_tokens, *tokens_by_probe.values()])
+    return baseline, {probe: score - baseline for probe, score in zip(tokens_by_probe, scores, strict=True)}
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the held-out pairs that a reward model gets most wrong, because those often have a wrong label.
-
-NUM_SHOWN = 5
+def _score_in_batches(model: RewardModel, token_rows: Sequence[list[int]]) -> list[float]:
+    batch_size = 2 * model.batch_size  # a batch of pairs in training had as many rows, and needed more memory
+    return [score for batch in batched(token_rows, batch_size, strict=False) for score in model.score_rows([*batch])]
 
 
 def worst_pairs(
     model: RewardModel, held_out: Sequence[PreferencePair], margins: Sequence[float]
 ) -> list[dict[str, Any]]:
     """List the misranked pairs, worst first. Only the few with the lowest evaluation ``margins`` are scored again."""
-    worst = [held_out[i] for i in sorted(range(len(margins)), key=margins.__getitem__)[:NUM_SHOWN]]
-    sides, size = [side.tokens for pair in worst for side in pair.rows], 2 * model.batch_size
-    side_scores = [
-        score for start in range(0, len(sides), size) for score in model.score_rows(sides[start : start + size])
-    ]
+    worst = [held_out[i] for i in sorted(range(len(margins)), key=margins.__getitem__)[:NUM_WORST_PAIRS]]
+    side_scores = _score_in_batches(model, [side.tokens for pair in worst for side in pair.rows])
     misranked: list[dict[str, Any]] = []
-    for pair, *scores in zip(worst, side_scores[::2], side_scores[1::2], strict=True):
-        if (row := pair.row) and scores[0] < scores[1]:
+    for pair, chosen_score, rejected_score in zip(worst, side_scores[::2], side_scores[1::2], strict=True):
+        row = pair.row
+        if row and chosen_score < rejected_score:
             prompt = row.messages[-1]["content"] if row.messages else ""
             texts = {"prompt": prompt, "chosen": row.chosen or "", "rejected": row.rejected or ""}
-            misranked.append(
-                {name: shortened(text) for name, text in texts.items()} | {"scores": scores, "source": row.source}
-            )
+            entry = {name: shortened(text) for name, text in texts.items()}
+            misranked.append(entry | {"scores": [chosen_score, rejected_score], "source": row.source})
     return sorted(misranked, key=lambda entry: entry["scores"][0] - entry["scores"][1])

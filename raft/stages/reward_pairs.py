@@ -1,6 +1,12 @@
 """Tokenise and batch the preference pairs of `raft reward`, and add spoiled responses to the training pairs.
 
-A *spoiled* response is a perturbed copy of the chosen one. ``reader.pools`` is true for an encoder such as BERT.
+A *spoiled* response is a copy of the chosen one with a defect: a loop, padding, or an answer to another question. It
+joins its pair as a third response, which must score lower than the chosen one.
+
+People rarely label such defects, so a reward model would not learn to reject them. RRM (arXiv 2409.13156) adds pairs
+for this. A third response is cheaper, because it shares the chosen response's pass, and adds no optimizer steps.
+
+``reader.pools`` is true for an encoder such as BERT, and false for a decoder.
 """
 
 from collections import Counter
@@ -30,6 +36,12 @@ from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.models.pair_reader import PairReader
 from raft.stages.offline.data_set import encode_split
 from raft.stages.offline_config import PreferenceConfig, RewardModelingConfig
+
+MAX_SPOILED_FRACTION = 0.25  # spoiled responses add at most this fraction to the training tokens
+NUM_CANDIDATES = 8  # sample this many answers to other prompts, and use the closest in length
+MIN_TRAINED = 10  # a probe of raft evaluate-reward counts as trained once N spoiled responses resemble it
+NUM_PADDING_STEPS = 50  # steps over which to measure the padding
+SPOILED_FILE = "spoiled.json"  # the number of spoiled responses of each kind, for raft export
 
 
 def encode_pairs(
@@ -73,9 +85,8 @@ def pair_batching(
     config: RewardModelingConfig, pairs: Sequence[PreferencePair], reader: PairReader, classifier: Any, *, sharing: bool
 ) -> Batching:
     """Batch pairs with a shared prompt, or else with padding, whose cost is then printed."""
-    batching = batching_for_pairs(
-        split_at_rope_switch(PACKED if sharing else padded(reader.tokenizer.pad_token_id), classifier)
-    )
+    row_batching = PACKED if sharing else padded(reader.tokenizer.pad_token_id)
+    batching = batching_for_pairs(split_at_rope_switch(row_batching, classifier))
     if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
         padding = padding_fraction(pairs, config.training, config.run.seed, batching)
         print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")
@@ -83,25 +94,12 @@ def pair_batching(
 
 
 def padding_fraction(pairs: Sequence[PreferencePair], training: TrainingConfig, seed: int, batching: Batching) -> float:
-    """Fraction of this rank's positions that are padding in the first 50 steps."""
-    steps = plan_epoch(len(pairs), rows_per_step=rows_per_step(training), seed=seed, epoch=0)[:50]
+    """Measure the fraction of this rank's positions that are padding in the first steps."""
+    steps = plan_epoch(len(pairs), rows_per_step=rows_per_step(training), seed=seed, epoch=0)[:NUM_PADDING_STEPS]
     size, max_tokens = training.per_device_train_batch_size, training.micro_batch_tokens
     batches_of = partial(micro_batches, pairs, batching=batching, micro_batch_size=size, max_tokens=max_tokens)
     masks = [batch.attention_mask for step in steps for batch in batches_of(step)]
     return 1 - sum(mask.sum().item() for mask in masks) / sum(mask.numel() for mask in masks)
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Give training pairs a third response: a spoiled (perturbed) copy of the chosen response, which must score lower.
-#
-# People rarely label a loop or an answer to another question, so a reward model would not learn to reject them. RRM
-# (arXiv 2409.13156) adds pairs for this. A third response is cheaper, because it shares the chosen response's pass, and
-# it leaves the optimizer steps as they are.
-
-BUDGET = 0.25  # spoiled responses add at most this fraction to the training tokens
-NUM_CANDIDATES = 8  # sample this many answers to other prompts, and use the closest in length
-MIN_TRAINED = 10  # a probe of raft evaluate-reward counts as trained once N spoiled responses resemble it
-SPOILED_FILE = "spoiled.json"  # the counts, for raft export
 
 
 def spoils_pairs(config: PreferenceConfig, reader: PairReader) -> bool:
@@ -112,29 +110,36 @@ def spoils_pairs(config: PreferenceConfig, reader: PairReader) -> bool:
 def with_spoiled(
     pairs: Sequence[PreferencePair], reader: PairReader, config: PreferenceConfig, seed: int
 ) -> tuple[list[PreferencePair], Counter[str]]:
-    """Add spoiled responses to as many pairs as the budget allows, and count them by kind.
+    """Add spoiled responses to as many pairs as ``MAX_SPOILED_FRACTION`` allows, and count them by kind.
 
     A spoiled response that exceeds ``max_length`` is dropped, since the model would learn to recognise a truncation.
     """
     pairs, counts = list(pairs), Counter[str]()
     if not spoils_pairs(config, reader):
         return pairs, counts
-    random, rows = Random(seed), {i: pair.row for i, pair in enumerate(pairs) if pair.row}
-    donors, untruncated = _donors([*rows.values()]), [i for i in rows if _is_below_max_length(pairs[i], config)]
-    kinds = dict(zip(random.sample(untruncated, len(untruncated)), cycle(KINDS), strict=False))
-    spoiled = [replace(row, number=i) for i in kinds if (row := _spoiled_row(rows[i], kinds[i], donors, random))]
+    random = Random(seed)
+    rows = {i: pair.row for i, pair in enumerate(pairs) if pair.row}
+    answer_pool = _rows_with_unrelated_answers([*rows.values()])
+    untruncated = [i for i in rows if _is_below_max_length(pairs[i], config)]
+    shuffled = random.sample(untruncated, len(untruncated))
+    kind_by_pair = dict(zip(shuffled, cycle(KINDS), strict=False))
+    spoiled_rows = []
+    for i, kind in kind_by_pair.items():
+        if row := _spoiled_row(rows[i], kind, answer_pool, random):
+            spoiled_rows.append(replace(row, number=i))  # encoding drops some rows, so each carries its pair's index
+
     cost = _total_tokens if reader.pools else batching_for_pairs(PACKED).length  # a decoder shares the prefix
-    tokens_left = BUDGET * sum(map(cost, pairs))
-    for pair in _encode_valid(spoiled, reader, config.max_length):
+    tokens_left = MAX_SPOILED_FRACTION * sum(map(cost, pairs))
+    for pair in _encode_valid(spoiled_rows, reader, config.max_length):
         assert pair.row is not None
         assert pair.row.number is not None
         i = pair.row.number
-        extended = replace(pairs[i], spoiled=pair.rejected, damage=kinds[i])
+        extended = replace(pairs[i], spoiled=pair.rejected, damage=kind_by_pair[i])
         tokens_left -= cost(extended) - cost(pairs[i])
         if tokens_left < 0:
             break
         pairs[i] = extended
-        counts[kinds[i]] += 1
+        counts[kind_by_pair[i]] += 1
     return pairs, counts
 
 
@@ -162,46 +167,52 @@ def _total_tokens(pair: PreferencePair) -> int:
     return sum(len(row.tokens) for row in pair.all_rows)
 
 
-def _parts(response: str | None) -> tuple[str, str]:
+def _reasoning_and_answer(response: str | None) -> tuple[str, str]:
     """Split a response into its reasoning, which is never spoiled, and its answer. The answer may be empty."""
     text = response or ""
     split = split_thoughts(text)
     answer = text if split is None else (split.rest or "").strip()
-    return (text[: text.rfind(answer)], answer) if answer.strip() and answer in text else (text, "")
+    if not answer.strip() or answer not in text:
+        return text, ""
+    return text[: text.rfind(answer)], answer
 
 
-def _donors(rows: Sequence[Row]) -> list[Row]:
+def _rows_with_unrelated_answers(rows: Sequence[Row]) -> list[Row]:
     """Choose the rows whose rejected answer can serve as a wrong answer to other prompts.
 
     Chosen answers are not used: if the labels judge only tone, they may be good for any prompt. Neither are answers
     that several prompts share, such as a label or a stock refusal, because they may suit another prompt too.
     """
     first_row_by_answer: dict[str, Row] = {}
-    answers = ((_parts(text)[1], row) for row in rows for text in (row.chosen, row.rejected))
-    shared_answers = {
-        answer for answer, row in answers if first_row_by_answer.setdefault(answer, row).messages != row.messages
-    } | {""}
-    return [row for row in rows if _parts(row.rejected)[1] not in shared_answers]
+    shared_answers = {""}
+    for row in rows:
+        for response in (row.chosen, row.rejected):
+            _, answer = _reasoning_and_answer(response)
+            if first_row_by_answer.setdefault(answer, row).messages != row.messages:
+                shared_answers.add(answer)
+    return [row for row in rows if _reasoning_and_answer(row.rejected)[1] not in shared_answers]
 
 
-def _spoiled_row(row: Row, kind: str, donors: Sequence[Row], random: Random) -> Row | None:
-    """Pair a row's chosen response with a spoiled one."""
-    (reasoning, answer), sampled_donors = _parts(row.chosen), random.sample(donors, min(NUM_CANDIDATES, len(donors)))
-    other_answers = [_parts(other.rejected)[1] for other in sampled_donors if other.messages != row.messages]
-    if not answer or not (other_answers or kind == LOOP):
+def _spoiled_row(row: Row, kind: str, answer_pool: Sequence[Row], random: Random) -> Row | None:
+    """Return a copy of the row whose rejected response is the spoiled chosen one; None if it cannot be spoiled."""
+    reasoning, answer = _reasoning_and_answer(row.chosen)
+    candidates = random.sample(answer_pool, min(NUM_CANDIDATES, len(answer_pool)))
+    other_answers = [_reasoning_and_answer(other.rejected)[1] for other in candidates if other.messages != row.messages]
+    needs_other_answer = kind != LOOP
+    if not answer or (needs_other_answer and not other_answers):
         return None
-    other = min(other_answers, key=lambda text: abs(len(text) - len(answer)), default="")
-    return replace(row, rejected=reasoning + KINDS[kind](answer, other, random), branches=(row.branches[0],) * 2)
+    other_answer = min(other_answers, key=lambda text: abs(len(text) - len(answer)), default="")
+    spoiled = reasoning + KINDS[kind](answer, other_answer, random)
+    chosen_turns = row.branches[0]  # the turns between the prompt and the chosen response, such as tool calls
+    return replace(row, rejected=spoiled, branches=(chosen_turns, chosen_turns))
 
 
 def _encode_valid(rows: Sequence[Row], reader: PairReader, max_length: int) -> list[PreferencePair]:
     """Encode the pairs that fit, and that the chat template accepts. It may refuse a repeated call, for example."""
     try:
         return reader.encode(rows, max_length=max_length, overlong="drop", compact=True)[0]
-    except UserError:
+    except UserError:  # find the refused rows by bisection
+        if len(rows) <= 1:
+            return []
         half = len(rows) // 2
-        return (
-            _encode_valid(rows[:half], reader, max_length) + _encode_valid(rows[half:], reader, max_length)
-            if half
-            else []
-        )
+        return _encode_valid(rows[:half], reader, max_length) + _encode_valid(rows[half:], reader, max_length)

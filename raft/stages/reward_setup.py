@@ -4,8 +4,7 @@ The *contract* (reward_model.json) records how to format and score the model's i
 """
 
 import math
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -55,7 +54,11 @@ from raft.stages.offline_config import RewardModelingConfig
 
 
 def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> PairReader:
-    """Load the tokenizer; raise UserError for an encoder under ZeRO-3, which DeBERTa's layers do not support."""
+    """Load the tokenizer and the input format of the initial model. ``PairReader`` describes the arguments.
+
+    Raises:
+        UserError: for an encoder under ZeRO-3, which DeBERTa's layers do not support.
+    """
     reader = PairReader(config.model, needs_weights=needs_weights, kept=kept)
     if reader.pools and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3:
         raise UserError("--deepspeed: got ZeRO-3, expected ZeRO-2 or lower for an encoder. Use raft:zero2.")
@@ -82,7 +85,9 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     if is_on_demand(classifier):
         cast_body(classifier, torch.bfloat16)
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
-    if has_score_head(classifier) == is_encoder(config.model) or output_layer(classifier)[1] is None:
+    _, head_layer = output_layer(classifier)
+    # A decoder must have the usual layer ``score``, and an encoder must not.
+    if has_score_head(classifier) == is_encoder(config.model) or head_layer is None:
         raise UserError(
             f"{where}: got {type(classifier).__name__}, which has a head of its own kind, expected a decoder or an "
             "encoder such as BERT."
@@ -91,7 +96,7 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     warn_of_lost_head(classifier, config.model, MODEL_FLAG)
     skip_padding(classifier, tokenizer.pad_token_id)
     use_float32_head(classifier)
-    if hasattr(classifier, "raft_value_head"):
+    if hasattr(classifier, "raft_value_head"):  # the head comes from another tool, such as TRL
         classifier.score.bias = None  # transformers' classifiers have no bias, so the contract stores it
     elif not has_saved_score_head(config.model):
         initialize_head(classifier, config.data.score_head_init)
@@ -105,7 +110,11 @@ def make_trainable(
     *,
     contract: RewardContract | None = None,
 ) -> ScoringModel:
-    """Add any adapters, and wrap the model to score by ``contract``. ``separator``: see ``second_text_after``."""
+    """Add any adapters, and wrap the model to score as ``contract`` says.
+
+    Args:
+        separator: for an encoder, the ID of the token between the prompt and the response.
+    """
     if config.lora.use_lora:
         with loading_for(config.training, config.model):  # PiSSA, OLoRA and DoRA read the base weights
             classifier = attach(classifier, config.lora, task="SEQ_CLS", modules_to_save=head_modules(classifier))
@@ -119,14 +128,16 @@ def new_contract(
     """Return the contract of the model in training; ``classifier`` has no adapter yet.
 
     Args:
+        split: the rule by which a resumed run of an earlier version holds out rows, or None.
         is_limit_chosen: whether the user has set ``--max_length``. Otherwise scoring uses the whole context.
     """
-    base_fields = {"base_model": config.model.model_name_or_path, "base_model_fingerprint": fingerprint(classifier)}
-    run_fields = {"body_dtype": resolve_dtype(config.model.dtype), "split": split}
+    fields: dict[str, Any] = {"body_dtype": resolve_dtype(config.model.dtype), "split": split}
+    if config.lora.use_lora:
+        fields |= {"base_model": config.model.model_name_or_path, "base_model_fingerprint": fingerprint(classifier)}
     limit = config.data.max_length
     if not (is_limit_chosen or reader.has_own_limit):
         limit = max(limit, default_max_length(classifier, reader.tokenizer))
-    return reader.contract(limit, **run_fields, **(base_fields if config.lora.use_lora else {}))
+    return reader.contract(limit, **fields)
 
 
 def with_metrics(contract: RewardContract, metrics: Sums, num_pairs: int) -> RewardContract:
@@ -135,28 +146,34 @@ def with_metrics(contract: RewardContract, metrics: Sums, num_pairs: int) -> Rew
         return contract
     std = math.sqrt(max(0.0, metrics["score_squared"] - metrics["score"] ** 2))
     accuracy, mean = metrics["accuracy"], metrics["score"]
-    margin = metrics["margin"] if metrics.get("margin", math.inf) < LEAST_MARGIN else None
+    margin = metrics["margin"] if metrics.get("margin", math.inf) < LEAST_MARGIN else None  # only a warning needs it
     return replace(contract, accuracy=accuracy, num_pairs=num_pairs, score_mean=mean, score_std=std, margin=margin)
 
 
 def save_contract(contract: RewardContract, folder: Path) -> None:
-    """Save the contract in an export. Mark ``exact/`` as bf16, because the stored scores are from rounded weights."""
-    (replace(contract, body_dtype="bf16") if folder.name == EXACT else contract).save(folder)
+    """Save the contract in an export, or in its subfolder ``exact/``, which has the unrounded weights."""
+    if folder.name == EXACT:  # the contract's example scores come from the rounded weights
+        contract = replace(contract, body_dtype="bf16")
+    contract.save(folder)
 
 
 def usage_section(contract: RewardContract, tokenizer: Any, classifier: Any, folder: Path, bits: int) -> str:
-    """Say in the card how to score with transformers."""
+    """Write the part of the model card that shows how to score with transformers."""
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
-    bits = 0 if not bits or is_published_quantised(classifier) or read_update(classifier) else bits
+    if bits and (is_published_quantised(classifier) or read_update(classifier)):
+        bits = 0  # the example must not quantise this base model itself
     return scoring_example(contract, tokenizer, classifier.config, without_private_paths(str(folder)), bits=bits)
 
 
-def card(contract: RewardContract, config: RewardModelingConfig, usage: str = "", *, caveat: str = "") -> str:
-    """README.md of the reward model."""
+def format_card(contract: RewardContract, config: RewardModelingConfig, usage: str = "", *, caveat: str = "") -> str:
+    """Format the README.md of the reward model."""
     accuracy = "not measured" if contract.accuracy is None else f"{contract.accuracy:.1%} of {contract.num_pairs} pairs"
-    doubt = " **That is not measurably above chance.**" if contract.chance_warning() else ""
-    doubt = doubt or (f" **This model {weakness}.**" if (weakness := quality_warning(contract)) else "")
+    doubt = ""
+    if contract.chance_warning():
+        doubt = " **That is not measurably above chance.**"
+    elif weakness := quality_warning(contract):
+        doubt = f" **This model {weakness}.**"
     doubt += f" {caveat}".rstrip()
     metadata = front_matter(
         config.model.model_name_or_path, tags=["reward-model"], datasets=config.data.dataset_path.split(","),
@@ -176,16 +193,12 @@ Held-out accuracy: {accuracy} (ties count as wrong).{doubt}
 """
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Save a reward model with its contract and its card.
-
-
 @dataclass(frozen=True)
 class RewardExport:
-    """Saves the reward models of one run.
+    """The exporter of one run's reward models, each with its contract and its model card.
 
     Attributes:
-        base: the fingerprint of the base model.
+        seen: digests of the prompts that the model was trained on.
         caveat: what the card must say about the held-out pairs.
         is_unproven: returns whether the held-out pairs fail to show that the current model beats chance.
     """
@@ -196,7 +209,7 @@ class RewardExport:
     classifier: Any
     contract: RewardContract
     held_out: Sequence[PreferencePair]
-    base: str
+    base_fingerprint: str
     seen: seen_prompts.Digests
     caveat: str
     is_unproven: Callable[[], bool]
@@ -204,7 +217,7 @@ class RewardExport:
     def card_for(self, folder: Path) -> str:
         """Format the model card."""
         usage = usage_section(self.contract, self.tokenizer, self.classifier, folder, self.config.lora.bits)
-        return card(self.contract, self.config, usage, caveat=self.caveat)
+        return format_card(self.contract, self.config, usage, caveat=self.caveat)
 
     def complete(self, folder: Path) -> None:
         """Add the contract and the seen prompts to the weights."""
@@ -214,43 +227,34 @@ class RewardExport:
     def save(self, folder: Path, metrics: Sums) -> RewardContract:
         """Save the model with the results of its evaluation, on all ranks together."""
         engine, tokenizer, name = self.engine, self.tokenizer, self.config.model.model_name_or_path
-        contract = measured_contract(self.contract, self.config, engine, tokenizer, self.held_out, metrics, self.base)
+        contract = self._measured_contract(metrics)
         if not contract.chance_warning() and self.is_unproven():
             contract = replace(contract, is_unproven=True)
         measured = replace(self, contract=contract)
         export(engine, tokenizer, folder, base_model=name, card=measured.card_for(folder), complete=measured.complete)
         return contract
 
+    def _measured_contract(self, metrics: Sums) -> RewardContract:
+        """Add the held-out results to the contract, and the data of the self-test that runs when the model is loaded.
 
-def measured_contract(
-    contract: RewardContract,
-    config: RewardModelingConfig,
-    engine: Engine,
-    tokenizer: Any,
-    held_out: Sequence[PreferencePair],
-    metrics: Sums,
-    base: str,
-) -> RewardContract:
-    """Add the base model and the held-out results to a contract, plus pairs and head weights for its self-test."""
-    contract = with_metrics(contract, metrics, len(held_out))
-    if config.lora.use_lora:
-        contract = replace(contract, base_model=config.model.model_name_or_path, base_model_fingerprint=base)
-    # Without bitsandbytes, scoring uses the unquantised base, and only warns.
-    std = None if config.lora.bits else contract.score_std
-    with scoring(engine, tokenizer, contract) as scorer:
-        if std is not None:
-            count, max_length = config.data.num_stored_examples, config.data.max_length
-            examples = choose_examples(held_out, scorer.score_rows, count=count, max_length=max_length, spread=std)
-            contract = replace(contract, examples=examples)
-        with measure_head(scorer.model) as head:
-            scorer.score_rows([scorer.reader.encode(*HELLO)])
-        contract = replace(contract, head_weights=head.weights)
-    return contract
-
-
-@contextmanager
-def scoring(engine: Engine, tokenizer: Any, contract: RewardContract) -> Iterator[RewardModel]:
-    """Score with the weights as they are exported, on all ranks together."""
-    with engine.as_exported(), engine.generating(by_layer=True) as module, failing_together():
-        assert isinstance(module, ScoringModel)
-        yield RewardModel(module, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)
+        That test scores a few stored pairs again, and compares a few weights of the head.
+        """
+        config, engine = self.config, self.engine
+        contract = with_metrics(self.contract, metrics, len(self.held_out))
+        if config.lora.use_lora:
+            base_model = config.model.model_name_or_path
+            contract = replace(contract, base_model=base_model, base_model_fingerprint=self.base_fingerprint)
+        with engine.as_exported(), engine.generating(by_layer=True) as module, failing_together():
+            assert isinstance(module, ScoringModel)
+            batch_size = engine.training.per_device_train_batch_size
+            scorer = RewardModel(module, self.tokenizer, contract, batch_size=batch_size)
+            # A quantised model stores no pairs, because a machine without bitsandbytes would score them differently.
+            if contract.score_std is not None and not config.lora.bits:
+                count, max_length = config.data.num_stored_examples, config.data.max_length
+                examples = choose_examples(
+                    self.held_out, scorer.score_rows, count=count, max_length=max_length, spread=contract.score_std
+                )
+                contract = replace(contract, examples=examples)
+            with measure_head(scorer.model) as head:
+                scorer.score_rows([scorer.reader.encode(*HELLO)])
+        return replace(contract, head_weights=head.weights)

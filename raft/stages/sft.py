@@ -1,6 +1,9 @@
 """`raft sft`: supervised fine-tuning, full or LoRA, on conversations (loss on responses) or plain text.
 
-raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
+    raft sft --dataset_path conversations.jsonl --output_dir output_models/sft
+
+:func:`train_sft` has the steps: tokenise the rows, load the model, train, and save. A large data set's token rows are
+cached in the run directory, so that a resumed run starts quickly.
 """
 
 import json
@@ -78,6 +81,14 @@ from raft.stages.sft_anchor import SftAnchor
 from raft.stages.sft_config import SFTConfig
 from raft.stages.start import open_run, with_learning_rate
 
+TOKENS_FILE = "token_rows.jsonl"
+MIN_CACHED_ROWS = 10_000  # fewer rows are tokenised quickly enough
+_CACHE_BYTES_PER_TOKEN = 12
+# An evaluation lets responses grow a quarter longer than the longest of 1,000 trained ones.
+_RESPONSE_HEADROOM, _NUM_MEASURED_RESPONSES = 1.25, 1000
+_MAX_LOG_PERPLEXITY = 50.0  # keeps the perplexity of a diverged model finite
+_Encoding = tuple[list[TokenRow], Tally]  # the token rows, and the counts of skipped or truncated rows
+
 
 @dataclass(frozen=True)
 class _FinishedRun:
@@ -90,25 +101,24 @@ class _FinishedRun:
 
 @dataclass
 class _Data:
-    """The rows of a run, and what reading them has shown.
+    """The data of a run.
 
     Attributes:
-        surveyed: a sample of the training rows, before conversations are packed.
-        shown: the held-out rows before tokenisation, or the training rows if none are held out.
-        new: the decisions about added tokens.
-        kept: the file cache of the tokenised training rows.
+        train_sample: a sample of the training rows, before conversations are packed.
+        raw_rows: the held-out rows before tokenisation, or the training rows if none are held out.
+        is_chat_model: whether the initial model has a chat template.
         seen: digests of the prompts that the model is or was trained on.
-        overlap: the summary.json entries about held-out rows that overlap with training.
+        overlap: the summary.json entries about held-out rows whose prompts are among those.
     """
 
     train: list[TokenRow]
     held_out: list[TokenRow]
-    surveyed: Sequence[TokenRow]
-    shown: Sequence[Row]
+    train_sample: Sequence[TokenRow]
+    raw_rows: Sequence[Row]
     template: ConversationTemplate
     is_chat_model: bool
-    new: NewTokens
-    kept: TokenCache
+    new_tokens: NewTokens
+    token_cache: TokenCache
     seen: seen_prompts.Digests
     overlap: dict[str, Any]
 
@@ -125,34 +135,41 @@ def main(config: SFTConfig) -> Path:
 
 
 def train_sft(config: SFTConfig) -> _FinishedRun:
+    """Do all that :func:`main` does, except for printing the verdict."""
     config, run = open_run(config, "sft")
-    config, data = _read(config, run)
+    config, data = _prepare_data(config, run)
     config = _with_step_settings(config, run, data)
     engine, tokenizer = _build_engine(config, run, data), data.template.tokenizer
     checks = Checks(engine, config.run.skip)
-    trainer = replace(_trainer(config, run, engine, data), checks=checks)
+    trainer = _trainer(config, run, checks, data)
     trainer.claim(run, config, engine, tokenizer)
-    data.new.save(run)
-    # The check measures the initial model, so create it before a resumed run loads its checkpoint.
-    batching, added_tokens = trainer.batching, config.data.add_tokens
-    check = WritingCheck(checks, data.template, batching, data.surveyed, data.held_out, data.shown, named=added_tokens)
-    verdict_rows = held_out_texts(config, data.held_out, data.shown if data.held_out else [], data.template, data.seen)
-    data.shown = []  # free the raw rows, which can be large
+    data.new_tokens.save(run)
+
+    # The check and the anchor measure the initial model, so create them before a resumed run loads its checkpoint.
+    template, batching = data.template, trainer.batching
+    check = WritingCheck(
+        checks, template, batching, data.train_sample, data.held_out, data.raw_rows, named=config.data.add_tokens
+    )
+    raw_held_out = data.raw_rows if data.held_out else []
+    verdict_rows = held_out_texts(config, data.held_out, raw_held_out, template, data.seen)
+    data.raw_rows = raw_held_out = []  # free the raw rows, which can be large
     if config.data.kl_loss_coefficient:
-        anchor = SftAnchor(config, engine, data.template, batching)
+        anchor = SftAnchor(config, engine, template, batching)
         trainer = replace(trainer, second_loss=anchor, after_step=anchor.after_step)
+
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
     write_freeing_space(run.path, partial(save, complete=trainer.complete_export))
     summary: dict[str, Any] = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity")}
     summary |= {"num_train_rows": len(data.train), "num_held_out_rows": len(data.held_out)} | data.overlap
-    summary["check"] = check.results() | {"is_chat_on_free_text": data.is_chat_model and is_free_text(data.surveyed)}
+    is_chat_on_free_text = data.is_chat_model and is_free_text(data.train_sample)
+    summary["check"] = check.results() | {"is_chat_on_free_text": is_chat_on_free_text}
     conclude(run, config, checks, trainer.held_out_history, verdict_rows, summary)
-    data.kept.delete_if_useless()
+    data.token_cache.delete_if_useless()
     return _FinishedRun(run.path, bool(data.held_out), is_whole=engine.zero_stage < 3 and not config.lora.bits)
 
 
-def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
+def _prepare_data(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
     """Read and encode the rows, and add the settings that follow from them."""
     tokenizer = load_tokenizer(config.model)
     config = within_context(config, resumes=run.resumes)
@@ -169,13 +186,23 @@ def _read(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Data]:
         config = with_length_of_data(config, data)
         config = decided(config, has_plain_texts=any(row.kind == "text" for row in data.rows))
     token_cache = TokenCache(run, template)
-    train, held_out = load_data(config, template, run, data, token_cache)
-    advise_holding_out(config, data)
+    train, held_out = encode_data(config, template, data, run, token_cache)
+    _advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data)
     if data.held_out_percentage is not None:
         config = decided(config, held_out_percentage=data.held_out_percentage)
-    rows = train, held_out, spread(train, NUM_SURVEYED), data.held_out or data.rows
-    return config, _Data(*rows, template, is_chat_model, new_tokens, token_cache, seen, overlap)
+    return config, _Data(
+        train,
+        held_out,
+        train_sample=spread(train, NUM_SURVEYED),
+        raw_rows=data.held_out or data.rows,
+        template=template,
+        is_chat_model=is_chat_model,
+        new_tokens=new_tokens,
+        token_cache=token_cache,
+        seen=seen,
+        overlap=overlap,
+    )
 
 
 def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SFTConfig:
@@ -193,7 +220,8 @@ def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SF
         )
         run.started_with |= batch_size_flags(config.training)  # a resumed run keeps these flags
     config = fit_into_memory(config, run, data.train)
-    num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)  # packing may be undone
+    # Count the texts, each of which starts at position 0. The model may turn out not to support packing.
+    num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)
     return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
 
 
@@ -202,61 +230,76 @@ def _build_engine(config: SFTConfig, run: RunDirectory, data: _Data) -> Engine:
 
     def total_steps(module: Any) -> int:
         refuse_unknown_ids([*data.train, *data.held_out], num_embeddings(module), name=config.model.model_name_or_path)
-        data.train, data.held_out = unpack_if_unsupported(config, module, data.train, data.held_out)
+        data.train, data.held_out = _unpack_if_unsupported(config, module, data.train, data.held_out)
         return count_steps(len(data.train), config.training)
 
-    def new_tokens(model: Any) -> list[int]:
+    def tokens_to_train(model: Any) -> list[int]:
         added_tokens, has_turns = config.data.add_tokens, run.exports_template
-        return data.new.to_train(
+        return data.new_tokens.to_train(
             model, config.lora, data.template, has_turns=has_turns, rows=data.train, named=added_tokens
         )
 
     with as_in_checkpoint(run, "model"):
         return build_policy(
-            config.model, config.lora, config.training, seed=config.run.seed, total_steps=total_steps, tokens=new_tokens
+            config.model,
+            config.lora,
+            config.training,
+            seed=config.run.seed,
+            total_steps=total_steps,
+            tokens=tokens_to_train,
         )
 
 
-def _trainer(config: SFTConfig, run: RunDirectory, engine: Engine, data: _Data) -> SupervisedTrainer:
+def _trainer(config: SFTConfig, run: RunDirectory, checks: Checks, data: _Data) -> SupervisedTrainer:
+    engine = checks.engine
     batching = text_batching([engine], data.template.tokenizer)
     longest = max(map(batching.length, [*data.train, *data.held_out]))
     check_context_length(engine.module.config, longest, flags="--max_length")
     if config.data.task:  # exports keep the decoding settings of their evaluation
-        limit = response_limit(data.surveyed, data.held_out, max_context_length(engine.module.config))
+        limit = _response_limit(data.train_sample, data.held_out, max_context_length(engine.module.config))
         run.shared_by_prompts |= decoding_in(config.data.task, limit)
-    write_seen = partial(seen_prompts.save, data.seen)
-    trainer = SupervisedTrainer(
-        "sft", data.train, data.held_out, next_token_loss, batching, _format_metrics, write_seen
+    return SupervisedTrainer(
+        "sft",
+        data.train,
+        data.held_out,
+        next_token_loss,
+        batching,
+        describe=_format_metrics,
+        complete_export=partial(seen_prompts.save, data.seen),
+        seen=data.seen,
+        held_out_loss=itemised_token_loss,
+        checks=checks,
+        after_checkpoint=data.token_cache.save,
     )
-    return replace(trainer, seen=data.seen, after_checkpoint=data.kept.save, held_out_loss=itemised_token_loss)
 
 
 def _format_metrics(metrics: Sums) -> str:
-    metrics["perplexity"] = math.exp(min(metrics["loss"], 50.0))
+    """Add the perplexity to the metrics of an evaluation, and format them."""
+    metrics["perplexity"] = math.exp(min(metrics["loss"], _MAX_LOG_PERPLEXITY))
     return f"loss {metrics['loss']:.4f}, perplexity {metrics['perplexity']:.2f}"
 
 
-def load_data(
+def encode_data(
     config: SFTConfig,
     template: ConversationTemplate,
+    data: Dataset,
     run: RunDirectory | None = None,
-    data: Dataset | None = None,
-    kept: TokenCache | None = None,
+    token_cache: TokenCache | None = None,
 ) -> tuple[list[TokenRow], list[TokenRow]]:
-    """Load, split and tokenise the data, and print how many rows were skipped. Pass ``data`` if already loaded."""
-    data = data or load_data_set(config, SFT_KINDS)
+    """Tokenise the training rows and the held-out rows, and print how many were skipped."""
     adopt_template(template, (row.messages for row in data.rows if row.kind == "conversation"), run)
 
     names = ("max_length", "overlong", "packing", "train_on")
     options = {name: getattr(config.data, name) for name in names}
 
-    def encode_part(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
+    def encode_part(rows: Sequence[Row]) -> _Encoding:
         encoded = encode_rows(rows, template, compact=True, **options)
         return encoded.rows, encoded.counts
 
-    def encode_or_read(rows: Sequence[Row]) -> tuple[list[TokenRow], Tally]:
-        encode = partial(encode_part, rows)
-        return kept.encoded(rows, encode, options) if kept and rows is data.rows else encode()
+    def encode_or_read(rows: Sequence[Row]) -> _Encoding:
+        if token_cache and rows is data.rows:
+            return token_cache.encoded(rows, partial(encode_part, rows), options)
+        return encode_part(rows)
 
     def lengths(rows: Sequence[Row]) -> list[int]:
         return [len(row.tokens) for row in encode_part(rows)[0]]
@@ -272,30 +315,37 @@ def load_data(
 def _with_sampling_settings(
     encoded: list[TokenRow], rows: Sequence[Row], template: ConversationTemplate, model: str
 ) -> list[TokenRow]:
-    """Give the model's own samples their sampling settings, as RAFT does. Edited or foreign samples get none."""
-    records = {
-        row.source: record
-        for row in rows
-        if "sample_id" in row.extra
-        and (record := SampledWith.from_json(row.extra.get(SAMPLED_WITH_KEY), row.source))
-        and is_as_sampled(row, template)
+    """Attach the sampling settings, such as the temperature, to the rows that ``model`` itself has sampled.
+
+    The loss of such a row then uses the distribution that the row was sampled from, as in RAFT. Rows that another model
+    has sampled, or that someone has edited, keep the plain next-token loss.
+    """
+    settings_by_source: dict[str, SampledWith] = {}  # a source is a file location, FILE:LINE
+    for row in rows:
+        if "sample_id" in row.extra:
+            settings = SampledWith.from_json(row.extra.get(SAMPLED_WITH_KEY), row.source)
+            if settings and is_as_sampled(row, template):
+                settings_by_source[row.source] = settings
+    is_from_model = cache(partial(_was_sampled_by, model))
+    model_settings = {
+        source: settings
+        for source, settings in settings_by_source.items()
+        if is_from_model(settings, source.rpartition(":")[0])
     }
-    is_own = cache(partial(_was_sampled_by, model))
-    own_records = {source: record for source, record in records.items() if is_own(record, source.rpartition(":")[0])}
-    counts = Counter((records[row.source].model, row.source in own_records) for row in encoded if row.source in records)
-    for (name, are_own), count in counts.items():
-        if are_own:
+    sources = [row.source for row in encoded if row.source in settings_by_source]
+    counts = Counter((settings_by_source[source].model, source in model_settings) for source in sources)
+    for (sampler, is_trained_model), count in counts.items():
+        explanation = "which is not the model in training, and are fitted as plain texts"
+        if is_trained_model:
             explanation = (
                 "the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)"
             )
-        else:
-            explanation = "which is not the model in training, and are fitted as plain texts"
-        note(f"{count} of {len(encoded)} rows are samples of {name}, {explanation}")
-    return with_sampling_settings(encoded, [own_records.get(row.source or "") for row in encoded])
+        note(f"{count} of {len(encoded)} rows are samples of {sampler}, {explanation}")
+    return with_sampling_settings(encoded, [model_settings.get(row.source or "") for row in encoded])
 
 
 def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
-    """Whether ``model`` generated the samples in ``file``."""
+    """Whether ``model`` generated the samples in ``file``. Digests of the weights decide if there are any."""
     folder = Path(model_in(model))
     has_same_name = Path(model_in(record.model)).resolve() == folder.resolve()
     if not (model_digest := digest_of_origin(folder)):
@@ -305,7 +355,7 @@ def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
     return has_same_name or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file))))) == model_digest
 
 
-def unpack_if_unsupported(
+def _unpack_if_unsupported(
     config: SFTConfig, module: Any, train: list[TokenRow], held_out: list[TokenRow]
 ) -> tuple[list[TokenRow], list[TokenRow]]:
     """Undo packing if the model does not support per-document attention."""
@@ -323,13 +373,12 @@ def unpack_if_unsupported(
     return unpacked
 
 
-def advise_holding_out(config: SFTConfig, data: Dataset) -> None:
+def _advise_holding_out(config: SFTConfig, data: Dataset) -> None:
     """Advise holding out rows, because later stages need prompts that SFT has not trained on for their evaluation."""
     if data.held_out or is_given(config, "validation_split_percentage") or data.rows[0].kind == "text":
         return
-    percentage = enough_to_hold_out(
-        data.rows, PairsConfig.default("validation_split_percentage")
-    )  # the largest default split
+    largest_default = PairsConfig.default("validation_split_percentage")
+    percentage = enough_to_hold_out(data.rows, largest_default)
     note(
         "no rows are held out, so raft reward, dpo or align on the same data would evaluate prompts that the model "
         f"has seen. If one of them follows, pass --validation_split_percentage {percentage:g} here, or give every "
@@ -337,24 +386,16 @@ def advise_holding_out(config: SFTConfig, data: Dataset) -> None:
     )
 
 
-def response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], context: int) -> int:
+def _response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], context: int) -> int:
     """Choose the most response tokens for evaluating a model that was trained on these rows."""
 
     def last_response_length(row: TokenRow) -> int:
         return len(last_span(row.loss_mask) if row.last_response is None else row.last_response)
 
-    wanted = math.ceil(1.25 * max(map(last_response_length, spread(train, 1000))))
+    longest = max(map(last_response_length, spread(train, _NUM_MEASURED_RESPONSES)))
+    wanted = math.ceil(_RESPONSE_HEADROOM * longest)
     available = context - max((len(row.tokens) - last_response_length(row) for row in held_out), default=0)
     return max(SamplingConfig.default("output_max_length"), min(wanted, available))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Keep the token rows of a large data set in the run directory, so that a resumed run does not encode them again.
-
-TOKENS_FILE = "token_rows.jsonl"
-MIN_CACHED_ROWS = 10_000
-_BYTES_PER_TOKEN = 12
-Encoding = tuple[list[TokenRow], Tally]
 
 
 class TokenCache:
@@ -362,9 +403,9 @@ class TokenCache:
 
     def __init__(self, run: RunDirectory, template: ConversationTemplate) -> None:
         self.run, self.template, self.path = run, template, run.path / TOKENS_FILE
-        self._unsaved: tuple[str, Encoding] | None = None
+        self._unsaved: tuple[str, _Encoding] | None = None  # the digest and the rows that :meth:`save` will write
 
-    def encoded(self, rows: Sequence[Row], encode: Callable[[], Encoding], settings: object) -> Encoding:
+    def encoded(self, rows: Sequence[Row], encode: Callable[[], _Encoding], settings: object) -> _Encoding:
         """Return the cached result of ``encode``, or call it. ``settings`` are its other inputs, as JSON values."""
         tokenizer = self.template.tokenizer
         if len(rows) < MIN_CACHED_ROWS or not hasattr(tokenizer, "backend_tokenizer"):
@@ -384,7 +425,7 @@ class TokenCache:
         if not (unsaved and self.run.writes):
             return
         key, (rows, counts) = unsaved
-        if _BYTES_PER_TOKEN * sum(len(row.tokens) for row in rows) < free_disk(self.run.path) / 10:
+        if _CACHE_BYTES_PER_TOKEN * sum(len(row.tokens) for row in rows) < free_disk(self.run.path) / 10:
             with extra(TOKENS_FILE):
                 write_jsonl(self.path, _cache_lines(key, rows, counts))
         else:
@@ -395,7 +436,7 @@ class TokenCache:
         if self.run.writes and not (self.run.path / "checkpoints").exists():
             self.path.unlink(missing_ok=True)
 
-    def _read(self, key: str) -> Encoding | None:
+    def _read(self, key: str) -> _Encoding | None:
         with self.path.open("rb") as file, without_full_gc():
             header, counts = json.loads(file.readline()), Tally()
             if header["key"] != key:
@@ -407,6 +448,7 @@ class TokenCache:
 
 
 def _cache_lines(key: str, rows: Sequence[TokenRow], counts: Tally) -> Iterator[dict[str, Any]]:
+    """Yield the header of the cache file, and then one JSON object per row."""
     yield {"key": key, "num_rows": len(rows), "counts": {**counts}, "first": counts.first, "remarks": counts.remarks}
     for row in rows:
         last = None if row.last_response is None else [row.last_response.start, row.last_response.stop]
@@ -415,5 +457,6 @@ def _cache_lines(key: str, rows: Sequence[TokenRow], counts: Tally) -> Iterator[
 
 
 def _token_row(mask: str, last: list[int] | None, **fields: Any) -> TokenRow:
+    """Rebuild a row from its line in the cache file."""
     loss_mask = [*map(bool, bytes.fromhex(mask))]
     return compacted(TokenRow(loss_mask=loss_mask, last_response=range(*last) if last else None, **fields))

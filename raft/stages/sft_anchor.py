@@ -34,16 +34,16 @@ from raft.rollout.generation import SamplingParams
 from raft.stages.offline.checks import TOO_LARGE, Forgetting, fits_whole
 from raft.stages.sft_config import SFTConfig
 
-MAX_PERPLEXITY_RATIO = (
-    1.15  # the anchor starts once the perplexity on general text exceeds this multiple of its initial value
-)
+# The anchor starts once the perplexity on general text exceeds this multiple of its initial value.
+MAX_PERPLEXITY_RATIO = 1.15
 FIRST_WORDS = ("The", "A", "In", "I", "It", "We", "This", "If", "When", "For", "He", "She", "You", "Our", "On", "How")
 TEXT_TOKENS, MIN_TEXTS, MAX_TEXTS = 32, 8, 256  # tokens per generated text, and limits on the number of texts
 # Every 2nd step adds one text per 8 training rows. Generate enough texts to use each about twice.
 STEPS_PER_TEXT, ROWS_PER_TEXT, USES_PER_TEXT = 2, 8, 2
 FIRST_CHECK_STEP = 4  # the step after which a run first measures its forgetting
 _SAMPLING_BATCH_SIZE, _FORWARD_BATCH_SIZE = 64, 8
-# Keys in the engine's snapshot. A *sketch* is a compressed next-token distribution of the initial model.
+# Keys in the engine's *snapshot*, a dict of tensors that checkpoints save.
+# A *sketch* is a compressed next-token distribution of the initial model.
 _TOKENS, _SKETCHES, _START = "anchor/tokens", "anchor/sketches", "anchor/start"
 
 
@@ -58,7 +58,7 @@ class _AnchorMetrics:
 
 
 class SftAnchor:
-    """The anchor, as a ``SecondLoss`` of the training loop. Checkpoints keep its state in the engine's snapshot.
+    """The anchor, as a ``SecondLoss`` of the training loop. Its state is in the engine's snapshot.
 
     Build it before a resumed run loads its checkpoint. All ranks call its methods together.
     """
@@ -68,15 +68,15 @@ class SftAnchor:
     def __init__(self, config: SFTConfig, engine: Engine, template: ConversationTemplate, batching: Batching) -> None:
         self.engine, self.batching = engine, batching
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
-        self.num_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
-        self.is_asked = is_choice(config, "kl_loss_coefficient")
+        self.texts_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
+        self.is_requested = is_choice(config, "kl_loss_coefficient")  # by the user, and not by default
         self.forgetting: Forgetting | None = None  # None if measuring has failed
         with self._attempt():
             self.forgetting = Forgetting(engine.module, template, self._evaluate)
         if self.forgetting is None:
             return
         has_full_weights = fits_whole(engine)
-        if not (has_full_weights or self.is_asked):
+        if not (has_full_weights or self.is_requested):
             remedy = f"--kl_loss_coefficient {self.coefficient:g} writes its texts layer by layer, which is slow"
             warn_once(f"this run has no anchor, because {TOO_LARGE}. {remedy}")
             return
@@ -113,8 +113,8 @@ class SftAnchor:
         """Return the indices of the texts in the next step."""
         if self.start is None or engine.num_steps % STEPS_PER_TEXT:
             return []
-        first = engine.num_steps // STEPS_PER_TEXT * self.num_per_step
-        return [(first + i) % len(self.rows) for i in range(self.num_per_step)]
+        first = engine.num_steps // STEPS_PER_TEXT * self.texts_per_step
+        return [(first + i) % len(self.rows) for i in range(self.texts_per_step)]
 
     def backward(self, engine: Engine, *, num_rows: int) -> _AnchorMetrics | None:
         """Add the gradient of the KL on the texts from :meth:`choose` to the next step."""
@@ -125,12 +125,14 @@ class SftAnchor:
         return _AnchorMetrics(distributed.reduce_sum(totals.sums["loss"]) / weight[0])
 
     def _attempt(self) -> AbstractContextManager[object, bool]:
-        return extra("the anchor", is_joint=True, is_asked=self.is_asked)
+        """Turn a failure of the anchor into a warning on all ranks, unless the user has requested the anchor."""
+        return extra("the anchor", is_joint=True, is_asked=self.is_requested)
 
     def _evaluate(self, rows: Sequence[TokenRow], loss_fn: LossFn) -> Sums:
         return self.engine.evaluate(evaluation_batches(rows, self.batching, **self.engine.batch_limits), loss_fn)
 
     def _measure_forgetting(self) -> float | None:
+        """Return the factor by which the perplexity on general text has risen. After a failure, stop measuring."""
         if self.forgetting is None:
             return None
         with self._attempt():
@@ -139,7 +141,8 @@ class SftAnchor:
         return None
 
     def _generate_anchor_data(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
-        num_uses = self.engine.total_steps // STEPS_PER_TEXT * self.num_per_step
+        """Sample the texts, and compute the initial model's predictions on them."""
+        num_uses = self.engine.total_steps // STEPS_PER_TEXT * self.texts_per_step
         count = min(max(num_uses // USES_PER_TEXT, MIN_TEXTS), MAX_TEXTS)
         note(f"anchor: the model writes {count} texts, to be held to if it forgets (--kl_loss_coefficient 0: never)")
         rows = [*map(_as_row, _sample_texts(model, template, count, self.seed))]
@@ -150,13 +153,14 @@ class SftAnchor:
 
 def _is_check_due(step: int) -> bool:
     """Whether to measure forgetting now: up to four times per doubling of the steps, so long runs lose little time."""
-    interval = max(FIRST_CHECK_STEP, 2 ** step.bit_length() // 8)
+    last_power_of_two = 2 ** step.bit_length() // 2
+    interval = max(FIRST_CHECK_STEP, last_power_of_two // 4)
     return step % interval == 0
 
 
 def _sample_texts(model: Any, template: ConversationTemplate, count: int, seed: int) -> list[list[int]]:
     """Sample texts of equal length, each after a common word."""
-    openings = [template.encode_document(word)[:-1] for word in FIRST_WORDS]
+    openings = [template.encode_document(word)[:-1] for word in FIRST_WORDS]  # without EOS
     length = min(TEXT_TOKENS, max_context_length(model.config) - max(map(len, openings)))
     sampling = SamplingParams(max_tokens=length, min_tokens=length)
     uniforms = torch.rand(count, length, generator=torch.Generator().manual_seed(seed))

@@ -1,10 +1,13 @@
-"""The start and the end of every command that trains.
+"""Start or resume a run of any command that trains: check its flags, resolve its settings, and claim its directory.
 
-A command calls three functions, in this order:
+A command calls these functions in order, on all ranks:
 
 1. :func:`open_run` checks the flags and the run directory, and writes nothing.
-2. :func:`claim_run_directory` locks the directory and writes the settings, after the data and models have loaded.
-3. :func:`finish_run` writes the summary and the report. `raft align` and `raft ppo` have their own reporter for that.
+2. :func:`with_learning_rate` resolves the learning rate. `raft align` calls :func:`with_raft_rate` instead.
+3. :func:`claim_run_directory` locks the directory and writes the settings, after the data and models have loaded.
+
+A resumed run must match its first start. ``recorded`` is what that start has stored: either its settings, by group as
+in config.yaml, or the digests of its data and models, by flag.
 """
 
 import os
@@ -44,7 +47,6 @@ from raft.core.settings import Given, flat_settings, is_open, origin_of, to_dict
 from raft.core.terminal import warn_once
 from raft.data.chat import jinja_template
 from raft.engine.checkpoint import check_resumable
-from raft.engine.engine import Engine
 from raft.engine.settings import deepspeed_config
 from raft.models.pretrained import check_not_adapter, silence_libraries
 from raft.models.weight_size import weight_size
@@ -58,12 +60,12 @@ from raft.runs.run_directory import RunDirectory, new_run_path
 from raft.runs.stored_run import as_written, paths_in
 from raft.runs.trackers import check_trackers_installed, open_trackers
 from raft.runs.upgrade import ENVIRONMENT
-from raft.stages.ending import write_reports
 from raft.stages.planning.advice import warn_of_unquantised_experts
 
 # The flags whose value may change on resume if a model has moved: model paths, and rewards or judges that contain one.
 MODEL_FLAGS = ("model_name_or_path", "reward_model_or_path", "reward_base_model", "critic_init_path")
 SOURCE_FLAGS = ("reward", "judge")
+_RATE = "learning_rate"
 
 
 def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
@@ -85,14 +87,14 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
     check_lora(config, command)
 
     path = distributed.broadcast(flags.output_dir or new_run_path(command))
-    if not flags.output_dir and distributed.is_main():
-        print(f"run directory: {path}")
+    if not flags.output_dir:
+        _print_on_rank_0(f"run directory: {path}")
     run = _open_directory(path, config)
     # config.yaml and the model cards describe the run itself, so they do not record how it was restarted.
     config = with_flags(config, {"output_dir": path, "resume": "false", "changed_inputs": "refuse"})
-    resolve_time(run)
+    _resolve_time(run)
     if run.resumes:
-        refuse_other_command(run.path, command)
+        _refuse_other_command(run.path, command)
         run.kept = from_rank_0(lambda: upgrade.kept(run.path))
     elif flags.overwrite_output_dir:
         check_inputs_outside_output_dir(config, run.path)
@@ -119,18 +121,13 @@ def _open_directory(path: str, config: StageConfig) -> RunDirectory:
     return run
 
 
-def _all_flags(config: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the name and the value of each flag in all groups of a config."""
-    for group in to_dict(config).values():
-        yield from group.items()
-
-
 def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     """Replace ``auto`` in the dtypes. On resume, also reconcile the flags with the settings that the run recorded."""
     recorded = {}
     if run.resumes:
         recorded = distributed.broadcast(as_written(run.path)[0])
-    elif "learning_rate" not in config.training.model_fields_set:  # main() got a config object, and keeps its rate
+    elif "learning_rate" not in config.training.model_fields_set:
+        # A script has passed a config object to main(), and expects the rate that this object shows.
         config = with_given(config, Given({"learning_rate": config.training.learning_rate}, "inherited"))
     config = with_defaults(config, flattened(recorded), references=all_reference_columns(flat_settings(config)))
     config = resume_policy.apply_recorded_settings(config, recorded)
@@ -139,17 +136,17 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     config = resolve_reward_dtype(config, recorded)
 
     # config.yaml has the paths of rank 0, and other nodes may have their own.
-    recorded, run.moved_inputs = from_rank_0(lambda: follow_moved_models(config, recorded))
+    recorded, run.moved_inputs = from_rank_0(lambda: _follow_moved_models(config, recorded))
     changed = from_rank_0(lambda: resume_policy.check_settings_unchanged(config, recorded))
-    run.forgets_journal = bool(changed)  # its results were computed with the old settings
+    run.forgets_journal = bool(changed)  # the journal's results were computed with the old settings
     if run.resumes:
         check_resumable(run, changed)
-    print_changed(changed)
+    _print_changed(changed)
     config = with_more_iterations(config, run, recorded)
-    return preserve_global_batch_size(run, config, recorded)
+    return _preserve_global_batch_size(run, config, recorded)
 
 
-def print_changed(settings: Sequence[str]) -> None:
+def _print_changed(settings: Sequence[str]) -> None:
     """Print which settings or inputs of a resumed run have changed, and what that means for its results."""
     if not settings or not distributed.is_main():
         return
@@ -160,7 +157,7 @@ def print_changed(settings: Sequence[str]) -> None:
         print("scores from before the change are not comparable with later ones, unless only an error was corrected")
 
 
-def refuse_other_command(run: Path, command: str) -> None:
+def _refuse_other_command(run: Path, command: str) -> None:
     """Raise UserError if the run to resume was started by another command, or by a later version of the toolkit."""
     upgrade.check_readable(run)
     recorded_command = upgrade.environment(run).get("command")
@@ -186,7 +183,7 @@ def check_lora(config: StageConfig, command: str) -> None:
     warn_of_unquantised_experts(config)
 
 
-def resolve_time(run: RunDirectory) -> None:
+def _resolve_time(run: RunDirectory) -> None:
     """Set the time that chat templates see, on every rank, to that of the run's first start.
 
     Some templates print today's date. Without this, the prompts of a resumed run would change.
@@ -210,7 +207,7 @@ def resolve_reward_dtype[C: StageConfig](config: C, recorded: Mapping[str, Any])
 def check_inputs_outside_output_dir(config: Any, directory: Path) -> None:
     """Raise UserError if ``--overwrite_output_dir`` would delete a model, data or code that the run reads."""
     to_delete = directory.resolve()
-    for name, value in _all_flags(config):
+    for name, value in flattened(to_dict(config)).items():
         for _, path in paths_in({name: value}):
             if os.path.exists(path) and Path(path).resolve().is_relative_to(to_delete):
                 raise UserError(
@@ -224,7 +221,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if is_like_raft(config.algorithm.algorithm):
+        if is_like_raft(config.algorithm.algorithm):  # the *anchor* is RAFT's KL loss towards the reference policy
             if anchor := describe_anchor(flat_settings(config), is_default=is_open(config, "kl_loss_coefficient")):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
@@ -267,7 +264,7 @@ def unused_flags(config: Any) -> Iterator[str]:
             yield f"--eval_steps {eval_steps} has no effect without held-out rows: --validation_split_percentage is 0"
 
 
-def preserve_global_batch_size[C: StageConfig](run: RunDirectory, config: C, recorded: Mapping[str, Any]) -> C:
+def _preserve_global_batch_size[C: StageConfig](run: RunDirectory, config: C, recorded: Mapping[str, Any]) -> C:
     """Keep the number of rows per optimizer step the same as at the run's first start.
 
     For example, a run that resumes on half as many processes gets twice the ``gradient_accumulation_steps``.
@@ -280,36 +277,35 @@ def preserve_global_batch_size[C: StageConfig](run: RunDirectory, config: C, rec
         return config
     run.started_with = distributed.broadcast(resume_policy.initial_step_settings(run.path, run.started_with))
     accumulation, message = resume_policy.keep_rows_per_step(training, run.started_with, recorded, num_processes)
-    if message and distributed.is_main():
-        print(message)
+    if message:
+        _print_on_rank_0(message)
     return with_derived(config, gradient_accumulation_steps=accumulation)
 
 
-def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mapping[str, str]) -> None:
+def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping[str, str]) -> None:
     """Lock the run directory and write the settings. Call this after loading, so that a failed start writes nothing.
 
     From here on, a signal stops the run at the next point from which it can resume: see ``raft.core.signals``.
 
     Args:
-        made_from: digests of the loaded data and models, by the flag that names them.
+        digests: checksums of the loaded data and models, by the flag that names them.
 
     Raises:
         UserError: if the directory is in use, if the nodes have different inputs, or if the inputs of a resumed run
             have changed without ``--changed_inputs accept``.
     """
-    made_from = _digests_of_rank_0(config, made_from)
+    digests = _digests_of_rank_0(config, digests)
     recorded = {}
     if run.resumes:
         recorded = distributed.broadcast(resume_policy.recorded_digests(run.path))
-    recorded = {run.moved_inputs.get(flag, flag): digest for flag, digest in recorded.items()}
-    if run.resumes:
-        recorded |= from_rank_0(lambda: _renewed_digests(run, config, made_from, recorded))
-    changed = resume_policy.changed_inputs(made_from, recorded, accept=run.accepts_changed_inputs)
+        recorded = {run.moved_inputs.get(flag, flag): digest for flag, digest in recorded.items()}
+        recorded |= from_rank_0(lambda: _renewed_digests(run, config, digests, recorded))
+    changed = resume_policy.changed_inputs(digests, recorded, accept=run.accepts_changed_inputs)
     if changed:
         check_resumable(run, [flag.removeprefix("--") for flag in changed])
         run.forgets_journal = True
-    print_changed(changed)
-    run.inputs = {**recorded, **made_from}
+    _print_changed(changed)
+    run.inputs = {**recorded, **digests}
     run.paths = stored_run.record_of(to_dict(config), run.path) if run.writes else {}
 
     # config.yaml leaves the automatic memory flags unset, so that a resumed run can choose them for its own hardware.
@@ -324,31 +320,31 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, made_from: Mappi
 def _renewed_digests(
     run: RunDirectory, config: StageConfig, current: Mapping[str, str], recorded: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return new digests for the inputs whose contents are unchanged, but which this version digests differently.
+    """Return new digests for the inputs whose files are unchanged, but which this version digests differently.
+
+    For example, a newer version may tokenise the same data set in another way. That must not count as changed data.
 
     Raises:
         UserError: if an input cannot be checked and ``--changed_inputs`` is ``refuse``.
     """
     renewed, unchecked = dict[str, str](), list[str]()
     for old_flag in upgrade.stale_digests(run.path):
-        if current.get(flag := run.moved_inputs.get(old_flag, old_flag)) in (None, recorded[flag]):
+        flag = run.moved_inputs.get(old_flag, old_flag)
+        if current.get(flag) in (None, recorded[flag]):
             continue
-        name, _, source = flag.removeprefix("--").partition(" ")
-        stored, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
+        name, _, source = flag.removeprefix("--").partition(" ")  # such as "--reward model:PATH"
+        old_value, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
         if source:  # one of several rewards
-            stored, value = [old_flag.partition(" ")[2]], [source]
-        if not stored_run.names_same_inputs(name, stored, value, run.path):
-            has_other_path = stored_run.relocated({name: stored}, run.path)[name] != value
-            has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
-            if has_other_path or has_other_rows or stored_run.has_other_contents(name, stored, value, run.path):
-                continue
-            if run.accepts_changed_inputs:
-                continue
-            if not (run.confirms_inputs or stored_run.is_untouched(name, value, run.path)):
-                unchecked.append(flag)
-                continue
+            old_value, value = [old_flag.partition(" ")[2]], [source]
+        if stored_run.names_same_inputs(name, old_value, value, run.path):
+            renewed[flag] = current[flag]
+        elif _is_known_to_differ(run, name, old_value, value) or run.accepts_changed_inputs:
+            continue  # the old digest stays, so the input counts as changed
+        elif run.confirms_inputs or stored_run.is_untouched(name, value, run.path):
             warn_once(f"{flag} is now read in another way, and counts as unchanged")
-        renewed[flag] = current[flag]
+            renewed[flag] = current[flag]
+        else:
+            unchecked.append(flag)
     if unchecked:
         raise UserError(
             f"{', '.join(unchecked)}: either the contents differ from the original run, or this version reads them in "
@@ -357,43 +353,28 @@ def _renewed_digests(
     return renewed
 
 
-def _digests_of_rank_0(config: StageConfig, made_from: Mapping[str, str]) -> dict[str, str]:
+def _is_known_to_differ(run: RunDirectory, name: str, old_value: Any, value: Any) -> bool:
+    """Whether the flag ``name`` now points to another path or other contents than at the run's first start."""
+    has_other_path = stored_run.relocated({name: old_value}, run.path)[name] != value
+    has_other_rows = run.has_other_prompts and name.endswith("dataset_path")
+    return has_other_path or has_other_rows or stored_run.has_other_contents(name, old_value, value, run.path)
+
+
+def _digests_of_rank_0(config: StageConfig, digests: Mapping[str, str]) -> dict[str, str]:
     """Return rank 0's digests, after checking that all ranks loaded the same Hub data and remote scorers.
 
     Some digests include a path, so a flag whose value differs between ranks is left to ``check_processes``.
     """
-    flags = {f"--{name}": value for group in vars(config).values() for name, value in vars(group).items()}
-    rank_0_flags, rank_0_digests = distributed.broadcast((flags, dict(made_from)))
+    flags = {f"--{name}": value for name, value in flat_settings(config).items()}
+    rank_0_flags, rank_0_digests = distributed.broadcast((flags, dict(digests)))
     comparable = {
-        key: made_from[key] for key in rank_0_digests.keys() & made_from if flags.get(key) == rank_0_flags.get(key)
+        key: digests[key] for key in rank_0_digests.keys() & digests if flags.get(key) == rank_0_flags.get(key)
     }
     refuse_difference(rank_0_digests | comparable, other_input)
     return rank_0_digests
 
 
-def finish_run(
-    run: RunDirectory, engine: Engine, summary: dict[str, Any], *, has_card: bool = False, skip: Sequence[str] = ()
-) -> None:
-    """Write summary.json, the curves, the model card and the report. Print where the model is.
-
-    Args:
-        has_card: the exported model already has a card, which is kept.
-        skip: the values of ``--skip``.
-    """
-
-    def draw() -> None:
-        from raft.evaluation.curves import draw_training_curves
-
-        draw_training_curves(run.path)
-
-    if distributed.is_main():
-        page = write_reports(run.path, {"num_steps": engine.num_steps, **summary}, skip, draw=draw, has_card=has_card)
-        print(f"done: {run.path}/final   report: {page}")
-    run.close()
-    distributed.barrier()
-
-
-def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+def _follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
     """Let a run resume after its inputs have moved, by putting their new paths into its recorded settings.
 
     A new path then does not count as a changed setting. :func:`claim_run_directory` still compares the digests of the
@@ -403,7 +384,7 @@ def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[
         The updated settings, and a mapping from old to new keys of digests. The key of a reward source's digest is its
         flag with its value, so it changes with the path.
     """
-    settings = dict(recorded)
+    settings, run_path = dict(recorded), Path(config.run.output_dir)
     new_keys: dict[str, str] = {}
     for group, flags in to_dict(config).items():
         for name, value in flags.items():
@@ -416,62 +397,61 @@ def follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict[
             adds_base_model = name == "reward_base_model" and group in recorded
             if not old_value and not adds_base_model:
                 continue
-            has_moved = name in MODEL_FLAGS or stored_run.has_only_moved(
-                name, old_value, value, Path(config.run.output_dir)
-            )
-            if not has_moved and name not in SOURCE_FLAGS:
-                continue
+            has_moved = name in MODEL_FLAGS or stored_run.has_only_moved(name, old_value, value, run_path)
             if name in SOURCE_FLAGS:
-                old_specs = parse_specs(old_value, f"--{name}")
-                new_specs = parse_specs(value, f"--{name}")
+                old_specs, new_specs = parse_specs(old_value, f"--{name}"), parse_specs(value, f"--{name}")
                 keeps_names = [spec.name for spec in old_specs] == [spec.name for spec in new_specs]
-                if not (has_moved and keeps_names) and not _differ_only_in_paths(old_specs, new_specs):
-                    continue
-                new_keys |= {old.flag: new.flag for old, new in zip(old_specs, new_specs, strict=True)}
-            settings[group] = {**settings[group], name: value}
+                differs_only_in_models = [*map(_without_paths, old_specs)] == [*map(_without_paths, new_specs)]
+                has_moved = (has_moved and keeps_names) or differs_only_in_models
+                if has_moved:
+                    new_keys |= {old.flag: new.flag for old, new in zip(old_specs, new_specs, strict=True)}
+            if has_moved:
+                settings[group] = {**settings[group], name: value}
     return settings, new_keys
 
 
-def _differ_only_in_paths(old_specs: Sequence[RewardSpec], new_specs: Sequence[RewardSpec]) -> bool:
-    return [_without_paths(spec) for spec in old_specs] == [_without_paths(spec) for spec in new_specs]
-
-
 def _without_paths(spec: RewardSpec) -> RewardSpec:
+    """Blank the paths of a reward model and of its base model."""
     if spec.kind != "model":
         return spec
     return replace(spec, target="", flag="", options=spec.options | {"base": ""})
 
 
-RATE = "learning_rate"
-
-
 def with_learning_rate[C: StageConfig](config: C, run: RunDirectory, **facts: int) -> C:
-    """Resolve the learning rate, print it with its reason, and record the reason in ``run``. Call on all ranks."""
+    """Resolve the learning rate, print it with its reason, and record the reason in ``run``.
+
+    Args:
+        facts: measurements on which the default rate depends, such as ``num_steps``.
+    """
     if run.resumes:
         reason = _stored_reason(run) or "as at the run's first start"
-    elif is_open(config, RATE):
+    elif is_open(config, _RATE):  # no one has set the flag
         default = _default_rate(config, usual_rate(config), facts)
-        config, reason = with_decisions(config, {RATE: default}), default.reason
-    elif origin_of(config, RATE) != "inherited":
+        config, reason = with_decisions(config, {_RATE: default}), default.reason
+    elif origin_of(config, _RATE) != "inherited":
         reason = "as given"
-    else:
+    else:  # the rate of a config object that a script has passed to main()
         reason = "as its config shows"
-        if (rate := _default_rate(config, usual_rate(config), facts).value) != config.training.learning_rate:
-            reason += f". The default for this model is {rate:g}"
-    _announce(config, run, reason)
+        default_rate = _default_rate(config, usual_rate(config), facts).value
+        if default_rate != config.training.learning_rate:
+            reason += f". The default for this model is {default_rate:g}"
+    run.learning_rate_reason = reason
+    _print_on_rank_0(f"learning rate: {config.training.learning_rate:g}, {reason}")
     return config
 
 
 def with_raft_rate(config: AlignConfig, run: RunDirectory) -> AlignConfig:
     """Resolve and print the initial learning rate if ``--target_step`` makes RAFT search for the rate."""
-    target, rate, reason = config.step.target_step, config.training.learning_rate, ""
-    if not target:
+    if not config.step.target_step:
         return config
-    if config.lora.use_lora and is_open(config, RATE) and not run.resumes:
-        default = _default_rate(config, rate, {})
-        config, reason = with_decisions(config, {RATE: default}), f"\n  That is {default.reason}"
-    origins = origin_of(config, RATE), origin_of(config, "target_step")
-    _say(describe_step_size(target, config.training.learning_rate, *origins, rate_scale(vars(config.lora))) + reason)
+    reason = ""
+    if config.lora.use_lora and is_open(config, _RATE) and not run.resumes:
+        default = _default_rate(config, config.training.learning_rate, {})
+        config, reason = with_decisions(config, {_RATE: default}), f"\n  That is {default.reason}"
+    origins = origin_of(config, _RATE), origin_of(config, "target_step")
+    scale = rate_scale(vars(config.lora))
+    description = describe_step_size(config.step.target_step, config.training.learning_rate, *origins, scale)
+    _print_on_rank_0(description + reason)
     return config
 
 
@@ -479,28 +459,26 @@ def print_highest_rate(config: AlignConfig, run: RunDirectory) -> None:
     """Print the upper limit of a new run's rate search. Call this after loading, which decides on the KL loss."""
     highest = highest_with_anchor(config)
     if config.step.target_step and not run.resumes and highest < HIGHEST_RATE["full"]:
-        _say(f"with the anchor, the rate rises at most to {highest:g}. That keeps more variety, but may gain less")
+        _print_on_rank_0(
+            f"with the anchor, the rate rises at most to {highest:g}. That keeps more variety, but may gain less"
+        )
 
 
 def usual_rate(config: Any) -> float:
     """Return the rate of SFT, reward modelling, DPO or PPO before it is scaled to the magnitude of the weights."""
-    rows = [row for row in config.defaults if row.flag == RATE]
-    return float((unconditional_defaults(rows) | derive(rows, vars(config.lora)))[RATE])
+    rows = [row for row in config.defaults if row.flag == _RATE]
+    return float((unconditional_defaults(rows) | derive(rows, vars(config.lora)))[_RATE])
 
 
 def _default_rate(config: StageConfig, base_rate: float, measured: dict[str, int]) -> Decision:
+    """Scale ``base_rate`` to the magnitude of the model's weights, by the table of defaults."""
     name = config.model.model_name_or_path
     facts = Facts(measured, usual_rate=base_rate, weight_size=lambda: distributed.broadcast(weight_size(name)))
-    scaled = decisions_for(config, facts, as_if_open=[RATE]).get(RATE)
+    scaled = decisions_for(config, facts, as_if_open=[_RATE]).get(_RATE)
     return scaled or Decision(base_rate, why_usual(facts, use_lora=config.lora.use_lora))
 
 
-def _announce(config: StageConfig, run: RunDirectory, reason: str) -> None:
-    run.learning_rate_reason = reason
-    _say(f"learning rate: {config.training.learning_rate:g}, {reason}")
-
-
-def _say(line: str) -> None:
+def _print_on_rank_0(line: str) -> None:
     if distributed.is_main():
         print(line)
 

@@ -17,7 +17,8 @@ from raft.cli.main import main
 from raft.commands.preview import Piece, Tokens, painted, pieces_of
 from raft.data.chat.templates import ConversationTemplate
 from raft.data.tokens.token_rows import unpack
-from raft.stages import dpo, reward_modeling, sft
+from raft.stages import dpo, sft
+from raft.stages.offline.data_set import SFT_KINDS, load_data_set
 from raft.stages.offline_config import DPOConfig, RewardModelingConfig
 from raft.stages.reward_pairs import encode_pairs
 from raft.stages.reward_setup import pair_reader
@@ -70,7 +71,8 @@ def test_sft_rows_are_the_rows_trained_on(
     chats: Path, tiny_model: str, template: ConversationTemplate, overlong: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     data = {"dataset_path": str(chats), "max_length": 128, "overlong": overlong}
-    trained, _ = sft.load_data(from_dict(SFTConfig, {"data": data}), template)
+    config = from_dict(SFTConfig, {"data": data})
+    trained, _ = sft.encode_data(config, template, load_data_set(config, SFT_KINDS))
     flags = ("--dataset_path", chats, "--model_name_or_path", tiny_model, "--max_length", 128, "--overlong", overlong)
     rows, last = objects(capsys, *flags)
     shown = sorted((row["token_ids"], [bool(mark) for mark in row["loss_mask"]]) for row in rows)
@@ -91,7 +93,7 @@ def test_pairs_are_the_pairs_trained_on(
 ) -> None:
     settings = {"data": {"dataset_path": preferences, "max_length": 24, "validation_split_percentage": 0}}
     config = from_dict(RewardModelingConfig, settings | {"model": {"model_name_or_path": tiny_model}})
-    data = reward_modeling.load_data_set(config, {"preference"})
+    data = load_data_set(config, {"preference"})
     trained, *_ = encode_pairs(config, data, pair_reader(config))
     flags = ("--stage", "reward", "--dataset_path", preferences, "--model_name_or_path", tiny_model, "--max_length", 24)
     rows, last = objects(capsys, *flags)
@@ -111,7 +113,8 @@ def test_preferences_are_the_pairs_that_dpo_trains_on(
     preferences: str, tiny_model: str, template: ConversationTemplate, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = {"data": {"dataset_path": preferences, "max_length": 24, "validation_split_percentage": 0}}
-    trained, _ = dpo.load_pairs(from_dict(DPOConfig, settings), template)
+    config = from_dict(DPOConfig, settings)
+    trained, _ = dpo.encode_pairs(config, template, load_data_set(config, {"preference"}))
     flags = ("--stage", "dpo", "--dataset_path", preferences, "--model_name_or_path", tiny_model, "--max_length", 24)
     rows, last = objects(capsys, *flags)
     for side in ("chosen", "rejected"):

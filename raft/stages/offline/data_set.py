@@ -1,9 +1,13 @@
-"""Load and tokenise the data set of SFT, reward modelling or DPO, and keep trained prompts out of its held-out rows."""
+"""Load and tokenise the data set of SFT, reward modelling or DPO, and keep trained prompts out of its held-out rows.
+
+A held-out row says nothing about a model that was trained on the row's prompt. So every run stores *digests* (hashes)
+of the prompts that it trains on, and its models carry these digests to later runs: see ``raft.data.seen_prompts``.
+"""
 
 from collections.abc import Callable, Collection, Hashable, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import compress
+from itertools import batched, compress
 from typing import Any
 
 import numpy as np
@@ -24,20 +28,13 @@ from raft.data.loading import Dataset
 from raft.data.rows import Row, Tally, format_counts
 from raft.data.seen_prompts import with_stable_split
 from raft.data.split import SamePrompts, conversation_of
-from raft.data.tokens.conversations import (
-    NO_RESPONSE,
-    ONLY_PROMPT,
-    TRUNCATED,
-    thinking_settings_for,
-)
+from raft.data.tokens.conversations import NO_RESPONSE, ONLY_PROMPT, TRUNCATED, thinking_settings_for
 from raft.data.tokens.encoding import IDENTICAL
-from raft.data.tokens.token_rows import (
-    PreferencePair,
-    TokenRow,
-    unpack,
-)
+from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 from raft.evaluation.verdict.offline import HeldOutRows
 from raft.runs.run_directory import RunDirectory
+
+SFT_KINDS = {"conversation", "text"}  # the kinds of row that SFT trains on
 
 
 def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None = None) -> Dataset:
@@ -45,22 +42,22 @@ def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None 
     task = Task.of(config)
     data = task.split(kinds)
     require(not data.ambiguity or bool(run and run.resumes), data.ambiguity)
-    return without_trained(with_stable_split(data, run) if run else data, task, config.model.model_name_or_path, run)
-
-
-def context_of(config: Any) -> int:
-    """Return the most tokens that a stage's language model can read."""
-    return context_length_of(config)
+    if run:
+        data = with_stable_split(data, run)
+    return _without_trained_prompts(data, task, config.model.model_name_or_path, run)
 
 
 def within_context(config: Any, *, resumes: bool = False) -> Any:
     """Lower the default ``max_length`` to the model's context length. A resumed run keeps its saved value."""
-    return config if resumes else decided(config, context=partial(context_of, config))
+    return config if resumes else decided(config, context=partial(context_length_of, config))
 
 
 def with_thinking_of_data(config: Any, data: Dataset, template: ConversationTemplate, *, resumes: bool = False) -> Any:
     """Turn thinking on or off in the ``template``, as the data needs it. A new run also records that in its config."""
-    if config.model.chat_template_kwargs or not (settings := thinking_settings_for(data.rows, template)):
+    if config.model.chat_template_kwargs:  # the user has chosen
+        return config
+    settings = thinking_settings_for(data.rows, template)
+    if not settings:
         return config
     set_defaults(template.tokenizer, settings)
     if not resumes:
@@ -102,48 +99,54 @@ def _encode_part[R](
 
 
 def _warn_of_truncation(name: str, counts: Tally, encoded: Sequence[Any], num_rows: int) -> None:
-    """Warn if ``--max_length`` has truncated responses. A reward model's rows lose the start of the prompt instead."""
+    """Warn if ``--max_length`` has truncated responses.
+
+    Args:
+        counts: the number of rows by what truncation did to them, such as ``NO_RESPONSE``.
+    """
     lost_parts = dict.fromkeys((NO_RESPONSE, ONLY_PROMPT), "their whole answer")
     lost_parts[IDENTICAL] = "all that tells chosen from rejected"
-    if any(True in getattr(getattr(row, "chosen", row), "loss_mask", ()) for row in encoded[:1]):
+    # A reward model's rows have no loss on tokens. They lose the start of the prompt instead, which needs no warning.
+    if encoded and _has_token_loss(encoded[0]):
         lost_parts[TRUNCATED] = "the end of their answer, where a model learns to stop"
     for reason, lost_part in lost_parts.items():
-        includes_others = reason == TRUNCATED and isinstance(encoded[0], TokenRow)  # pairs are counted only once
-        num_reported = includes_others * (counts[NO_RESPONSE] + counts[ONLY_PROMPT])
-        if (count := counts[reason] - num_reported) > 0:
+        num_reported = 0
+        if reason == TRUNCATED and isinstance(encoded[0], TokenRow):  # unlike a pair, a row can have two reasons
+            num_reported = counts[NO_RESPONSE] + counts[ONLY_PROMPT]
+        count = counts[reason] - num_reported
+        if count > 0:
             first_location = "" if num_reported else f" (first: {counts.first[reason]})"
             remedy = "Raise --max_length if the model's context allows. Longer rows are skipped with --overlong drop."
             warn_once(f"{count} of {num_rows} {name} rows lose {lost_part}{first_location}. {remedy}")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the held-out rows that are independent evidence: one row per prompt that the model was never trained on.
+def _has_token_loss(row: TokenRow | PreferencePair) -> bool:
+    return any((row.chosen if isinstance(row, PreferencePair) else row).loss_mask)
 
 
-def without_trained(data: Dataset, task: Task, model: str, run: RunDirectory | None) -> Dataset:
+def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDirectory | None) -> Dataset:
     """Remove the held-out rows whose prompt the model has seen, or will see in this run. All ranks must call this."""
     if not data.held_out:
         return data
-    run_digests = (
-        seen_prompts.digests_of_training(data.rows, task.reading.template)
-        if distributed.is_main()
-        else seen_prompts.NO_DIGESTS
-    )
-    if run and run.kept.evaluates_trained:  # an old run keeps its rows; only the verdict excludes trained ones
-        return replace(data, digests=run_digests)
+    template, run_digests = task.reading.template, seen_prompts.NO_DIGESTS
+    if distributed.is_main():
+        run_digests = seen_prompts.digests_of_training(data.rows, template)
+    digested = replace(data, digests=run_digests)
+    if run and run.kept.evaluates_trained:  # a run of an earlier version keeps its rows; only its verdict excludes them
+        return digested
     are_new = from_rank_0(
-        lambda: seen_prompts.are_new(data.held_out, task.reading.template, _previously_seen(model, run), run_digests)
+        lambda: seen_prompts.are_new(data.held_out, template, _previously_seen(model, run), run_digests)
     )
     if any(are_new):
-        return replace(
-            data, held_out=[*compress(data.held_out, are_new)], num_trained=are_new.count(False), digests=run_digests
-        )
+        return replace(digested, held_out=[*compress(data.held_out, are_new)], num_trained=are_new.count(False))
+
+    # The model has seen every held-out prompt.
     if task.measures_training_rows:
-        return replace(data, digests=run_digests)
+        return digested
     if task.eval_dataset_path:
         refuse_all_seen(len(are_new), task)
-    in_file_order = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)
-    return replace(data, rows=in_file_order, held_out=[], num_trained=len(are_new))
+    all_rows = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)  # in the order of their file
+    return replace(data, rows=all_rows, held_out=[], num_trained=len(are_new))
 
 
 def _previously_seen(model: str, run: RunDirectory | None) -> seen_prompts.Digests:
@@ -162,20 +165,22 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
         return seen_prompts.NO_DIGESTS, {}
     name, template = config.model.model_name_or_path, config.reading.template
     run_digests = seen_prompts.digests_of_training(data.rows, template) if data.digests is None else data.digests
-    earlier_digests, prompts = seen_by_model(name), [*map(conversation_of, data.held_out)]
+    earlier_digests = seen_by_model(name)
+    prompts = [*map(conversation_of, data.held_out)]
     summary: dict[str, Any] = {"num_held_out_skipped": data.num_trained} if data.num_trained else {}
     if prompts and (warning := unknown_training("the initial model", earlier_digests, Task.of(config))):
         note(warning)
         summary["unknown_training"] = warning
-    if run.resumes:  # it may have trained on other data before it was interrupted
-        earlier_digests = seen_prompts.union(
-            earlier_digests, np.setdiff1d(seen_prompts.recorded_in(run.path), run_digests)
-        )
-    if num_seen_earlier := sum(seen_prompts.were_seen(prompts, template, earlier_digests)):
-        summary["num_held_out_seen"] = num_seen_earlier
+    if run.resumes:  # the run may have trained on other data before it was interrupted
+        only_before_resume = np.setdiff1d(seen_prompts.recorded_in(run.path), run_digests)
+        earlier_digests = seen_prompts.union(earlier_digests, only_before_resume)
     seen = seen_prompts.union(earlier_digests, run_digests)
-    if (num_trained := sum(seen_prompts.were_seen(prompts, template, seen))) > num_seen_earlier:
-        summary["num_held_out_trained"] = num_trained
+    num_seen_earlier = sum(seen_prompts.were_seen(prompts, template, earlier_digests))
+    num_seen = sum(seen_prompts.were_seen(prompts, template, seen))
+    if num_seen_earlier:
+        summary["num_held_out_seen"] = num_seen_earlier
+    if num_seen > num_seen_earlier:
+        summary["num_held_out_trained"] = num_seen
     return seen, summary
 
 
@@ -183,10 +188,9 @@ def held_out_pairs(
     config: Any, pairs: Sequence[PreferencePair], data: Dataset, seen: seen_prompts.Digests, *, starts_at_chance: bool
 ) -> HeldOutRows:
     """Describe the held-out pairs for the verdict. The caller adds their results later."""
-    rows, template = [pair.row for pair in pairs if pair.row], config.reading.template
-    are_seen = seen_prompts.were_trained(
-        rows, template, seen, seen_prompts.NO_DIGESTS if data.digests is None else data.digests
-    )
+    rows = [pair.row for pair in pairs if pair.row]
+    run_digests = seen_prompts.NO_DIGESTS if data.digests is None else data.digests
+    are_seen = seen_prompts.were_trained(rows, config.reading.template, seen, run_digests)
     extra_lengths = [len(row.chosen or "") - len(row.rejected or "") for row in rows]
     return HeldOutRows(_unseen_prompt_keys(rows, are_seen), {}, extra_lengths, starts_at_chance)
 
@@ -198,18 +202,25 @@ def held_out_texts(
     template: ConversationTemplate,
     seen: seen_prompts.Digests,
 ) -> HeldOutRows:
-    """Describe SFT's held-out rows for the verdict. Packed texts lack a file location, so match them by tokens."""
-    by_source, by_tokens, length = {row.source: i for i, row in enumerate(rows)}, {}, config.data.max_length
+    """Describe SFT's held-out rows for the verdict, with one entry for each unpacked row of ``encoded``.
+
+    Args:
+        rows: the rows before tokenisation.
+    """
+    # A conversation keeps its file location. A plain text loses it, and is split into pieces of ``max_length`` tokens.
+    index_by_source = {row.source: i for i, row in enumerate(rows)}
+    index_by_piece, max_length = {}, config.data.max_length
     for i, row in enumerate(rows):
-        tokens = template.encode_document(row.text) if row.text is not None else []
-        by_tokens.update({hash(tuple(tokens[start : start + length])): i for start in range(0, len(tokens), length)})
-    row_indices = [
-        by_source[item.source] if item.source else by_tokens[hash(tuple(item.tokens))] for item in unpack(encoded)
+        if row.text is not None:
+            for piece in batched(template.encode_document(row.text), max_length, strict=False):
+                index_by_piece[hash(piece)] = i
+    indices = [
+        index_by_source[row.source] if row.source else index_by_piece[hash(tuple(row.tokens))]
+        for row in unpack(encoded)
     ]
-    prompts = _unseen_prompt_keys(
-        rows, seen_prompts.were_seen([*map(conversation_of, rows)], config.reading.template, seen)
-    )
-    return HeldOutRows([prompts[i] for i in row_indices], {})
+    are_seen = seen_prompts.were_seen([*map(conversation_of, rows)], config.reading.template, seen)
+    prompt_keys = _unseen_prompt_keys(rows, are_seen)
+    return HeldOutRows([prompt_keys[i] for i in indices], {})
 
 
 def _unseen_prompt_keys(rows: Sequence[Row], are_seen: Sequence[bool]) -> list[Hashable | None]:
@@ -217,6 +228,3 @@ def _unseen_prompt_keys(rows: Sequence[Row], are_seen: Sequence[bool]) -> list[H
     conversations = [*map(conversation_of, rows)]
     keys = map(SamePrompts(conversations).keys, conversations)
     return [None if is_seen else tuple(key) for key, is_seen in zip(keys, are_seen, strict=True)]
-
-
-SFT_KINDS = {"conversation", "text"}

@@ -1,4 +1,10 @@
-"""Decide which added tokens in a run's data stop being special, and which get trained embeddings with LoRA."""
+"""Make sure that SFT and DPO can teach the tokens that a user has added to a model, such as ``<plan>``.
+
+Such a token needs two things:
+
+- It must be an ordinary token, because decoding removes special ones from a response.
+- Its embedding must be trained. LoRA freezes the embeddings, so the run unfreezes those of the added tokens.
+"""
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -22,33 +28,36 @@ from raft.models.tokenizer import special_in_messages
 from raft.runs.run_directory import RunDirectory
 
 FILE = "new_tokens.json"
+_MAX_LISTED = 5  # tokens that a message names
 
 
 @dataclass
 class NewTokens:
-    """The decisions of a run's first start. A resumed run and ``raft export`` reuse them, even if the data changes.
+    """A run's decisions about added tokens. A resumed run and ``raft export`` reuse them, even if the data changes.
 
     Attributes:
         ordinary: special tokens that the run's tokenizer treats as ordinary tokens.
         trained: IDs whose embeddings LoRA trains too, apart from the end token; None until they are chosen.
         only_named: whether the run began with ``--skip embeddings``, and so trains only those of ``--add_tokens``.
-        stored_in: the run that these choices were read from.
+        is_stored: whether these decisions were read from a run directory.
     """
 
     ordinary: list[str] = field(default_factory=list)
     trained: list[int] | None = field(default_factory=list)
     only_named: bool = False
-    stored_in: Path | None = None
+    is_stored: bool = False
 
     @classmethod
     def of_run(cls, run: Path) -> NewTokens:
-        """Read the choices of a stored run; most have no file, because they have no such tokens."""
+        """Read the decisions of a stored run. A run without added tokens has no file."""
         stored = text_files.read_json_object(run / FILE) if (run / FILE).is_file() else {}
-        return cls(stored.get("ordinary", []), stored.get("trained", []), stored.get("only_named", False), run)
+        return cls(
+            stored.get("ordinary", []), stored.get("trained", []), stored.get("only_named", False), is_stored=True
+        )
 
     @classmethod
     def find(cls, config: Any, run: RunDirectory, tokenizer: Any, rows: Iterable[Row]) -> NewTokens:
-        """Begin the choices of a new run, or read those of a resumed one."""
+        """Find the special tokens in the data of a new run, or read the decisions of a resumed run."""
         only_named = config.lora.use_lora and "embeddings" in config.run.skip
         if run.resumes:
             stored = cls.of_run(run.path)
@@ -63,14 +72,14 @@ class NewTokens:
                 f"the data has the special tokens {_listed(ordinary)}. They are trained as single tokens, and saved as "
                 "ordinary ones, so that decoding keeps them."
             )
-        return cls(ordinary, None, only_named)
+        return cls(ordinary, trained=None, only_named=only_named)
 
     def recorded_in[C: StageConfig](self, config: C) -> C:
         """On resume, restore the original run's ``--skip embeddings`` setting, so that config.yaml still records it."""
         skip: list[str] = [name for name in config.run.skip if name != "embeddings"]
         if self.only_named:
             skip.append("embeddings")
-        if self.stored_in is None or {*skip} == {*config.run.skip}:
+        if not self.is_stored or {*skip} == {*config.run.skip}:
             return config
         return with_flags(config, {"skip": skip})
 
@@ -87,7 +96,9 @@ class NewTokens:
         """List the tokens whose embeddings LoRA trains too.
 
         Args:
-            named: the values of ``--add_tokens``. Stages after SFT pass None, which selects only tokens whose
+            has_turns: whether responses end with the chat template's end token, and not with EOS.
+            rows: the training rows.
+            named: the values of ``--add_tokens``. Commands after SFT pass None, which selects only tokens whose
                 embeddings look untrained.
         """
         tokenizer, head = template.tokenizer, model.get_output_embeddings()
@@ -96,12 +107,14 @@ class NewTokens:
             warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
         if not (lora.use_lora and is_frozen(model, head, lora)):
             return []
-        end_id = tokenizer.convert_tokens_to_ids(text := (template.end if has_turns else template.eos).strip())
+        end_token = (template.end if has_turns else template.eos).strip()
+        end_id = tokenizer.convert_tokens_to_ids(end_token)
+        # An adapter in a checkpoint cannot gain trained embeddings.
         is_end_frozen = self.only_named or stored_weights_lack("trainable_tokens")
         end_ids = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
-        if is_end_frozen and text not in (named or ()) and untrained_tokens(head, [end_id]):
+        if is_end_frozen and end_token not in (named or ()) and untrained_tokens(head, [end_id]):
             remedy = "A new run without --skip embeddings trains its embedding."
-            warn_once(f"{UNTRAINED_END_TOKEN.format(text)}, so the result may not stop. {remedy}")
+            warn_once(f"{UNTRAINED_END_TOKEN.format(end_token)}, so the result may not stop. {remedy}")
         if self.trained is None:
             requested, detected = _tokens_to_embed(model, tokenizer, rows, named, end_id, trains_end=bool(end_ids))
             self.trained = self._choose(model, tokenizer, requested, detected)
@@ -115,7 +128,8 @@ class NewTokens:
 
         if self.only_named and detected:
             warn_once(f"--skip embeddings: LoRA alone may not teach the added tokens {listed(detected)}.")
-        if not (chosen := requested if self.only_named else requested | detected):
+        chosen = requested if self.only_named else requested | detected
+        if not chosen:
             return []
         problem = f"LoRA alone cannot teach the added tokens {listed(chosen)}"
         advice = "For vLLM, merge the adapter with raft merge." if requested else VLLM_ADVICE
@@ -123,10 +137,10 @@ class NewTokens:
         return sorted(chosen)
 
     def save(self, run: RunDirectory) -> None:
-        """Record the choices, if there are any."""
-        choices = {"ordinary": self.ordinary, "trained": self.trained or [], "only_named": self.only_named}
-        if any(choices.values()):
-            run.write_json(FILE, choices)
+        """Record the decisions, if there are any."""
+        decisions = {"ordinary": self.ordinary, "trained": self.trained or [], "only_named": self.only_named}
+        if any(decisions.values()):
+            run.write_json(FILE, decisions)
 
 
 def _tokens_to_embed(
@@ -138,44 +152,55 @@ def _tokens_to_embed(
     *,
     trains_end: bool,
 ) -> tuple[set[int], set[int]]:
-    """Find the data's tokens that ``--add_tokens`` names, and the other added ones that need trained embeddings."""
-    head, input_ids, target_ids = model.get_output_embeddings(), set[int](), set[int]()
+    """Find the added tokens in the rows whose embeddings should be trained.
+
+    Args:
+        trains_end: whether the run trains the embedding of the end token, ``end_id``, in any case.
+
+    Returns:
+        The IDs of the tokens that ``--add_tokens`` names, and the IDs of the other such tokens.
+    """
+    head = model.get_output_embeddings()
+    input_ids, target_ids = set[int](), set[int]()
     for row in rows:
-        input_ids.update(tokens := row.tokens)
+        tokens = row.tokens
+        input_ids.update(tokens)
         target_ids.update(compress(tokens, row.loss_mask))
     vocabulary_size = full_shape(head.weight)[0]
     input_ids = {token for token in input_ids if token < vocabulary_size}
     requested = input_ids & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
-    # ``custom`` holds the tokens that the user had added to the tokenizer before this run.
-    custom = set() if named is None else (input_ids & {*task_tokens(tokenizer).values()}) - requested - {end_id}
-    unlearned = {
-        *untrained_tokens(
-            head, (target_ids & _added_ids(tokenizer)) - requested - custom - {end_id, tokenizer.bos_token_id}
-        )
-    }
-    if trains_end or requested or unlearned or not custom:  # extra embeddings are free once the adapter trains any
-        return requested, custom | unlearned
-    are_learned = look_learned(head, custom & target_ids) and not untrained_tokens(model.get_input_embeddings(), custom)
-    if not are_learned:
-        return requested, custom
+    user_added = set[int]()  # the tokens that the user had added to the tokenizer before this run
+    if named is not None:
+        user_added = (input_ids & {*task_tokens(tokenizer).values()}) - requested - {end_id}
+    # The model's makers add tokens too, such as <think>, and do not always train them.
+    other_added = (target_ids & _added_ids(tokenizer)) - requested - user_added - {end_id, tokenizer.bos_token_id}
+    untrained = {*untrained_tokens(head, other_added)}
+    # An adapter with any trained embedding must be merged for vLLM. Once it has one, further embeddings cost nothing.
+    if trains_end or requested or untrained or not user_added:
+        return requested, user_added | untrained
+    embeddings = model.get_input_embeddings()
+    if not look_learned(head, user_added & target_ids) or untrained_tokens(embeddings, user_added):
+        return requested, user_added
+    known_tokens = _listed(tokenizer.convert_ids_to_tokens(sorted(user_added)))
     note(
-        f"the model seems to know the added tokens {_listed(tokenizer.convert_ids_to_tokens(sorted(custom)))}, so the "
-        "adapter stays plain. To train their embeddings too, name them in --add_tokens."
+        f"the model seems to know the added tokens {known_tokens}, so the adapter stays plain. "
+        "To train their embeddings too, name them in --add_tokens."
     )
     return requested, set()
 
 
 def warn_of_untrained_tokens(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:
-    """Warn if a reward model with LoRA cannot tell the user's tokens apart."""
-    layer, added = classifier.get_input_embeddings(), tokenizer.added_tokens_decoder
+    """Warn if the rows of a reward model have added tokens whose embeddings are untrained, and which LoRA freezes."""
+    embeddings, added = classifier.get_input_embeddings(), tokenizer.added_tokens_decoder
     user_tokens = {token for token in task_tokens(tokenizer).values() if not added[token].special}
-    if user_tokens and is_frozen(classifier, layer, lora):
-        ids = untrained_tokens(layer, sorted(set().union(*(user_tokens.intersection(row.tokens) for row in rows))))
-        if ids:
-            warn_once(
-                f"the base model never learned the tokens {_listed(tokenizer.convert_ids_to_tokens(ids))}, so they "
-                "look alike to it. Start from the result of raft sft, or pass --no_use_lora."
-            )
+    if not user_tokens or not is_frozen(classifier, embeddings, lora):
+        return
+    tokens_in_rows = {token for row in rows for token in user_tokens.intersection(row.tokens)}
+    if untrained := untrained_tokens(embeddings, sorted(tokens_in_rows)):
+        warn_once(
+            f"the base model never learned the tokens {_listed(tokenizer.convert_ids_to_tokens(untrained))}, so they "
+            "look alike to it. Start from the result of raft sft, or pass --no_use_lora."
+        )
 
 
 def _added_ids(tokenizer: Any) -> set[int]:
@@ -183,4 +208,5 @@ def _added_ids(tokenizer: Any) -> set[int]:
 
 
 def _listed(tokens: Sequence[str]) -> str:
-    return ", ".join(tokens[:5]) + f" and {len(tokens) - 5} more" * (len(tokens) > 5)
+    text = ", ".join(tokens[:_MAX_LISTED])
+    return f"{text} and {len(tokens) - _MAX_LISTED} more" if len(tokens) > _MAX_LISTED else text

@@ -32,7 +32,7 @@ from raft.evaluation.verdict.decision import decide
 from raft.evaluation.verdict.offline import HeldOutRows, OfflineRun, steps_to_average
 from raft.runs import resume_policy
 from raft.runs.run_directory import RunDirectory
-from raft.stages.ending import last_lines, try_ending
+from raft.stages.ending import finish_run, last_lines, try_ending
 from raft.stages.offline.checks import Checks
 from raft.stages.offline.progress import (
     EvaluationSchedule,
@@ -40,7 +40,7 @@ from raft.stages.offline.progress import (
     OfflineProgress,
 )
 from raft.stages.planning.estimate import Model, checkpoint_bytes, has_default_checkpoints, training_disk
-from raft.stages.start import claim_run_directory, finish_run, usual_rate
+from raft.stages.start import claim_run_directory, usual_rate
 
 MIN_CHECKPOINT_MINUTES = 5  # minimum time between default checkpoints
 
