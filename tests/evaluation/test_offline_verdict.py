@@ -156,6 +156,13 @@ def test_a_model_that_has_moved_far_never_gets_a_higher_rate():
     assert flags["learning_rate"] < SETTINGS["learning_rate"]
 
 
+def test_a_problem_without_flags_does_not_hide_the_remedy_for_a_cost():
+    found = verdict("dpo", TIED, ranked(66, 0.5), ranked(80, 9), check={"endless": habit(0, 10)})
+    assert "too sure where it is wrong" in found["finding"]
+    assert found["next_step"] == "repeat"
+    assert found["flags"]["learning_rate"] == pytest.approx(SETTINGS["learning_rate"] / 3, rel=0.05)
+
+
 def test_a_best_model_that_has_moved_far_too_is_not_recommended():
     steps, far = (TIED, ranked(100, 3), ranked(90, 9)), {"kl": 3, "kl_response": 99}
     assert verdict("dpo", *steps, check={"chosen_loss": [3, 9]}, metrics=far)["use"] == "initial"

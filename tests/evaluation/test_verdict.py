@@ -15,7 +15,7 @@ from raft.evaluation.model_card import write_card
 from raft.evaluation.onpolicy_summary import iteration_text
 from raft.evaluation.page.page import write_page
 from raft.evaluation.run_warnings import prompt_metrics, training_warning
-from raft.evaluation.verdict.finished_run import loss_warning
+from raft.evaluation.verdict.finished_run import loss_warning, run_document
 from raft.functional.stopping import PromptScores, falling_scores
 from raft.runs.files import write_json, write_jsonl
 from tests.evaluation.page_runs import data_of, write_config
@@ -120,15 +120,104 @@ def test_only_a_run_with_a_fixed_rate_is_repeated_with_a_lower_one(tmp_path, mon
     assert "learning_rate=0.0001" in in_python["purpose"]
 
 
+RISING, FALLING = (0.4, 0.45, 0.5, 0.55), (0.9, 0.7, 0.5, 0.3)
+TINY_STEPS = {"samples/num_selected": 64, "held_out/weights_changed_share": 0.001}
+
+
+def run_without_change(path, training_scores, *, last_metrics=None, num_correct=52, **summary):
+    """Write a run that was evaluated only before and after training, and has used 128 of 5,000 prompts."""
+    last, before, after = len(training_scores), checked(50), checked(num_correct)
+    rows = [{"iteration": 0, **held_out_metrics(before)}]
+    rows += [{"iteration": i, **row} for i, row in history(*training_scores).items()]
+    rows[-1] |= held_out_metrics(after) | (last_metrics or {})
+    write_jsonl(path / "metrics.jsonl", rows)
+    for i, samples in ((0, before), (last, after)):
+        write_jsonl(path / f"held_out/{i:04d}.jsonl", (one.as_json() for one in samples))
+    write_config(path, {"raft": {"num_raft_iteration": last, "learning_rate": 5e-4}})
+    prompts = {"num_drawn": 128, "num_available": 5000}
+    write_json(path / "summary.json", {"num_iterations": last, "best_iteration": last, "prompts": prompts} | summary)
+    return toolkit.Run(path)
+
+
 @pytest.mark.parametrize(
-    ("step", "command"),
-    [("longer", "chat"), ("counter_costs", "drift"), ("smaller_steps", "drift"), ("larger_steps", "drift")],
+    ("scores", "options", "step"),
+    [
+        (RISING, {}, "longer"),
+        ((0.4, 0.5), {"num_correct": 50}, "longer"),
+        ((0.5,), {"num_correct": 49}, "probe"),
+        ((0.5,) * 4, {}, "probe"),
+        (RISING, {"prompts": {"num_drawn": 128, "num_available": 200}}, "probe"),
+        (RISING, {"last_metrics": {"ranking/rewards_differ_share": 0.0}}, "probe"),
+        (RISING, {"stopped": {"rule": "level"}}, "probe"),
+    ],
 )
-def test_a_stored_verdict_without_flags_still_has_a_command(tmp_path, step, command):
-    run = stored_run(tmp_path, checked(50), checked(70))
-    verdict = {key: value for key, value in run.verdict.items() if key != "flags"} | {"next_step": step}
-    write_json(tmp_path / "summary.json", run.summary | {"verdict": verdict})
-    assert page_of(tmp_path)["runs"][0]["verdict"]["command"].split()[1] == command
+def test_a_run_without_a_measurable_change_trains_on_if_it_was_improving(tmp_path, scores, options, step):
+    verdict = run_without_change(tmp_path, scores, **options).verdict
+    assert (verdict["outcome"], verdict["next_step"]) == ("no measurable change", step)
+    assert verdict["flags"] == ({"num_raft_iteration": 2 * len(scores)} if step == "longer" else {})
+
+
+@pytest.mark.parametrize(
+    ("metrics", "step", "reason"),
+    [(TINY_STEPS, "larger_steps", "Hardly any weight changed"), ({}, "smaller_steps", "samples got worse")],
+)
+def test_falling_samples_are_chance_if_the_model_hardly_changed(tmp_path, metrics, step, reason):
+    verdict = run_without_change(tmp_path, FALLING, last_metrics=metrics).verdict
+    assert verdict["next_step"] == step
+    assert reason in verdict["notes"][-1]
+
+
+@pytest.mark.parametrize(
+    ("checkpoint", "command"),
+    [
+        ("000004", "raft align --output_dir run --resume --num_raft_iteration 8"),
+        ("000002", "raft align --config run/config.yaml --num_raft_iteration 8 --output_dir run_2"),
+    ],
+)
+def test_only_the_checkpoint_of_the_last_iteration_is_resumed(tmp_path, monkeypatch, checkpoint, command):
+    monkeypatch.chdir(tmp_path)
+    run = run_without_change(Path("run"), RISING)
+    Path("run/checkpoints", checkpoint).mkdir(parents=True)
+    assert run_document(Path("run"), run.verdict).command == command
+
+
+def store_without_flags(run, step):
+    verdict = {key: value for key, value in run.verdict.items() if key != "flags"}
+    verdict |= {"next_step": step, "finding": "As stored."}
+    write_json(run.path / "summary.json", run.summary | {"verdict": verdict})
+    return json.loads(json.dumps(verdict))
+
+
+@pytest.mark.parametrize(
+    ("scores", "metrics", "step", "arguments"),
+    [
+        (RISING, {}, "longer", "align --config run/config.yaml --num_raft_iteration 8"),
+        ((0.5,) * 4, {}, "longer", "probe --config run/config.yaml"),
+        (RISING, TINY_STEPS, "larger_steps", "align --config run/config.yaml --learning_rate 0.0025"),
+        (FALLING, {}, "smaller_steps", "align --config run/config.yaml --learning_rate 0.0001"),
+    ],
+)
+def test_a_stored_verdict_without_flags_gets_a_new_next_step(tmp_path, monkeypatch, scores, metrics, step, arguments):
+    monkeypatch.chdir(tmp_path)
+    store_without_flags(run_without_change(Path("run"), scores, last_metrics=metrics), step)
+    assert toolkit.Run("run").verdict["finding"] == "As stored."
+    assert page_of(Path("run"))["runs"][0]["verdict"]["command"].startswith(f"raft {arguments}")
+
+
+@pytest.mark.parametrize("responses", ["", "no JSON\n" * 2])
+def test_a_stored_verdict_without_flags_outlasts_its_records(tmp_path, responses):
+    stored = store_without_flags(run_without_change(tmp_path, RISING), "longer")
+    (tmp_path / "held_out/0000.jsonl").write_text(responses)
+    assert toolkit.Run(tmp_path).verdict == stored
+    assert run_document(tmp_path, stored).command.startswith("raft drift")
+
+
+def test_a_better_model_beyond_the_limits_has_a_warning_on_the_page(tmp_path):
+    refused = {"stopping/refused": "the KL is too high"}
+    verdict = stored_run(tmp_path, checked(50), checked(70), last_metrics=refused).verdict
+    assert (verdict["outcome"], verdict["costs"]) == ("better", [])
+    assert "warning" in page_of(tmp_path)["runs"][0]["verdict"]
+    assert not run_document(tmp_path, verdict | {"costs": [{"key": "kl"}]}).warning
 
 
 @pytest.mark.parametrize("num_correct_at_first", [0, 1])

@@ -45,8 +45,9 @@ def run_document(run: Path, verdict: Verdict) -> Document:
 
 
 def _short_warning(verdict: Verdict) -> str:
-    """Warn that the model got worse, without figures. For a better model, the finding already lists the costs."""
-    if not verdict.get("warning") or verdict["outcome"] == BETTER:
+    """Warn that the model got worse, without figures; "" if it did not, or if it is better at a listed cost."""
+    is_gain_with_costs = verdict["outcome"] == BETTER and verdict.get("costs")  # the finding lists those costs
+    if not verdict.get("warning") or is_gain_with_costs:
         return ""
     if verdict["outcome"] == WORSE:
         return f"final/ is worse than {_INITIAL}"
@@ -106,7 +107,9 @@ class _NextCommand:
             return self._train(flags)
         if step == "probe":
             return self._probe()
-        if step in ("chat", "evaluate-reward", "repeat", "longer"):
+        # A step that trains has no flags if the run's records are missing.
+        has_usable_model = step == "longer" and self.verdict["use"] != "initial"
+        if step in ("chat", "evaluate-reward", "repeat") or has_usable_model:
             return self._try_model()
         return _Command("see what changed in the responses", ["drift", self.run])
 
@@ -130,8 +133,10 @@ class _NextCommand:
 
     def _train(self, flags: Mapping[str, Any]) -> _Command:
         """Resume the run if the flags only give it more time, and otherwise repeat it in a new directory."""
-        needs_more_time = self.verdict["next_step"] == "longer" or "max_minutes" in flags
-        can_resume = needs_more_time and (self.run / "checkpoints").is_dir()
+        if self.verdict["next_step"] == "longer":
+            can_resume = self._has_checkpoint_of_last_iteration()
+        else:  # SFT, reward modelling or DPO may have run out of time
+            can_resume = "max_minutes" in flags and (self.run / "checkpoints").is_dir()
         if can_resume:
             flags = {flag: value for flag, value in flags.items() if flag in _LIMITS}
         if self._had_python_objects:
@@ -143,6 +148,14 @@ class _NextCommand:
         changed = [f"--{flag} {value:.12g}" for flag, value in flags.items() if value != self.settings.get(flag)]
         repeated = [self._stage, "--config", self.run / "config.yaml", *arguments]
         return _Command(f"train again with {' and '.join(changed)}", [*repeated, "--output_dir", self._new_directory()])
+
+    def _has_checkpoint_of_last_iteration(self) -> bool:
+        """Whether ``--resume`` would continue from final/, and not go back to an earlier model."""
+        try:
+            last = text_files.read_json_object(self.run / "summary.json").get("num_iterations")
+        except UserError:
+            return False
+        return isinstance(last, int) and (self.run / f"checkpoints/{last:06d}").is_dir()
 
     def _in_python(self, advice: str) -> _Command:
         """Advise a call of the Python API, because no command line can repeat a run that had Python objects."""

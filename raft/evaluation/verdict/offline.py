@@ -333,11 +333,11 @@ class OfflineRun:
     # The next step
 
     def next_step(self, use: str) -> NextStep:
-        if self._problems and self._problems[0].flags:
+        if remedies := [problem.flags for problem in self._problems if problem.flags]:
             # Passing any flag turns off the automatic choice of these settings, so the command repeats their values.
             automatic = ("num_train_epochs", "per_device_train_batch_size", "kl_loss_coefficient")
             chosen = {flag: self.settings[flag] for flag in automatic if self.settings.get(flag)}
-            return NextStep("repeat", {**chosen, **self._problems[0].flags})
+            return NextStep("repeat", {**chosen, **remedies[0]})
         if self.command == "reward":
             return NextStep("evaluate-reward")
         return NextStep("compare" if self._only_imitates else "chat")

@@ -14,6 +14,7 @@ from typing import Any
 
 from raft.algorithms.loop.algorithm_config import is_like_raft
 from raft.algorithms.loop.anchoring import KL_BUDGET, KL_COEFFICIENT
+from raft.core.errors import UserError
 from raft.evaluation.changes import Change, change_by, paired
 from raft.evaluation.drift import drift_summary
 from raft.evaluation.drift_alarms import printable
@@ -46,12 +47,28 @@ _MODEL_ADVICE = {"initial": " Use the model that the run started from.", "best":
 def verdict_of_run(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
     """Return the verdict in a run's summary. If the summary has none, or one without ``costs``, decide it again.
 
+    A stored verdict that lacks only ``flags`` gets a new ``next_step`` with its flags, and keeps everything else.
     Returns None for a run with neither a verdict nor held-out responses from before and after training.
     """
     stored = _stored_verdict(summary)
-    if stored is not None and isinstance(stored.get("costs"), list):
-        return stored
-    return _verdict_from_files(run, summary) or stored
+    if stored is None or not isinstance(stored.get("costs"), list):
+        results = _read_results(run, summary)
+        return decide(results) if results else stored
+    if "flags" not in stored:
+        return _with_new_next_step(stored, run, summary)
+    return stored
+
+
+def _with_new_next_step(verdict: Verdict, run: Path, summary: Mapping[str, Any]) -> Verdict:
+    """Choose ``next_step`` and ``flags`` from the run's records, for the model that the verdict recommends."""
+    try:
+        results = _read_results(run, summary)
+    except UserError:  # corrupt records must not hide the stored outcome
+        return verdict
+    if results is None:
+        return verdict
+    step = results.next_step(verdict["use"])
+    return verdict | {"next_step": step.name, "flags": dict(step.flags)}
 
 
 def _stored_verdict(summary: Mapping[str, Any]) -> Verdict | None:
@@ -62,7 +79,7 @@ def _stored_verdict(summary: Mapping[str, Any]) -> Verdict | None:
     return dict(verdict) if has_texts else None
 
 
-def _verdict_from_files(run: Path, summary: Mapping[str, Any]) -> Verdict | None:
+def _read_results(run: Path, summary: Mapping[str, Any]) -> OnPolicyResults | None:
     initial, final = _held_out_responses(run, 0), _held_out_responses(run, summary.get("num_iterations"))
     if not initial or not final:
         return None
@@ -70,7 +87,7 @@ def _verdict_from_files(run: Path, summary: Mapping[str, Any]) -> Verdict | None
     logged = read_metrics(run / "metrics.jsonl").iterations
     drift = drift_summary(run, last)
     are_alarms_recent = drift["iterations"] and drift["iterations"][-1] >= last - 1
-    results = OnPolicyResults(
+    return OnPolicyResults(
         initial_samples=initial,
         final_samples=final,
         best_samples=[] if best in (0, last) else _held_out_responses(run, best),
@@ -81,7 +98,6 @@ def _verdict_from_files(run: Path, summary: Mapping[str, Any]) -> Verdict | None
         alarms=drift["alarms"] if are_alarms_recent else [],
         prompts=summary.get("prompts") or {},
     )
-    return decide(results)
 
 
 def _held_out_responses(run: Path, iteration: object) -> list[Sample]:
@@ -248,7 +264,7 @@ class OnPolicyResults:
     def _step_after_gain(self) -> NextStep:
         if self._habit_note("final"):
             return NextStep("drift")
-        if self._can_gain_more:
+        if self.evidence.outcome == BETTER and self._can_gain_more:
             return NextStep("longer", self._doubled_limits())
         return NextStep("chat")
 
@@ -256,16 +272,22 @@ class OnPolicyResults:
         final = self._final
         if final.trades_accuracy:
             return NextStep("drift")
-        rows = [*self.metrics.values()]
-        was_rate_too_low = bool(_tiny_steps(rows)) and not _missing_signal(rows)  # then a fall is chance
-        has_overshot = not was_rate_too_low and (final.main.fell or self._samples_got_worse)
+        has_overshot = not self._was_rate_too_low and (final.main.fell or self._samples_got_worse)
         if has_overshot and (flags := self._scaled_rates(1 / _RATE_FACTOR)):
             return NextStep("smaller_steps", flags)
         if final.evidence.outcome != UNCHANGED or final.costs or has_overshot:
             return NextStep("drift")
-        if was_rate_too_low and (flags := self._scaled_rates(_RATE_FACTOR)):
+        if self._was_rate_too_low and (flags := self._scaled_rates(_RATE_FACTOR)):
             return NextStep("larger_steps", flags)
+        if not cause_of_no_change([*self.metrics.values()]) and self._can_gain_more:
+            return NextStep("longer", self._doubled_limits())
         return NextStep("probe")
+
+    @cached_property
+    def _was_rate_too_low(self) -> bool:
+        """Whether the samples had something to teach, but the model hardly changed. A fall in scores is then chance."""
+        rows = [*self.metrics.values()]
+        return bool(_tiny_steps(rows)) and not _missing_signal(rows)
 
     def _scaled_rates(self, factor: float) -> dict[str, float]:
         """Scale the learning rates; {} if the run adapts its rate, because no trial gained from another target."""
@@ -288,12 +310,12 @@ class OnPolicyResults:
     def _can_gain_more(self) -> bool:
         """Whether the run was still improving, has most of its prompts left, and is not held back by its anchor."""
         has_passed_its_peak = self.best_samples or self.has_stopped_early
-        if self.evidence.outcome != BETTER or has_passed_its_peak:
+        if has_passed_its_peak:
             return False
         has_most_prompts_left = self.prompts and 2 * self.prompts["num_drawn"] < self.prompts["num_available"]
         if not has_most_prompts_left or self._fraction_over_budget >= _MIN_OVER_BUDGET:
             return False
-        return _was_still_improving(self.metrics, self._final.main.key)
+        return _was_still_improving(self.metrics, self._final.main)
 
     @cached_property
     def _fraction_over_budget(self) -> float:
@@ -395,7 +417,7 @@ class OnPolicyResults:
             return "The reward may favour wrong responses."
         if final.evidence.outcome != UNCHANGED or final.costs:
             return ""
-        if self._samples_got_worse:
+        if self._samples_got_worse and not self._was_rate_too_low:
             return "The training samples got worse during the run."
         return cause_of_no_change([*self.metrics.values()])
 
@@ -449,20 +471,23 @@ def _stronger_anchor(settings: Mapping[str, Any]) -> dict[str, float]:
     return {"kl_loss_coefficient": KL_COEFFICIENT, "kl_budget": KL_BUDGET}
 
 
-def _was_still_improving(metrics: Mapping[int, Metrics], main_score: str) -> bool:
+def _was_still_improving(metrics: Mapping[int, Metrics], main: Change) -> bool:
     """Whether the last evaluation is the best of the run's second half, and the task has something left to learn."""
-    key = "held_out/accuracy" if main_score == "accuracy" else "held_out/reward_mean"
+    key = "held_out/accuracy" if main.key == "accuracy" else "held_out/reward_mean"
     scores = {iteration: number(row[key]) for iteration, row in metrics.items() if key in row}
+    if not scores:
+        return False
     last = max(scores)
-    if main_score == "accuracy" and scores[last] >= _NEARLY_ALL:
+    if main.key == "accuracy" and scores[last] >= _NEARLY_ALL:
         return False
     if second_half := [score for iteration, score in scores.items() if last / 2 <= iteration < last]:
         return scores[last] > max(second_half)
     # Without such evaluations, compare the training samples of the last third with those of the third before.
     training_scores = _logged([*metrics.values()], "prompts/score_mean")
     third = len(training_scores) // 3
-    if third == 0:  # too short to have plateaued
-        return True
+    if third == 0:  # too short to have plateaued, so any rise counts
+        have_samples_improved = len(training_scores) == 2 and training_scores[1] > training_scores[0]
+        return main.difference > 0 or have_samples_improved
     return fmean(training_scores[-third:]) > fmean(training_scores[-2 * third : -third])
 
 
