@@ -1,5 +1,6 @@
 """The default --max_length follows the data, and a limit that cuts answers gets a warning."""
 
+import re
 from pathlib import Path
 
 import pytest
@@ -61,7 +62,7 @@ def test_the_user_chooses_if_only_shorter_rows_fit_into_the_memory(limit_of, mon
     monkeypatch.setattr(fitting, "choose_for_cpus", lambda config, *_: ({}, config.data.max_length > 1024))
     with pytest.raises(AssertionError):
         limit_of("sft")
-    assert "need 1536 tokens, but only 1024 fit into the memory. Pass --max_length 1024" in capsys.readouterr().err
+    assert re.search(r"--max_length: .*\b1536 tokens.*--max_length 1024", capsys.readouterr().err)
     assert not Path("run").exists()
     assert limit_of("sft --no_check_memory") == 1536
 

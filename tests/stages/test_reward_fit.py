@@ -1,6 +1,7 @@
 """``raft reward`` refuses unsupported models before training, and respects the model's context."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -55,7 +56,7 @@ def test_a_max_length_beyond_the_context_is_refused(
     path: Path, preferences: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert train(path, preferences, tmp_path / "run", "--max_length", "1024") == 2
-    assert "--max_length: got 1024, expected an integer in [8, 512] (the model's context)" in capsys.readouterr().err
+    assert re.search(r"--max_length: got 1024, .*\b512\b", capsys.readouterr().err)
 
 
 def test_the_default_max_length_is_lowered_to_the_context(

@@ -27,7 +27,7 @@ def test_a_run_chooses_what_fits_and_is_refused_if_nothing_does(stage, preferenc
     if stage == "align":
         line = f"{LOOP} --num_raft_iteration 1"
     with monkeypatch.context() as patch:
-        patch.setattr(fitting, "parts_of", lambda *_, **__: pytest.fail("a small run made a plan"))
+        patch.setattr(fitting, "describe_run", lambda *_, **__: pytest.fail("a small run made a plan"))
         assert raft(f"{line} --output_dir plain") == 0
     assert "memory:" not in capsys.readouterr().err
 
