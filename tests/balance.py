@@ -16,7 +16,7 @@ LONGEST = [
         "evaluation/test_page_browser",
         "stages/test_dpo", "algorithms/test_policy_gradient", "rewards/test_included_models", "models/test_families",
         "other_programs/test_services", "models/test_foreign", "models/test_adapter_kinds", "stages/test_align_resume",
-        "stages/test_align_shared_base", "cli/test_six_systems", "rollout/test_slots", "stages/test_background",
+        "stages/test_align_shared_base", "cli/test_other_tools", "rollout/test_slots", "stages/test_background",
         "stages/test_align_backend", "commands/test_plan", "stages/test_align_rewards", "rollout/test_backends",
         "rollout/test_sampler", "commands/test_evaluate_reward", "evaluation/test_curves", "runs/test_torchrun",
     )),

@@ -36,7 +36,7 @@ def compute_once() -> None:
     from raft.core.internals.of_deepspeed import import_muon_uncompiled
     from raft.evaluation.plots import draw_curves, new_figure
     from raft.runs.nodes import _digest_of_code
-    from raft.runs.run_directory import package_versions
+    from raft.runs.provenance import package_versions
 
     import_muon_uncompiled()
     package_versions()

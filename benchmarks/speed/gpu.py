@@ -34,7 +34,7 @@ from raft.core import distributed  # noqa: E402
 from raft.core.errors import UserError  # noqa: E402
 from raft.core.flags import argument  # noqa: E402
 from raft.runs.files import write_json  # noqa: E402
-from raft.runs.run_directory import environment  # noqa: E402
+from raft.runs.provenance import environment  # noqa: E402
 
 Part = Literal["sampling", "scoring", "sft", "backends"]
 Way = Literal["graph", "growing", "generate"]

@@ -18,19 +18,15 @@ from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from raft.cli.arguments import from_dict
-from raft.cli.commands import COMMANDS
-from raft.cli.initial_model import merging_for, with_initial_model
+from raft.cli.commands import COMMANDS, agreed_config, merging_for, run_command
 from raft.cli.inputs import check_inputs, forget_functions
-from raft.cli.rank_agreement import agreed_config
 from raft.core import environment, signals, text_files
 from raft.core.errors import AlreadyComplete, UserError
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.memory import free_after_oom
 from raft.core.settings import Given, flat_settings, given_settings
 from raft.core.terminal import python_warnings_once, start_command
-from raft.core.token_usage import showing_usage
 from raft.data.files import in_memory
-from raft.models.endpoints.answer_cache import caching_answers
 from raft.rewards.discard_rules import load_discard_rule
 from raft.rewards.functions.loading import register, registered
 
@@ -59,7 +55,7 @@ if TYPE_CHECKING:
 
 
 FUNCTIONS = ("reward", "judge", "discard_rule", "tools", "environment", "environment_factory", "reply")
-"""Flags that take functions."""
+"""The flags that accept Python functions as values."""
 _PACKAGES_HOLDING_MODELS = ("raft", "torch", "transformers", "peft", "deepspeed", "vllm", "contextlib")
 
 
@@ -71,17 +67,17 @@ def sft(config: SFTConfig | None = None, **flags: Unpack[SftKeywords]) -> Run:
         flags: the command's flags, such as ``dataset_path="chats.jsonl"``. A data flag also takes the rows themselves:
             a ``datasets.Dataset``, a data frame or another collection of rows (docs/python.md).
     """
-    return Run(_call("sft", config, flags))
+    return Run(_call_command("sft", config, flags))
 
 
 def reward_model(config: RewardModelingConfig | None = None, **flags: Unpack[RewardKeywords]) -> Run:
     """Train a reward model on preference pairs, like ``raft reward``; see ``sft``."""
-    return Run(_call("reward", config, flags))
+    return Run(_call_command("reward", config, flags))
 
 
 def dpo(config: DPOConfig | None = None, **flags: Unpack[DpoKeywords]) -> Run:
     """Train a language model on preference pairs, like ``raft dpo``; see ``sft``."""
-    return Run(_call("dpo", config, flags))
+    return Run(_call_command("dpo", config, flags))
 
 
 def align(
@@ -94,14 +90,14 @@ def align(
         on_iteration: called after every iteration with its number and metrics; the run stops if it returns true.
         flags: the command's flags. ``reward``, ``judge`` and ``discard_rule`` also take functions.
     """
-    return Run(_call("align", config, flags, on_iteration=on_iteration))
+    return Run(_call_command("align", config, flags, on_iteration=on_iteration))
 
 
 def ppo(
     config: PpoRunConfig | None = None, *, on_iteration: OnIteration | None = None, **flags: Unpack[PpoKeywords]
 ) -> Run:
     """Align a language model by PPO with a critic, like ``raft ppo``; see ``align``."""
-    return Run(_call("ppo", config, flags, on_iteration=on_iteration))
+    return Run(_call_command("ppo", config, flags, on_iteration=on_iteration))
 
 
 def probe(config: AlignConfig | None = None, **flags: Unpack[ProbeKeywords]) -> dict[str, Any]:
@@ -109,7 +105,7 @@ def probe(config: AlignConfig | None = None, **flags: Unpack[ProbeKeywords]) -> 
 
     The key ``flags`` has the recommended flags: ``align(**my_flags | probe(**my_flags)["flags"])``.
     """
-    return _call("probe", config, flags)
+    return _call_command("probe", config, flags)
 
 
 def evaluate(
@@ -124,13 +120,13 @@ def evaluate(
     """
     if not isinstance(config, str | Path | None):
         raise UserError(f"raft.evaluate: config: got {type(config).__name__}, expected the path of a config file.")
-    models = [model.path if isinstance(model, Run) else model for model in measured]
-    return _call("evaluate", config, {**flags, "models": models} if models else flags)
+    names = [model.path if isinstance(model, Run) else model for model in measured]
+    return _call_command("evaluate", config, {**flags, "models": names} if names else flags)
 
 
 def merge(config: MergeConfig | None = None, **flags: Unpack[MergeKeywords]) -> Path:
     """Merge a LoRA adapter into its base model, like ``raft merge``, and return the new model's directory."""
-    return Path(_call("merge", config, flags))
+    return Path(_call_command("merge", config, flags))
 
 
 def score(
@@ -148,19 +144,21 @@ def score(
     if isinstance(rows, str | os.PathLike):
         raise UserError(f"raft.score: got {type(rows).__name__}, expected rows; a path belongs in dataset_path=...")
     if rows is None:
-        return _call("score", config, flags, to_stdout=False)
+        return _call_command("score", config, flags, to_stdout=False)
     path = in_memory.register_rows("rows", rows)
     stored_rows = in_memory.rows_by_path(path)  # a reward may call raft.score too, which replaces the stored rows
-    scored = _call("score", config, {**flags, "dataset_path": path}, to_stdout=False)
+    scored = _call_command("score", config, {**flags, "dataset_path": path}, to_stdout=False)
     if not (flags.get("num_rows") or (config and config.files.num_rows)):
-        scored = _with_skipped(
-            scored, [f"{name}[{i}]" for name, part in stored_rows.items() for i in range(part.num_read)]
-        )
+        sources = [f"{name}[{i}]" for name, part in stored_rows.items() for i in range(part.num_read)]
+        scored = _with_skipped_rows(scored, sources)
     return [{name: value for name, value in row.items() if name != "source"} for row in scored]
 
 
-def _with_skipped(scored: list[dict[str, Any]], sources: list[str]) -> list[dict[str, Any]]:
-    """Insert a placeholder for each skipped row, so that the result lines up with the input."""
+def _with_skipped_rows(scored: list[dict[str, Any]], sources: list[str]) -> list[dict[str, Any]]:
+    """Insert a placeholder for each skipped row, so that the result lines up with the input.
+
+    ``sources`` names every input row in order, in the form of the column ``source`` of the scored rows.
+    """
     by_source = {row["source"]: row for row in scored}
     if not by_source.keys() <= {*sources}:  # one JSON object in LMFlow's format holds several rows
         return scored
@@ -168,127 +166,6 @@ def _with_skipped(scored: list[dict[str, Any]], sources: list[str]) -> list[dict
     skipped: dict[str, Any] = dict.fromkeys(score_keys, math.nan)
     skipped["skipped"] = True
     return [by_source.get(source, skipped) for source in sources]
-
-
-@hub_kernels_off()
-@python_warnings_once()
-def _call(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
-    """Do what ``raft NAME`` does, with errors as exceptions; return what the command's ``main`` returns."""
-    journal = sys.modules.get("raft.runs.journal")  # only looked up, because importing it would import torch
-    if journal and journal.is_recording():
-        return _call_within_run(name, config, flags, **options)
-    start_command()
-    registered.clear()  # functions of an earlier call
-    in_memory.array_libraries.clear()
-    load_discard_rule.cache_clear()
-    config = agreed_config(COMMANDS[name], partial(_checked, name, config, flags))
-    return _run(name, config, **options)
-
-
-def _run(name: str, config: Any, **options: Any) -> Any:
-    """Run a command whose settings are checked."""
-    from raft.core import distributed  # imports torch
-
-    distributed.renew_counters()
-    try:
-        with (
-            signals.in_python_call(),
-            _freeing_models(),
-            caching_answers(config),
-            showing_usage(),
-            merging_for(config),
-        ):
-            return importlib.import_module(COMMANDS[name].module).main(with_initial_model(config), **options)
-    except AlreadyComplete as complete:
-        return complete.path
-    except signals.Stopped as stop:
-        message = f"{stop}. Repeat the call with resume=True to continue."
-        raise KeyboardInterrupt(message) if stop.code == 128 + signal.SIGINT else SystemExit(stop.code) from None
-    finally:
-        signals.forget()
-        if runs := sys.modules.get("raft.runs.run_directory"):
-            runs.close_all()
-
-
-@contextmanager
-def _freeing_models() -> Iterator[None]:
-    """Free a command's models when it ends, even after an exception: a notebook keeps the traceback alive."""
-    try:
-        yield
-    except BaseException as error:
-        _clear_frames(error)
-        raise
-    finally:
-        if vllm_start := sys.modules.get("raft.rollout.decoding.vllm_process"):
-            vllm_start.shut_down_vllm()
-        free_after_oom()
-
-
-def _clear_frames(error: BaseException | None) -> None:
-    """Drop the local variables in the tracebacks of an error and its causes, except those of the user's own code."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        for frame, _ in walk_tb(error.__traceback__):
-            if frame.f_globals.get("__name__", "").partition(".")[0] in _PACKAGES_HOLDING_MODELS:
-                with suppress(RuntimeError):  # the frame is still running
-                    frame.clear()
-        error = error.__cause__ or error.__context__
-
-
-def _call_within_run(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
-    """Run a command from a function that a run calls, such as a reward: on this rank only, and without a journal."""
-    from raft.core import distributed
-    from raft.runs.journal import use_journal
-
-    if name != "score":
-        raise UserError(f"raft.{name}: called by a function of another run, expected raft.score.")
-    with distributed.alone(), use_journal(None):
-        return importlib.import_module(COMMANDS[name].module).main(_checked(name, config, flags), **options)
-
-
-def _checked(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
-    """Build the config of a call, and run the checks that need no model."""
-    environment.set_defaults()
-    config_class, _ = COMMANDS[name].load(())
-    files = [str(config)] if isinstance(config, str | Path) else []
-    settings = given_settings(config) if config and not files else Given()
-    settings.add({flag: _as_flag_value(flag, value) for flag, value in flags.items()})
-    forget_functions()
-    built = from_dict(config_class, settings, files)
-    with merging_for(built):
-        check_inputs(built)
-    _start_streams(built)
-    return built
-
-
-def _start_streams(config: Any) -> None:
-    """Start the streams of rows that were passed in memory, and pass ``num_rows`` to the data set that it limits."""
-    settings = flat_settings(config)
-    limited_flag = "dataset_path" if settings.get("dataset_path") else "eval_dataset_path"
-    for flag, path in settings.items():
-        if flag.endswith("dataset_path") and isinstance(path, str):
-            takes_num_rows = flag == limited_flag and "num_rows" in settings
-            in_memory.start_streams(
-                path, settings["num_rows"] if takes_num_rows else None, takes_num_rows=takes_num_rows
-            )
-
-
-def _as_flag_value(flag: str, value: Any) -> Any:
-    """Convert a keyword to a flag value: rows and functions become registered names, and path objects strings."""
-    if flag.endswith("dataset_path") and in_memory.is_collection(value):
-        return in_memory.register_rows(flag, value)
-    if flag.startswith("environment") and isinstance(value, Mapping):
-        return [f"{name}={_as_flag_value(flag, item)}" for name, item in value.items()]
-    if isinstance(value, list | tuple):
-        return [_as_flag_value(flag, item) for item in value]
-    if isinstance(value, os.PathLike):
-        return os.fspath(value)
-    return register(value) if callable(value) and flag in FUNCTIONS else value
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# A run directory as an object: its summary, metrics, samples and models.
 
 
 class Run:
@@ -322,20 +199,20 @@ class Run:
         return verdict_of_run(self.path, self.summary)
 
     def metrics(self, per: Literal["iteration", "step"] = "iteration") -> list[dict[str, Any]]:
-        """The metrics of every iteration or optimizer step, in order; see docs/metrics.md for their names."""
+        """Read the metrics of every iteration or optimizer step, in order. docs/metrics.md has their names."""
         from raft.evaluation.metrics_log import read_metrics
 
         metrics = read_metrics(self.path / "metrics.jsonl")
         return list((metrics.iterations if per == "iteration" else metrics.steps).values())
 
     def samples(self) -> Iterator[dict[str, Any]]:
-        """Every response sampled for training, in order, with its iteration, scores and reward."""
+        """Yield every response sampled for training, in order, with its iteration, scores and reward."""
         for file in sorted(self.path.glob("iterations/*/samples.jsonl")):
             for _, row in text_files.read_json_lines(file):
                 yield {"iteration": int(file.parent.name), **row}
 
     def dataset(self) -> Dataset:
-        """The samples as a data set of the library ``datasets``."""
+        """Return the samples as a data set of the library ``datasets``."""
         from datasets import Dataset
 
         return Dataset.from_list([{"retry": False} | row for row in self.samples()])  # the first row sets the columns
@@ -367,21 +244,131 @@ class Run:
         from raft.models.pretrained import model_in
         from raft.models.saved_task import ModelTask
         from raft.models.tokenizer import load_tokenizer
-        from raft.runs.stored_run import groups_of
+        from raft.runs.stored_run import relocated_config
 
         if name is None:
             refuse_worse(str(self.path), "Run.load", remedy='To load it all the same, call load("final").')
-        config, dtype = (
-            ModelConfig(model_name_or_path=str(self.path / name) if name else model_in(str(self.path))),
-            dtype or "fp32",
-        )
+        config = ModelConfig(model_name_or_path=str(self.path / name) if name else model_in(str(self.path)))
+        dtype = dtype or "fp32"
         if dtype == "auto":
-            dtype = resolve_dtype(groups_of(self.path).get("model", {}).get("dtype", "auto"))
+            dtype = resolve_dtype(relocated_config(self.path).get("model", {}).get("dtype", "auto"))
         is_reward = has_saved_score_head(config)
         model = load_in_dtype(config, dtype, is_reward=is_reward).eval()
         tokenizer = load_tokenizer(config, needs_eos=not is_reward)
         if not is_reward and (task := ModelTask.of_tokenizer(tokenizer)) and task.temperature is not None:
             set_generation_eos(model, tokenizer)  # as `raft merge` does; an adapter has the settings of its base
-        return model if device_map is None else move_to_devices(
-            model, device_map, max_memory, offload_folder
-        ), tokenizer
+        if device_map is not None:
+            model = move_to_devices(model, device_map, max_memory, offload_folder)
+        return model, tokenizer
+
+
+@hub_kernels_off()
+@python_warnings_once()
+def _call_command(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
+    """Do what ``raft NAME`` does, with errors as exceptions; return what the command's ``main`` returns."""
+    journal = sys.modules.get("raft.runs.journal")  # only looked up, because importing it would import torch
+    if journal and journal.is_recording():
+        return _call_within_run(name, config, flags, **options)
+    start_command()
+    registered.clear()  # functions of an earlier call
+    in_memory.array_libraries.clear()
+    load_discard_rule.cache_clear()
+    config = agreed_config(COMMANDS[name], partial(_checked_config, name, config, flags))
+    return _run_and_clean_up(name, config, **options)
+
+
+def _run_and_clean_up(name: str, config: Any, **options: Any) -> Any:
+    """Run a command with a checked config. Leave no lock, signal handler or model behind in the caller's process."""
+    from raft.core import distributed  # imports torch
+    from raft.runs.run_directory import close_all
+
+    distributed.renew_counters()
+    try:
+        with signals.in_python_call(), _freeing_models():
+            return run_command(COMMANDS[name], config, **options)
+    except AlreadyComplete as complete:
+        return complete.path
+    except signals.Stopped as stop:
+        message = f"{stop}. Repeat the call with resume=True to continue."
+        if stop.code == 128 + signal.SIGINT:  # a notebook's kernel survives this exception
+            raise KeyboardInterrupt(message) from None
+        raise SystemExit(stop.code) from None
+    finally:
+        signals.forget()
+        close_all()
+
+
+@contextmanager
+def _freeing_models() -> Iterator[None]:
+    """Free a command's models when it ends, even after an exception: a notebook keeps the traceback alive."""
+    try:
+        yield
+    except BaseException as error:
+        _clear_frames(error)
+        raise
+    finally:
+        if vllm_process := sys.modules.get("raft.rollout.decoding.vllm_process"):
+            vllm_process.shut_down_vllm()
+        free_after_oom()
+
+
+def _clear_frames(error: BaseException | None) -> None:
+    """Drop the local variables in the tracebacks of an error and its causes, except those of the user's own code."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        for frame, _ in walk_tb(error.__traceback__):
+            if frame.f_globals.get("__name__", "").partition(".")[0] in _PACKAGES_HOLDING_MODELS:
+                with suppress(RuntimeError):  # the frame is still running
+                    frame.clear()
+        error = error.__cause__ or error.__context__
+
+
+def _call_within_run(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
+    """Run a command from a function that a run calls, such as a reward: on this rank only, and without a journal."""
+    from raft.core import distributed
+    from raft.runs.journal import use_journal
+
+    if name != "score":
+        raise UserError(f"raft.{name}: called by a function of another run, expected raft.score.")
+    with distributed.alone(), use_journal(None):
+        return importlib.import_module(COMMANDS[name].module).main(_checked_config(name, config, flags), **options)
+
+
+def _checked_config(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
+    """Build the config of a call, and run the checks that need no model."""
+    environment.set_defaults()
+    config_class, _ = COMMANDS[name].load(())
+    files = [str(config)] if isinstance(config, str | Path) else []
+    settings = given_settings(config) if config and not files else Given()
+    settings.add({flag: _as_flag_value(flag, value) for flag, value in flags.items()})
+    forget_functions()
+    built = from_dict(config_class, settings, files)
+    with merging_for(built):
+        check_inputs(built)
+    _start_streams(built)
+    return built
+
+
+def _start_streams(config: Any) -> None:
+    """Start reading the generators among the data sets. ``num_rows`` limits only the command's main data set."""
+    settings = flat_settings(config)
+    limited_flag = "dataset_path" if settings.get("dataset_path") else "eval_dataset_path"
+    for flag, path in settings.items():
+        if flag.endswith("dataset_path") and isinstance(path, str):
+            takes_num_rows = flag == limited_flag and "num_rows" in settings
+            num_rows = settings["num_rows"] if takes_num_rows else None
+            in_memory.start_streams(path, num_rows, takes_num_rows=takes_num_rows)
+
+
+def _as_flag_value(flag: str, value: Any) -> Any:
+    """Convert a keyword to a flag value: rows and functions become registered names, and path objects strings."""
+    if flag.endswith("dataset_path") and in_memory.is_collection(value):
+        return in_memory.register_rows(flag, value)
+    if flag.startswith("environment") and isinstance(value, Mapping):
+        return [f"{name}={_as_flag_value(flag, item)}" for name, item in value.items()]
+    if isinstance(value, list | tuple):
+        return [_as_flag_value(flag, item) for item in value]
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    return register(value) if callable(value) and flag in FUNCTIONS else value

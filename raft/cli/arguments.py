@@ -5,29 +5,34 @@ A later source in this list overrides an earlier one, and every value keeps its 
 1. The defaults of the groups.
 2. The command's default run: the bundled config file that applies if the user names no data or reward.
 3. The defaults that depend on other flags.
-4. The run that is resumed, or repeated (``raft.cli.repeated_run``).
+4. The run that is resumed, or *repeated*: a new run repeats the run whose config.yaml is passed to ``--config``.
 5. Config files, in their order.
 6. The user's flags or keywords.
 
-A config class adapts these steps with the methods of ``raft.core.settings.CommandConfig``.
+A stored run's config.yaml has both the user's *choices* and the defaults that the run derived, which are *inherited*.
+``raft.runs.config_file`` tells them apart. A config class adapts these steps with the methods of
+``raft.core.settings.CommandConfig``.
 """
 
 import shlex
 from collections import ChainMap
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raft.algorithms.loop.defaults import dependent_on
 from raft.cli.help import help_text
-from raft.cli.migration_defaults import tool_of
-from raft.cli.repeated_run import Repeat
+from raft.cli.migration_rules import tool_of
 from raft.cli.schema import Schema, read_command_line, read_mapping, relative_to_caller, schema_of
 from raft.core.config_files import flattened, load_yaml_with_lines
+from raft.core.default_rules import Default, Derived, Flags
 from raft.core.errors import UserError
 from raft.core.flags import Flag
 from raft.core.model_identity import merging_with
 from raft.core.resources import located
 from raft.core.settings import Given, with_given
+from raft.core.terminal import note
 from raft.rewards.references import all_reference_columns
 from raft.runs import upgrade
 from raft.runs.config_file import (
@@ -38,12 +43,24 @@ from raft.runs.config_file import (
     still_derived,
     with_recorded_origins,
 )
-from raft.runs.stored_run import as_written, followed, place_to_resume, run_of, run_of_config
+from raft.runs.stored_run import (
+    has_other_contents,
+    names_same_inputs,
+    place_to_resume,
+    relocated_for_command,
+    run_of,
+    run_of_config,
+    stored_config,
+)
 
 _MAY_NAME_FILES = (  # these files may move, because a resumed run compares their contents
     *("reward", "reward_model_or_path", "reward_model_name_or_path", "judge", "judge_gate", "benchmark"),
     *("tools", "environment", "environment_factory", "reply", "candidates"),
 )
+_MACHINE_DEPENDENT_FLAGS = {
+    *("dtype", "reward_dtype", "rollout_backend", "merge_for_sampling"),
+    *("sampling_weights", "inference_batch_size_per_device"),
+}
 
 
 class _ConfigFile(NamedTuple):
@@ -94,8 +111,8 @@ def from_dict[C](config_class: type[C], mapping: Mapping[str, Any], files: Seque
 def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     """Merge the sources that the module's docstring lists, and build the config."""
     config_class = schema.config_class
-    given, repeat = _merge_files_and_flags(schema, files, flags)
-    given = _without_overruled(schema, given.without_default_run(config_class.replaces_default_run))
+    given, repeated = _merge_files_and_flags(schema, files, flags)
+    given = _without_overruled_file_values(schema, given.without_default_run(config_class.replaces_default_run))
     resumed = _settings_of_resumed_run(schema, given)
     given = _merge_with_resumed_run(schema, given, resumed) if resumed else _without_inherited(schema, given)
     if given.get(ORIGINS_KEY):  # by now it only lists the choices that the user deleted from a config.yaml
@@ -104,17 +121,20 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     choices = given.only(lambda name: not given.is_inherited(name))
     values = Given(_settings_of_default_run(schema, choices), "default_run")
     values.add(config_class.dependent_defaults(choices), "default")
-    values.add(given.only(lambda name: bool(resumed) or name in choices or not values.is_of_default_run(name)))
-    if repeat and not resumed:
-        values = repeat.applied_to(values)
+    if not resumed:  # in a new run, the default run overrides inherited values
+        given = given.only(lambda name: name in choices or not values.is_of_default_run(name))
+    values.add(given)
+    if repeated and not resumed:
+        values = repeated.applied_to(values)
     if "reference_columns" in schema.flags:
         values.rewrite({"reference_columns": all_reference_columns(values)})
 
-    if "learning_rate" in schema.flags:  # unlike the rate of a config built in Python, a run may replace this one
+    # Mark the learning rate as a default that the run may replace. A config object without this mark keeps its rate.
+    if "learning_rate" in schema.flags:
         values.rewrite({"learning_rate": values.get("learning_rate", schema.defaults["learning_rate"])})
 
     _check_required(schema, values)
-    for flag in schema.flags.values():
+    for flag in schema.flags.values():  # replace raft:NAME by the path of that bundled file
         value = values.get(flag.name, flag.default)
         if flag.options.reads and (path := located(value, f"--{flag.name}")) != value:
             values.rewrite({flag.name: path})
@@ -129,13 +149,14 @@ def _check_required(schema: Schema, values: Given) -> None:
             raise UserError(f"--{flag.name} is required: {flag.options.help}")
 
 
-def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -> tuple[Given, Repeat | None]:
+def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -> tuple[Given, _RepeatedRun | None]:
     """Read the ``--config`` files in order, then ``flags``. Return their values, and the run that they repeat, if any.
 
     The values include the file names under ``config``, because some defaults depend on them.
     """
     if flags.get(ORIGINS_KEY):  # a run's config.yaml that a program has loaded, and perhaps edited
         flags = with_recorded_origins(flags, schema.defaults, "user")
+    # Finding a stored run's model may recreate a deleted merged copy of an adapter, and that depends on the flags.
     with merging_with(flags):
         files, all_flags = schema.config_class.with_implied_arguments(files, flags)
     flags.rewrite(all_flags, "run")
@@ -144,21 +165,21 @@ def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -
     resumed_run = _resolve_resume_dir(schema, config_files, flags)
     evaluated_runs = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
     values = Given({"config": files} if files else {})
-    repeat = Repeat.of(schema, flags, flags, run=None)
+    repeated = _RepeatedRun.of(schema, flags, flags, run=None)
     for file in config_files:
         settings, written = file.settings, flattened(file.contents)
         if run := run_of_config(file.path):
-            subject = run if run.resolve() in evaluated_runs else resumed_run
+            target_run = run if run.resolve() in evaluated_runs else resumed_run
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
-                settings.rewrite(followed(settings, run, flags, subject=subject))
-        repeat = Repeat.of(schema, settings, written, run) or repeat
-        for name in still_derived(written) & settings.keys():
-            if _follows_model_and_machine(schema.flags[name]):
+                settings.rewrite(relocated_for_command(settings, run, flags, target_run=target_run))
+        repeated = _RepeatedRun.of(schema, settings, written, run) or repeated
+        for name in still_derived(written) & settings.keys():  # resolve --dtype auto and the like again
+            if _is_resolved_at_start(schema.flags[name]):
                 del settings[name]
         _add_unless_chosen(values, settings)
     _add_unless_chosen(values, flags)
     values.rewrite(schema.config_class.implied_by_files([file.contents for file in config_files], values), "file")
-    return values, repeat
+    return values, repeated
 
 
 def _read_file(schema: Schema, path: str) -> _ConfigFile:
@@ -173,7 +194,7 @@ def _read_file(schema: Schema, path: str) -> _ConfigFile:
     return _ConfigFile(Path(path), contents, used, settings)
 
 
-def _follows_model_and_machine(flag: Flag) -> bool:
+def _is_resolved_at_start(flag: Flag) -> bool:
     """Whether the flag's default is resolved at the start, like ``--dtype auto``."""
     return flag.default == "auto" or (flag.default is None and flag.options.resolved_at_start)
 
@@ -183,7 +204,7 @@ def _add_unless_chosen(values: Given, later: Given) -> None:
     values.add(later.only(lambda name: not (later.is_inherited(name) and values.is_choice(name))))
 
 
-def _without_overruled(schema: Schema, given: Given) -> Given:
+def _without_overruled_file_values(schema: Schema, given: Given) -> Given:
     """Drop the values from config files that another flag overrules, so that their defaults apply."""
     ignored = schema.config_class.ignored_in_files(given)
     return given.only(lambda name: name not in ignored or given.origin(name) not in ("file", "default_run"))
@@ -236,7 +257,7 @@ def _settings_of_resumed_run(schema: Schema, given: Mapping[str, Any]) -> Given:
     path = Path(str(given.get("output_dir"))) / "config.yaml"
     if given.get("resume", "false") == "false" or not path.is_file():
         return Given()
-    contents, lines = as_written(path.parent)
+    contents, lines = stored_config(path.parent)
     known_groups = {
         group: {name: value for name, value in settings.items() if name in schema.flags and name not in START_FLAGS}
         for group, settings in contents.items()
@@ -252,7 +273,7 @@ def _settings_of_resumed_run(schema: Schema, given: Mapping[str, Any]) -> Given:
             )
     stored = with_recorded_origins(settings, schema.defaults, "run")
     with merging_with({**stored, **given}, plans="plan" in schema.groups):
-        stored.rewrite(followed(stored, path.parent, given, subject=path.parent))
+        stored.rewrite(relocated_for_command(stored, path.parent, given, target_run=path.parent))
     return stored
 
 
@@ -261,14 +282,145 @@ def _merge_with_resumed_run(schema: Schema, given: Given, resumed: Given) -> Giv
     merged = Given(resumed)
     merged.add(given.only(lambda name: name not in resumed or not given.is_inherited(name)))
 
+    outdated = _outdated_defaults(schema, merged, resumed)
+    return merged.only(lambda name: name not in outdated)
+
+
+def _outdated_defaults(schema: Schema, merged: Given, resumed: Given) -> set[str]:
+    """Name the defaults of a resumed run that depend on a flag that the user changes now, and that may change too."""
     may_change = {name for name, flag in schema.flags.items() if flag.options.on_resume == "next_iteration"}
     set_now = {name for name in merged if merged.origin(name) in ("user", "file")}
     deleted = set(merged.get(ORIGINS_KEY, "").split())
     changed = {name for name in may_change & (set_now | deleted) if merged.get(name) != resumed.get(name)}
-    rules = [
-        rule for rule in schema.config_class.defaults if merged.is_inherited(rule.flag) and rule.flag in may_change
-    ]
+    inherited = set(filter(merged.is_inherited, may_change))
+    rules = [rule for rule in schema.config_class.defaults if rule.flag in inherited]
     while affected := {rule.flag for rule in rules if changed & rule.reads} - changed:  # defaults depend on each other
         changed |= affected
-    outdated = changed & {rule.flag for rule in rules}
-    return merged.only(lambda name: name not in outdated)
+    return changed & {rule.flag for rule in rules}
+
+
+@dataclass(frozen=True)
+class _RepeatedRun:
+    """An earlier run whose config.yaml starts a new run.
+
+    The new run gets the values that the file shows, so it keeps a derived default even if this version would derive
+    another value. It *renews* a default only if that depends on the machine, or on a flag that the user has changed.
+    For example, a new ``--dataset_path`` renews ``prompt_max_length``, and keeps the temperature.
+
+    In the methods, ``fresh`` has the values that a new run would get from the user's choices alone.
+
+    Attributes:
+        stored: the earlier run's settings with their origins, and with the current paths of the inputs.
+        written: the same settings with the paths that the run recorded.
+        run: the run directory, if the config file is still in it.
+    """
+
+    schema: Schema
+    stored: Given
+    written: Mapping[str, Any]
+    run: Path | None
+
+    @classmethod
+    def of(cls, schema: Schema, settings: Given, written: Mapping[str, Any], run: Path | None) -> _RepeatedRun | None:
+        """Return None unless a run of the same command saved the settings. From other runs, only the choices count."""
+        is_same_command = ORIGINS_KEY in schema.flags and written.keys() <= schema.flags.keys()
+        is_stored = is_written_by_run(settings) or any(map(settings.is_inherited, settings))
+        return cls(schema, Given(settings), written, run) if is_same_command and is_stored else None
+
+    def applied_to(self, fresh: Given) -> Given:
+        """Add the earlier run's defaults that still hold to ``fresh``, and print which are kept and which are not."""
+        changed = self._changed_flags(fresh)
+        outdated = self._dependent_defaults(fresh, changed) - _MACHINE_DEPENDENT_FLAGS
+        differing = {
+            name: value for name, value in self._stored_defaults.items() if self._may_get_other_default(name, fresh)
+        }
+        kept = {name: value for name, value in differing.items() if name not in outdated | _MACHINE_DEPENDENT_FLAGS}
+
+        values = Given(fresh)
+        values.add(kept, "inherited")
+        for name, value in self.stored.items():  # raft:default may have other values in this version
+            if self.stored.is_of_default_run(name) and fresh.is_of_default_run(name):
+                values[name] = value
+
+        renewed = outdated & differing.keys()
+        causes = [name for name in changed if self._dependent_defaults(fresh, {name}) & renewed] or changed
+        self._note_renewed(f"because you changed {', '.join(sorted(causes))}", differing, outdated, fresh)
+        self._note_renewed("for this machine", differing, _MACHINE_DEPENDENT_FLAGS, fresh)
+        if kept_texts := [f"{name} {value}" for name, value in kept.items() if name not in self._computed_flags]:
+            note(f"--config: keeping the earlier run's {', '.join(kept_texts)}")
+        return values
+
+    @property
+    def _rules(self) -> Sequence[Default]:
+        rules: Sequence[Default] = self.schema.config_class.defaults
+        return rules
+
+    @property
+    def _stored_defaults(self) -> dict[str, Any]:
+        """The values of the earlier run that the user did not set."""
+        return self.stored.only(self.stored.is_inherited)
+
+    @property
+    def _computed_flags(self) -> set[str]:
+        """The flags that a run may compute when it starts, unless the user sets them."""
+        return {rule.flag for rule in self._rules if rule.facts or (not rule.when and isinstance(rule.value, Derived))}
+
+    def _fresh_value(self, name: str, fresh: Given) -> Any:
+        return fresh.get(name, self.schema.flags[name].default)
+
+    def _may_get_other_default(self, name: str, fresh: Given) -> bool:
+        """Whether a new run could derive another default for a flag than the earlier run did."""
+        if fresh.is_choice(name):
+            return False
+        return name in self._computed_flags or self.stored[name] != self._fresh_value(name, fresh)
+
+    def _changed_flags(self, fresh: Given) -> set[str]:
+        """Name the flags that the user has changed: by a flag, by an edit, or by replacing an input."""
+        chosen = {name for name in fresh if name in self.schema.flags and fresh.is_choice(name)}
+        changed = {name for name in chosen - {ORIGINS_KEY, *START_FLAGS} if self._is_changed(name, fresh[name])}
+        deleted = set(self.stored.get(ORIGINS_KEY, "").split())
+        no_longer_in_default_run = set(filter(self.stored.is_of_default_run, self.stored)) - fresh.keys()
+        return changed | deleted | no_longer_in_default_run
+
+    def _is_changed(self, name: str, value: Any) -> bool:
+        """Whether the user's ``value`` of a flag counts as a change from the earlier run."""
+        if name not in self.stored:
+            return True
+        was_chosen = self.stored.is_choice(name)
+        if not was_chosen and any(rule.flag == name for rule in self._rules):
+            return True  # even an equal value counts: passing RAFT's initial learning rate turns off its search
+        has_record = bool(self._stored_defaults)  # without a record of origins, edits are undetectable
+        if has_record and was_chosen and self.stored.origin(name) != "run":  # the user has edited the file
+            return True
+        names_input = self.schema.flags[name].options.reads
+        if names_input and self.run:
+            if names_same_inputs(name, self.written[name], value, self.run):
+                return False
+            if has_other_contents(name, self.written[name], value, self.run):
+                return True
+        if names_input and isinstance(value, str):
+            return Path(value) != Path(str(self.stored[name]))  # ./model is model
+        return bool(value != self.stored[name])
+
+    def _dependent_defaults(self, fresh: Given, changed: set[str]) -> set[str]:
+        """Name the flags whose defaults depend on the ``changed`` flags."""
+        if "algorithm" in changed:  # an algorithm can bring defaults for any flag
+            return set(self._stored_defaults)
+        rules = [rule for rule in self._rules if not fresh.is_choice(rule.flag)]
+        given = fresh.only(lambda name: fresh.origin(name) != "default")
+        return dependent_on(changed, rules, Flags(given, fresh, self.schema.defaults))
+
+    def _note_renewed(self, reason: str, stored: Mapping[str, Any], names: Collection[str], fresh: Given) -> None:
+        """Print the ``stored`` defaults among ``names``, which the new run chooses again."""
+        texts = []
+        for name, before in stored.items():
+            is_measured = name in self._computed_flags
+            if name not in names or (is_measured and before is None):  # with None, the earlier run chose no value
+                continue
+            is_known = (
+                not is_measured and name not in _MACHINE_DEPENDENT_FLAGS
+            )  # otherwise the run prints the value later
+            setting = f"{name} {self._fresh_value(name, fresh)}" if is_known else name
+            texts.append(f"{setting} (was {before})")
+        if texts:
+            note(f"--config: {reason}, the run chooses again: {', '.join(texts)}")

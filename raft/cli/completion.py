@@ -10,6 +10,7 @@ from raft.cli.schema import listed_flags
 from raft.core.flags import Flag, Group, argument
 from raft.core.settings import CommandConfig
 
+# Templates for str.format, in which {{ and }} are the shell's braces.
 BASH = """\
 _raft() {{
     local word="${{COMP_WORDS[COMP_CWORD]}}" flag="${{COMP_WORDS[COMP_CWORD - 1]}}" flags="" words=""
@@ -69,47 +70,49 @@ class CompletionConfig(CommandConfig):
 
 def main(config: CompletionConfig) -> None:
     """Print the script."""
-    flags = {command.name: listed_flags(command.load(["--help"])[0]) for command in listed()}
-    print(_zsh(flags) if config.completion.shell == "zsh" else _bash(flags), end="")
+    flags_by_command = {command.name: listed_flags(command.load(["--help"])[0]) for command in listed()}
+    write_script = _zsh_script if config.completion.shell == "zsh" else _bash_script
+    print(write_script(flags_by_command), end="")
 
 
-def _bash(flags: dict[str, list[Flag]]) -> str:
+def _bash_script(flags_by_command: dict[str, list[Flag]]) -> str:
     branches = [
-        f"        {command}) flags={shlex.quote(' '.join(name for name, _ in _entries(command_flags)))} ;;"
-        for command, command_flags in flags.items()
+        f"        {command}) flags={shlex.quote(' '.join(name for name, _ in _flags_with_help(flags)))} ;;"
+        for command, flags in flags_by_command.items()
     ]
-    choices = _choices(flags, lambda flag: f"words={shlex.quote(' '.join(flag.choices))}")
-    return BASH.format(flags="\n".join(branches), choices=choices, commands=shlex.quote(" ".join(flags)))
+    choices = _choice_branches(flags_by_command, lambda flag: f"words={shlex.quote(' '.join(flag.choices))}")
+    return BASH.format(flags="\n".join(branches), choices=choices, commands=shlex.quote(" ".join(flags_by_command)))
 
 
-def _zsh(flags: dict[str, list[Flag]]) -> str:
+def _zsh_script(flags_by_command: dict[str, list[Flag]]) -> str:
     branches = [
-        f"            {command}) items=({' '.join(_item(*entry) for entry in _entries(command_flags))}) ;;"
-        for command, command_flags in flags.items()
+        f"            {command}) items=({' '.join(_zsh_item(*entry) for entry in _flags_with_help(flags))}) ;;"
+        for command, flags in flags_by_command.items()
     ]
-    choices = _choices(flags, lambda flag: f"items=({' '.join(map(shlex.quote, flag.choices))})")
-    commands = " ".join(_item(name, COMMANDS[name].summary) for name in flags)
+    choices = _choice_branches(flags_by_command, lambda flag: f"items=({' '.join(map(shlex.quote, flag.choices))})")
+    commands = " ".join(_zsh_item(name, COMMANDS[name].summary) for name in flags_by_command)
     return ZSH.format(flags="\n".join(branches), choices=choices, commands=commands)
 
 
-def _entries(flags: Sequence[Flag]) -> Iterator[tuple[str, str]]:
+def _flags_with_help(flags: Sequence[Flag]) -> Iterator[tuple[str, str]]:
     """Yield flags with their help; a switch that is on by default has its ``--no_`` name."""
     for flag in flags:
-        yield f"--{'no_' if flag.is_switch and flag.default else ''}{flag.name}", flag.options.help
+        prefix = "--no_" if flag.is_switch and flag.default else "--"
+        yield prefix + flag.name, flag.options.help
     yield "--config", "Read settings from YAML."
     yield "--help", "Show the flags."
 
 
-def _choices(flags: dict[str, list[Flag]], action: Callable[[Flag], str]) -> str:
+def _choice_branches(flags_by_command: dict[str, list[Flag]], code_for: Callable[[Flag], str]) -> str:
     """Format the shell ``case`` branches that complete a flag's choices. Flags with equal choices share a branch."""
     patterns: dict[str, list[str]] = {}
-    for command, command_flags in flags.items():
-        for flag in command_flags:
+    for command, flags in flags_by_command.items():
+        for flag in flags:
             if flag.choices:
-                patterns.setdefault(action(flag), []).append(f'"{command} --{flag.name}"')
+                patterns.setdefault(code_for(flag), []).append(f'"{command} --{flag.name}"')
     return "\n".join(f"        {' | '.join(labels)}) {shell_code} ;;" for shell_code, labels in patterns.items())
 
 
-def _item(name: str, text: str) -> str:
-    """Format a word with its description for ``_describe``."""
+def _zsh_item(name: str, text: str) -> str:
+    """Format a word with its description for zsh's ``_describe``."""
     return shlex.quote(f"{name}:{text}")

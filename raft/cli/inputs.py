@@ -1,6 +1,7 @@
-"""Check a command's input and output paths before it runs.
+"""Check a command's inputs and its run directory before it starts: paths, API keys and remote scorers.
 
-The paths are checked before torch is imported, so mistakes are reported immediately.
+These checks run before torch is imported, so mistakes are reported immediately. For the same reason, each check imports
+only the modules that it needs.
 """
 
 import os
@@ -14,8 +15,9 @@ from raft.core.environment import refuse_separate_copies
 from raft.core.errors import UserError
 from raft.core.settings import Inputs, flags_in, flat_settings
 from raft.rollout.decoding.backend_config import refuse_for_vllm
+from raft.runs.run_directory import RunDirectory
 
-_ENDPOINT = r"(\w[\w.-]*=)?llm:https?://"
+_ENDPOINT = r"(\w[\w.-]*=)?llm:https?://"  # [NAME=]llm:URL
 _RUN_FLAGS = ("model_name_or_path", "adapter", "compare", "candidates")  # these flags accept a run directory
 
 
@@ -36,30 +38,36 @@ def check_inputs(config: Any) -> None:
         refuse_for_vllm(flat_settings(config))
     _check_api_keys(config, inputs)
     _refuse_worse_models(config, inputs)
-    if reward := inputs.reward:
-        from raft.core.http_client import expect_servers
-        from raft.rewards.kinds import check_sources_exist
-
-        reward.refuse_unasked_example(config)
-        expect_servers(_stored_settings(inputs.run), reward.reward_retries)
-        specs = [*reward.specs(), *inputs.judges]
-        check_sources_exist(specs, base=reward.reward_base_model, connects=inputs.connects)
-        if inputs.connects and any(spec.kind == "remote" for spec in specs):
-            from raft.rewards.remote_scorer import check_scorers
-
-            is_new_run = inputs.run and not resumed_run(inputs.run)
-            check_scorers(specs, trained_on=reward.specs() if is_new_run else ())
+    if inputs.reward:
+        _check_rewards(config, inputs)
     if inputs.discard:
         from raft.rewards.discard_rules import check_functions
 
         check_functions(inputs.discard)
     for _, flag, value in flags_in(config):
-        check = CHECKS.get(flag.options.reads)
+        check = _CHECKS_BY_KIND.get(flag.options.reads)
         if flag.name == "model_name_or_path" and check is _check_model and hasattr(config, "training"):
             check = _check_initial_model
         if check and value and flag.name not in inputs.unread:
-            for name in value if isinstance(value, list) else [value]:
-                check(name, f"--{flag.name}")
+            for path in value if isinstance(value, list) else [value]:
+                check(path, f"--{flag.name}")
+
+
+def _check_rewards(config: Any, inputs: Inputs) -> None:
+    """Check that the rewards and judges exist, and that the remote ones answer."""
+    from raft.core.http_client import expect_servers
+    from raft.rewards.kinds import check_sources_exist
+
+    reward = inputs.reward
+    reward.refuse_unasked_example(config)
+    expect_servers(_resumed_config_text(inputs.run), reward.reward_retries)
+    specs = [*reward.specs(), *inputs.judges]
+    check_sources_exist(specs, base=reward.reward_base_model, connects=inputs.connects)
+    if inputs.connects and any(spec.kind == "remote" for spec in specs):
+        from raft.rewards.remote_scorer import check_scorers
+
+        is_new_run = inputs.run and not resumed_run(inputs.run)
+        check_scorers(specs, trained_on=reward.specs() if is_new_run else ())
 
 
 def _check_api_keys(config: Any, inputs: Inputs) -> None:
@@ -96,25 +104,19 @@ def resumed_run(flags: RunConfig | None) -> Path | None:
     """Return the directory of the run that a command resumes, or None if it resumes no run."""
     if not (flags and flags.output_dir and flags.resume in ("true", "auto")):
         return None
-    from raft.runs.run_directory import RunDirectory
-
     return Path(flags.output_dir) if RunDirectory(flags.output_dir).has_run else None
 
 
 def _check_run_directory(flags: RunConfig) -> None:
     """Check ``--output_dir``. With several ranks, one may already be using it, so ``open_run`` checks it instead."""
-    from raft.runs.run_directory import RunDirectory
-
     if flags.output_dir and os.environ.get("WORLD_SIZE", "1") == "1":
         directory = RunDirectory(flags.output_dir)
         resumes = flags.resume == "true" or (flags.resume == "auto" and directory.has_run)
         directory.check(resume=resumes, overwrite=flags.overwrite_output_dir)
 
 
-def _stored_settings(flags: RunConfig | None) -> str:
+def _resumed_config_text(flags: RunConfig | None) -> str:
     """Return the text of the resumed run's config.yaml, or "" if there is no run that can train any further."""
-    from raft.runs.run_directory import RunDirectory
-
     run = resumed_run(flags)
     if not run or (RunDirectory(run).is_complete and not (run / "checkpoints").is_dir()):
         return ""
@@ -139,16 +141,17 @@ def _check_model(path: str, flag: str) -> None:
 
 
 def _check_initial_model(path: str, flag: str) -> None:
+    """Check the model that training starts from, which may be given as a run directory."""
     from raft.models.pretrained import model_in
 
     _check_model(model_in(path), flag)
 
 
-def _check_run(path: str, flag: str) -> None:
+def _check_model_or_run(path: str, flag: str) -> None:
     from raft.models.pretrained import check_model_available, model_in
     from raft.rollout.samplers.kinds import names_model
 
-    if not names_model(path):
+    if not names_model(path):  # an endpoint or a column, for example
         return
     if model_in(path) == path and (Path(path) / "held_out").is_dir():
         return  # a run whose models were deleted: its recorded answers can still be read
@@ -161,10 +164,11 @@ def _check_adapter(path: str, flag: str) -> None:
     check_model_path(model_in(path), flag)
 
 
-CHECKS: dict[str | None, Callable[[str, str], None]] = {
+_CHECKS_BY_KIND: dict[str | None, Callable[[str, str], None]] = {
     "file": _check_file,
     "data": _check_data,
     "model": _check_model,
-    "run": _check_run,
+    "run": _check_model_or_run,
     "adapter": _check_adapter,
 }
+"""The check for each kind of input that a flag declares with ``reads``: see ``raft.core.flags.Reads``."""

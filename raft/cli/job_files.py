@@ -1,6 +1,6 @@
-"""Read another tool's training command from a Kubernetes job, a Python script or a shell script.
+"""Read how another tool is launched, for ``raft migrate``: from YAML, a Kubernetes job, a Python or a shell script.
 
-Each reader returns a ``Launch`` for ``raft migrate``. Nothing is executed.
+Nothing is executed. A value that a script computes stays as code: Python in backticks, or shell with its ``$``.
 """
 
 import ast
@@ -8,193 +8,93 @@ import operator
 import os
 import re
 import shlex
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from raft.core.errors import UserError
+from raft.core.config_files import load_yaml
+from raft.core.errors import UserError, reason_of
 from raft.core.text_files import decode
 
-TRAINERS = {"SFT": "sft", "Reward": "reward", "DPO": "dpo", "GRPO": "grpo", "PPO": "ppo"}
-PEFT_NAMES = {"r": "lora_r", "target_modules": "lora_target_modules", "task_type": "lora_task_type"}
-UNSLOTH_NAMES = {"use_gradient_checkpointing": "gradient_checkpointing", "random_state": "seed"}
-QUANTIZATION_FLAGS = ("load_in_4bit", "load_in_8bit")
-OPERATORS = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
-MAX_DEPTH = 8  # follow at most N levels of variables that are defined by other variables
-TRAINER_NAMES = {"model": "model_name_or_path", "train_dataset": "dataset_path", "eval_dataset": "eval_dataset_path"}
-API_EXAMPLE = 'raft.align(model_name_or_path="MODEL", dataset_path="prompts.jsonl", reward=my_function)'
+_MAX_DEPTH = 8  # follow at most N levels of variables that are defined by other variables
+_KUBERNETES_KEY = re.compile(r"""(?m)^[\s{"']*apiVersion\W*:""")  # in YAML or JSON
 
+# Python scripts
+_STAGE_BY_TRAINER = {"SFT": "sft", "Reward": "reward", "DPO": "dpo", "GRPO": "grpo", "PPO": "ppo"}  # as in SFTTrainer
+_TRAINER_ARGUMENTS = {
+    "model": "model_name_or_path",
+    "train_dataset": "dataset_path",
+    "eval_dataset": "eval_dataset_path",
+}
+_ADAPTER_ARGUMENTS = {  # of peft's LoraConfig and Unsloth's get_peft_model
+    "r": "lora_r", "target_modules": "lora_target_modules", "task_type": "lora_task_type",
+    "use_gradient_checkpointing": "gradient_checkpointing", "random_state": "seed",
+}  # fmt: skip
+_OPERATORS = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul}
+_SETTER = re.compile(r"(replace|update|Config|\.set_\w+)$")  # functions whose keywords may be training settings
+_API_EXAMPLE = 'raft.align(model_name_or_path="MODEL", dataset_path="prompts.jsonl", reward=my_function)'
 
-def read_job(documents: list[Any], path: Path) -> Launch:
-    """Find the command with the most flags in Kubernetes objects.
-
-    The job gives the number of nodes. It also gives the processes per node, unless the command's launcher sets them.
-    """
-    launches = []
-    for document in documents:
-        mappings = list(_nested_mappings(document))
-        variables = {
-            mapping["name"]: str(mapping["value"]) for mapping in mappings if "name" in mapping and "value" in mapping
-        }
-        nodes = sum(_numbers(mappings, "replicas")) or next(_numbers(mappings, "numNodes", "parallelism"), 1)
-        per_node = next(_numbers(mappings, "slotsPerWorker", "nprocPerNode", "numProcPerNode", "nvidia.com/gpu"), 1)
-        for mapping in mappings:
-            argvs = (mapping.get(key) for key in ("python", "exec", "command", "args"))
-            words = [
-                re.sub(r"\$\((\w+)\)", r"${\1}", str(word)) for argv in argvs if isinstance(argv, list) for word in argv
-            ]
-            is_shell = len(words) > 2 and words[0].endswith("sh") and re.fullmatch(r"-\w*c", words[-2])
-            launch = read_command(words[-1] if is_shell else shlex.join(words), variables)
-            launches.append(replace(launch, num_nodes=nodes, per_node=launch.per_node or per_node))
-    longest = max(launches, key=lambda launch: len(launch.flags), default=Launch({}))
-    if not longest.flags:
-        raise UserError(f"{path} has no command with flags. Translate the script or settings file that the job runs.")
-    return longest
-
-
-def _nested_mappings(value: Any) -> Iterator[dict[str, Any]]:
-    if isinstance(value, dict):
-        yield value
-    for inner in value.values() if isinstance(value, dict) else value if isinstance(value, list) else ():
-        yield from _nested_mappings(inner)
-
-
-def _numbers(mappings: list[dict[str, Any]], *keys: str) -> Iterator[int]:
-    return (int(mapping[key]) for key in keys for mapping in mappings if str(mapping.get(key)).isdecimal())
-
-
-def read_python(text: str, path: Path) -> Launch:
-    """Read the arguments of a TRL trainer and its configurations without running the script.
-
-    A value that the script computes is given as its code in backticks.
-    """
-    try:
-        nodes = list(ast.walk(ast.parse(text)))
-    except (SyntaxError, ValueError, RecursionError) as error:
-        raise UserError(f"{path} is not valid Python: {error}.") from None
-    assigned = [(ast.unparse(node.targets[0]), node.value) for node in nodes if isinstance(node, ast.Assign)]
-    variables = {name: value for name, value in assigned if sum(name == other for other, _ in assigned) == 1}
-    functions = {node.name: f"{path}:{node.name}" for node in nodes if isinstance(node, ast.FunctionDef)}
-    calls = {_called(node): node for node in nodes if isinstance(node, ast.Call)}
-
-    def value_of(node: ast.expr, depth: int = 0) -> Any:
-        code = ast.unparse(node)
-        node = variables.get(code, node) if depth < MAX_DEPTH else ast.Name(code)
-        evaluate = partial(value_of, depth=depth + 1)
-        if isinstance(node, ast.List):
-            return [*map(evaluate, node.elts)]
-        if isinstance(node, ast.Dict) and all(isinstance(key, ast.Constant) for key in node.keys):
-            return {evaluate(key): evaluate(value) for key, value in zip(node.keys, node.values, strict=True) if key}
-        if isinstance(node, ast.BinOp) and type(node.op) in OPERATORS:
-            operands = [evaluate(node.left), evaluate(node.right)]
-            if all(type(operand) is int for operand in operands):
-                return OPERATORS[type(node.op)](*operands)
-        if isinstance(node, ast.Call) and _called(node) in ("from_pretrained", "load_dataset") and node.args:
-            given = {arg.arg: evaluate(arg.value) for arg in node.keywords if arg.arg in ("split", "data_files")}
-            name, config = [*map(evaluate, node.args), ""][:2]
-            return given.get("data_files") or f"{name}:{config}:{given.get('split', '')}".rstrip(":")
-        try:
-            return functions.get(code) or ast.literal_eval(node)
-        except ValueError, TypeError:
-            return f"`{code}`"
-
-    def arguments(*called: str) -> dict[str, Any]:
-        return {
-            arg.arg or "**": value_of(arg.value) for name in called if name in calls for arg in calls[name].keywords
-        }
-
-    kind = next((kind for kind in TRAINERS if f"{kind}Trainer" in calls), None)
-    flags = arguments(f"{kind}Config", "TrainingArguments")
-    if kind is None or not (flags or _uses_defaults(kind, calls)):
-        raise UserError(
-            f"{path}: cannot translate this Python script: expected a trainer of TRL ({', '.join(TRAINERS)}) with its "
-            f"settings in the script. Translate its YAML file or command, or replace the trainer by {API_EXAMPLE}."
-        )
-    adapter = arguments("LoraConfig", "get_peft_model")  # Unsloth's get_peft_model takes the LoRA settings directly
-    flags |= {(PEFT_NAMES | UNSLOTH_NAMES).get(name, name): value for name, value in adapter.items()} | flags
-    if flags.get("gradient_checkpointing") == "unsloth":
-        flags["gradient_checkpointing"] = True
-    flags |= {TRAINER_NAMES.get(name, name): value for name, value in arguments(f"{kind}Trainer").items()}
-    if positional := calls[f"{kind}Trainer"].args:
-        flags["model_name_or_path"] = value_of(positional[0])
-    loaded = {keyword.arg: value_of(keyword.value) for keyword in _loading_arguments(nodes, variables, kind)}
-    flags |= {name: loaded[name] for name in (*QUANTIZATION_FLAGS, "rope_scaling") if loaded.get(name)}
-    if "model_name" in loaded:  # Unsloth's name for the argument
-        flags["model_name_or_path"] = loaded["model_name"]
-    flags["use_peft"] = bool(calls.keys() & {"LoraConfig", "get_peft_model"}) or flags.get("peft_config") or False
-    flags = {k: v for k, v in flags.items() if k not in ("args", "peft_config", "processing_class", "tokenizer")}
-    return Launch(flags | _added_tokens(nodes, value_of), TRAINERS[kind])
-
-
-def _uses_defaults(kind: str, calls: Mapping[str, ast.Call]) -> bool:
-    """Whether this is an SFT, reward or DPO trainer that gets no settings from outside the script."""
-    trainer = calls[f"{kind}Trainer"]
-    has_settings = len(trainer.args) > 1 or any(keyword.arg in ("args", None) for keyword in trainer.keywords)
-    return kind in ("SFT", "Reward", "DPO") and (f"{kind}Config" in calls or not has_settings)
-
-
-def _added_tokens(nodes: list[ast.AST], value_of: Callable[[ast.expr], Any]) -> dict[str, Any]:
-    """Collect the tokens that a script adds to its tokenizer. A token with a role, like pad_token, keeps that key."""
-    flags: dict[str, Any] = {}
-    for call in sorted((node for node in nodes if isinstance(node, ast.Call)), key=lambda node: node.lineno):
-        if _called(call) not in ("add_tokens", "add_special_tokens"):
-            continue
-        named = [keyword.value for keyword in call.keywords if keyword.arg in ("new_tokens", "special_tokens_dict")]
-        tokens = next(map(value_of, [*call.args, *named]), None)
-        if isinstance(tokens, dict):
-            by_role = dict(tokens)
-            tokens = by_role.pop("additional_special_tokens", None) or by_role.pop("extra_special_tokens", None)
-            flags |= by_role
-        if tokens:
-            added = flags.setdefault("add_tokens", [])
-            added += tokens if isinstance(tokens, list | tuple) else [tokens]
-    return flags
-
-
-def _loading_arguments(nodes: list[ast.AST], variables: Mapping[str, ast.expr], kind: str) -> list[ast.keyword]:
-    """Find the keywords of the ``from_pretrained`` call that loads the policy or reward model, with quantisation."""
-    model_class = "SequenceClassification" if kind == "Reward" else "CausalLM"
-    loader = re.compile(rf"({model_class}\w*|Fast\w*Model)\.from_pretrained$")
-    calls = (node for node in nodes if isinstance(node, ast.Call) and loader.search(ast.unparse(node.func)))
-    keywords = next((call.keywords for call in calls), [])
-    configs = [variables.get(ast.unparse(arg.value), arg.value) for arg in keywords if arg.arg == "quantization_config"]
-    return [*keywords, *(arg for config in configs if isinstance(config, ast.Call) for arg in config.keywords)]
-
-
-def _called(call: ast.Call) -> str:
-    """Return the last part of the called name: ``SFTTrainer`` for ``trl.SFTTrainer(...)``."""
-    return ast.unparse(call.func).rpartition(".")[2]
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Shell commands. The command of a Kubernetes job is read in the same way.
-
-_ASSIGNMENT = re.compile(
+# Shell scripts
+_ASSIGNMENT = re.compile(  # a line NAME=VALUE, whose value is an (array), a word, or a quoted text
     r"""^[ \t]*(?:export\s+|declare -a\s+)?(\w+)=(\([^()]*\)|[^\s;"']*|"[^"]*"|'[^']*')[ \t;]*(?:#.*)?$""", re.MULTILINE
 )
-_VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[@\]|:?-([^{}]*))?\}|(\w+))")
+_VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[@\]|:?-([^{}]*))?\}|(\w+))")  # ${X}, ${X[@]}, ${X:-default} or $X
 _PARENT_DIR_VARIABLE = re.compile(r"^(\w+)=\$\(cd .*dirname .*/\.\.\W+pwd\)$", re.MULTILINE)  # X=$(cd .../.. && pwd)
 _COMMAND_END = re.compile(r"[|;]|[0-9&]*>|&&?$")  # a pipe, a redirection or another command
-_STAGES = {"merge": "merge", "raft_align": "align", "train_rm": "reward", "finetune": "sft"}
-_STAGES = {name: name for name in ("sft", "dpo", "grpo", "ppo", "reward")} | _STAGES
+_GPU_NUMBER = re.compile(r"(?:^|(?<=[:,]))\d+")  # in 0,1 or localhost:0,1
+# "$@" or "$*", or a variable or a settings file directly after the program, as in train.py $ARGS
+_MORE_ARGUMENTS = re.compile(r"""\$\{?[@*]|(\.py|\btrain)[\s\\]+["']?(\$|[^\s-]\S*\.(ya?ml|json)\b)""")
+_STAGE_BY_PROGRAM = {  # by a word in the program's name; the first match wins
+    "sft": "sft", "dpo": "dpo", "grpo": "grpo", "ppo": "ppo", "reward": "reward", "merge": "merge",
+    "raft_align": "align", "train_rm": "reward", "finetune": "sft",
+}  # fmt: skip
 
 
 @dataclass(frozen=True)
 class Launch:
-    """A training command: its flags, the stage that its program's name implies, and its process counts if known."""
+    """A training run of another tool, as far as its file shows it.
+
+    Attributes:
+        flags: the settings, under that tool's names.
+        stage: the raft command that the name of the program or trainer implies, or "grpo".
+        per_node: the number of processes on each node, if known.
+        directory: the folder of the file.
+        is_script: whether values may contain code.
+        unread: further settings that the file may change in other ways, as in ``args.packing = True``.
+        is_incomplete: whether any setting may come from elsewhere, as with ``**settings`` or ``"$@"``.
+        calls: the names of the functions and classes that a Python script calls.
+    """
 
     flags: dict[str, Any]
     stage: str | None = None
     num_nodes: int = 1
     per_node: int | None = None
+    directory: Path = Path()
+    is_script: bool = True
+    unread: set[str] = field(default_factory=set)
+    is_incomplete: bool = False
+    calls: set[str] = field(default_factory=set)
 
     @property
     def num_ranks(self) -> int | None:
-        """Processes on all nodes."""
+        """The number of processes on all nodes, if known."""
         return self.per_node and self.per_node * self.num_nodes
+
+
+def read_launch(path: Path) -> Launch:
+    """Read a file of any supported kind. Raise UserError if it does not describe a training run."""
+    suffix = path.suffix.lower()
+    if suffix == ".py":
+        launch = _read_python(path)
+    elif suffix not in (".yaml", ".yml", ".json"):
+        launch = _with_unread_flags(_read_shell_script(path), path)
+    elif path.is_file() and _KUBERNETES_KEY.search(read_text(path)):
+        launch = _with_unread_flags(_read_kubernetes_job(path), path)
+    else:
+        launch = Launch(load_yaml(path), is_script=False)
+    return replace(launch, directory=path.parent)
 
 
 def read_text(path: Path) -> str:
@@ -206,50 +106,308 @@ def read_text(path: Path) -> str:
         raise UserError(f"{path} cannot be read: {reason}.") from error
 
 
-def read_launch(path: Path) -> Launch:
-    """Read the training command of a shell script; raise UserError if it has none."""
+class _PythonScript:
+    """The syntax tree of a Python script, with the values that can be known without running it."""
+
+    def __init__(self, path: Path) -> None:
+        text = read_text(path)
+        try:
+            self.nodes = list(ast.walk(ast.parse(text)))
+        except (SyntaxError, ValueError, RecursionError) as error:
+            raise UserError(f"{path} is not valid Python: {error}.") from None
+        self.calls = [node for node in self.nodes if isinstance(node, ast.Call)]
+        self.call_by_name = {_called_name(call): call for call in self.calls}
+        assigned = [(ast.unparse(node.targets[0]), node.value) for node in self.nodes if isinstance(node, ast.Assign)]
+        names = [name for name, _ in assigned]
+        self.constants = {name: value for name, value in assigned if names.count(name) == 1}
+        self.functions = {node.name for node in self.nodes if isinstance(node, ast.FunctionDef)}
+        self.path = path
+
+    def value_of(self, node: ast.expr, depth: int = 0) -> Any:
+        """Evaluate an expression. A loaded model or data set becomes its name, and a function ``FILE:NAME``."""
+
+        def evaluate(inner: ast.expr) -> Any:
+            return self.value_of(inner, depth + 1)
+
+        code = ast.unparse(node)
+        node = self.constants.get(code, node) if depth < _MAX_DEPTH else ast.Name(code)
+        if isinstance(node, ast.List):
+            return [*map(evaluate, node.elts)]
+        if isinstance(node, ast.Dict) and all(isinstance(key, ast.Constant) for key in node.keys):
+            return {evaluate(key): evaluate(value) for key, value in zip(node.keys, node.values, strict=True) if key}
+        if isinstance(node, ast.BinOp) and type(node.op) in _OPERATORS:
+            operands = [evaluate(node.left), evaluate(node.right)]
+            if all(type(operand) is int for operand in operands):
+                return _OPERATORS[type(node.op)](*operands)
+        if isinstance(node, ast.Call) and _called_name(node) in ("from_pretrained", "load_dataset") and node.args:
+            options = {item.arg: evaluate(item.value) for item in node.keywords if item.arg in ("split", "data_files")}
+            name = evaluate(node.args[0])
+            subset = evaluate(node.args[1]) if len(node.args) > 1 else ""
+            return options.get("data_files") or f"{name}:{subset}:{options.get('split', '')}".rstrip(":")
+        if code in self.functions:
+            return f"{self.path}:{code}"
+        try:
+            return ast.literal_eval(node)
+        except ValueError, TypeError:
+            return f"`{code}`"
+
+    def keywords_of(self, *functions: str) -> dict[str, Any]:
+        """Evaluate the keyword arguments with which the script calls these functions. ``**x`` has the key ``**``."""
+        calls = [self.call_by_name[name] for name in functions if name in self.call_by_name]
+        return {keyword.arg or "**": self.value_of(keyword.value) for call in calls for keyword in call.keywords}
+
+
+def _read_python(path: Path) -> Launch:
+    """Collect the settings of a script that uses a trainer of TRL: from its config, adapter, trainer and model."""
+    script = _PythonScript(path)
+    kind = next((kind for kind in _STAGE_BY_TRAINER if f"{kind}Trainer" in script.call_by_name), None)
+    flags = script.keywords_of(f"{kind}Config", "TrainingArguments")
+    if kind is None or not (flags or _uses_defaults(script, kind)):
+        raise UserError(
+            f"{path}: cannot translate this Python script: expected a trainer of TRL ({', '.join(_STAGE_BY_TRAINER)}) "
+            "with its settings in the script. Translate its YAML file or command, or replace the trainer by "
+            f"{_API_EXAMPLE}."
+        )
+    adapter = _renamed(script.keywords_of("LoraConfig", "get_peft_model"), _ADAPTER_ARGUMENTS)
+    flags |= {name: value for name, value in adapter.items() if name not in flags}
+    if flags.get("gradient_checkpointing") == "unsloth":
+        flags["gradient_checkpointing"] = True
+    flags |= _renamed(script.keywords_of(f"{kind}Trainer"), _TRAINER_ARGUMENTS)
+    if positional := script.call_by_name[f"{kind}Trainer"].args:
+        flags["model_name_or_path"] = script.value_of(positional[0])
+    flags |= _model_settings(script, kind)
+    has_adapter = bool(script.call_by_name.keys() & {"LoraConfig", "get_peft_model"})
+    flags["use_peft"] = has_adapter or flags.get("peft_config") or False
+    for name in ("args", "peft_config", "processing_class", "tokenizer"):  # objects, not settings
+        flags.pop(name, None)
+    flags |= _added_tokens(script)
+    return Launch(
+        flags,
+        _STAGE_BY_TRAINER[kind],
+        unread={*_possible_settings(script)} - flags.keys(),
+        is_incomplete="**" in flags or any(map(_may_set_anything, script.calls)),
+        calls={*script.call_by_name},
+    )
+
+
+def _renamed(settings: Mapping[str, Any], new_names: Mapping[str, str]) -> dict[str, Any]:
+    return {new_names.get(name, name): value for name, value in settings.items()}
+
+
+def _uses_defaults(script: _PythonScript, kind: str) -> bool:
+    """Whether this is an SFT, reward or DPO trainer that gets no settings from outside the script."""
+    trainer = script.call_by_name[f"{kind}Trainer"]
+    has_settings = len(trainer.args) > 1 or any(keyword.arg in ("args", None) for keyword in trainer.keywords)
+    return kind in ("SFT", "Reward", "DPO") and (f"{kind}Config" in script.call_by_name or not has_settings)
+
+
+def _model_settings(script: _PythonScript, kind: str) -> dict[str, Any]:
+    """Read the quantisation and the RoPE scaling from the ``from_pretrained`` call that loads the trained model."""
+    model_class = "SequenceClassification" if kind == "Reward" else "CausalLM"
+    loader = re.compile(rf"({model_class}\w*|Fast\w*Model)\.from_pretrained$")  # of transformers or Unsloth
+    keywords = next((call.keywords for call in script.calls if loader.search(ast.unparse(call.func))), [])
+    arguments = {keyword.arg: keyword.value for keyword in keywords}
+    if quantization := arguments.get("quantization_config"):
+        quantization = script.constants.get(ast.unparse(quantization), quantization)
+        if isinstance(quantization, ast.Call):
+            arguments |= {keyword.arg: keyword.value for keyword in quantization.keywords}
+    values = {name: script.value_of(node) for name, node in arguments.items()}
+    settings = {name: values[name] for name in ("load_in_4bit", "load_in_8bit", "rope_scaling") if values.get(name)}
+    if "model_name" in values:  # Unsloth's name for the argument
+        settings["model_name_or_path"] = values["model_name"]
+    return settings
+
+
+def _added_tokens(script: _PythonScript) -> dict[str, Any]:
+    """Collect the tokens that a script adds to its tokenizer. A token with a role, like pad_token, keeps that key."""
+    flags: dict[str, Any] = {}
+    for call in sorted(script.calls, key=lambda call: call.lineno):
+        if _called_name(call) not in ("add_tokens", "add_special_tokens"):
+            continue
+        named = [keyword.value for keyword in call.keywords if keyword.arg in ("new_tokens", "special_tokens_dict")]
+        tokens = next(map(script.value_of, [*call.args, *named]), None)
+        if isinstance(tokens, dict):
+            by_role = dict(tokens)
+            tokens = by_role.pop("additional_special_tokens", None) or by_role.pop("extra_special_tokens", None)
+            flags |= by_role
+        if tokens:
+            added = flags.setdefault("add_tokens", [])
+            added += tokens if isinstance(tokens, list | tuple) else [tokens]
+    return flags
+
+
+def _possible_settings(script: _PythonScript) -> Iterator[str]:
+    """Yield the names that a script assigns to an attribute, or passes to a function such as ``replace``."""
+    for node in script.nodes:
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store):
+            yield node.attr
+        elif isinstance(node, ast.Call) and _SETTER.search(ast.unparse(node.func)):
+            yield from (keyword.arg for keyword in node.keywords if keyword.arg)
+
+
+def _may_set_anything(call: ast.Call) -> bool:
+    """Whether a call is ``setattr(...)`` or ``replace(..., **settings)``."""
+    name = _called_name(call)
+    return name == "setattr" or (name == "replace" and any(keyword.arg is None for keyword in call.keywords))
+
+
+def _called_name(call: ast.Call) -> str:
+    """Return the last part of the called name: ``SFTTrainer`` for ``trl.SFTTrainer(...)``."""
+    return ast.unparse(call.func).rpartition(".")[2]
+
+
+def _read_kubernetes_job(path: Path) -> Launch:
+    """Find the command with the most flags in a file of Kubernetes objects."""
+    import yaml
+
+    try:
+        documents = [*yaml.safe_load_all(read_text(path))]
+        longest = _with_most_flags([launch for document in documents for launch in _container_commands(document)])
+    except (yaml.YAMLError, RecursionError) as error:
+        raise UserError(f"{path}: invalid YAML: {reason_of(error)}") from None
+    if not longest.flags:
+        raise UserError(f"{path} has no command with flags. Translate the script or settings file that the job runs.")
+    return longest
+
+
+def _container_commands(document: Any) -> Iterator[Launch]:
+    """Yield the commands in a Kubernetes object of any kind, with the object's numbers of nodes and GPUs."""
+    mappings = list(_nested_mappings(document))
+    variables = {entry["name"]: str(entry["value"]) for entry in mappings if "name" in entry and "value" in entry}
+    num_nodes = sum(_numbers(mappings, "replicas")) or next(_numbers(mappings, "numNodes", "parallelism"), 1)
+    per_node = next(_numbers(mappings, "slotsPerWorker", "nprocPerNode", "numProcPerNode", "nvidia.com/gpu"), 1)
+    for mapping in mappings:
+        parts = [mapping[key] for key in ("python", "exec", "command", "args") if isinstance(mapping.get(key), list)]
+        # Kubernetes writes the shell's ${X} as $(X).
+        words = [re.sub(r"\$\((\w+)\)", r"${\1}", str(word)) for part in parts for word in part]
+        is_shell = len(words) > 2 and words[0].endswith("sh") and re.fullmatch(r"-\w*c", words[-2])  # bash -c CODE
+        launch = _read_shell_code(words[-1] if is_shell else shlex.join(words), variables)
+        yield replace(launch, num_nodes=num_nodes, per_node=launch.per_node or per_node)
+
+
+def _nested_mappings(value: Any) -> Iterator[dict[str, Any]]:
+    if isinstance(value, dict):
+        yield value
+        value = [*value.values()]
+    if isinstance(value, list):
+        for inner in value:
+            yield from _nested_mappings(inner)
+
+
+def _numbers(mappings: list[dict[str, Any]], *keys: str) -> Iterator[int]:
+    """Yield the whole numbers that the mappings have under these keys, in the order of the keys."""
+    return (int(mapping[key]) for key in keys for mapping in mappings if str(mapping.get(key)).isdecimal())
+
+
+def _with_most_flags(launches: Sequence[Launch]) -> Launch:
+    return max(launches, key=lambda launch: len(launch.flags), default=Launch({}))
+
+
+def _read_shell_script(path: Path) -> Launch:
     text = read_text(path)
-    launch = read_command(text, dict.fromkeys(_PARENT_DIR_VARIABLE.findall(text), os.path.normpath(path.parent / "..")))
+    variables = dict.fromkeys(_PARENT_DIR_VARIABLE.findall(text), os.path.normpath(path.parent / ".."))
+    launch = _read_shell_code(text, variables)
     if not launch.flags:
         raise UserError(f"{path} has no command with flags; expected a YAML file, or a shell script that trains.")
     return launch
 
 
-def read_command(text: str, environment: Mapping[str, str]) -> Launch:
-    """Find the command with the most flags in shell code, and replace the variables that the code sets.
+def _with_unread_flags(launch: Launch, path: Path) -> Launch:
+    """Record the signs that a shell command gets more flags than those that were read from it."""
+    text = re.sub(r"(?m)(^|\s)#.*", "", read_text(path))  # without comments
+    unread = {name.replace("-", "_") for name in re.findall(r"--([\w-]+)", text)} - launch.flags.keys()
+    # In "--seed 1 $MORE", the variable looks like a second value.
+    later_values = (str(word) for value in launch.flags.values() if isinstance(value, list) for word in value[1:])
+    has_more = _MORE_ARGUMENTS.search(text) or any(word.startswith("$") for word in later_values)
+    return replace(launch, unread=unread, is_incomplete="config" in launch.flags or bool(has_more))
 
-    A flag without a value is true; several values are a list. A comment within a command does not end it.
-    """
-    text = re.sub(r"(?m)(^[ \t]*#.*\n)+(?=[ \t]*-)", "", text)
-    text = re.sub(r"\\[ \t]*(#.*)?\n", " ", re.sub(r"(?m)^[ \t]*#.*|`#[^`\n]*`", "", text))
+
+def _read_shell_code(text: str, environment: Mapping[str, str]) -> Launch:
+    """Find the command with the most flags in shell code, and expand the variables that the code sets."""
+    text = re.sub(r"(?m)(^[ \t]*#.*\n)+(?=[ \t]*-)", "", text)  # comment lines between flags do not end a command
+    text = re.sub(r"(?m)^[ \t]*#.*|`#[^`\n]*`", "", text)  # other comment lines, and `# comments in backticks`
+    text = re.sub(r"\\[ \t]*(#.*)?\n", " ", text)  # join continued lines
     variables = dict(environment)
-    for name, written in _ASSIGNMENT.findall(text):
-        value = ",".join(word.strip("\"'") for word in written[1:-1].split()) if written[:1] == "(" else written
-        if (value := _resolved(value.strip("\"'"), variables)) and not re.fullmatch(r"\$\d", value):
+    for name, value in _ASSIGNMENT.findall(text):
+        if value.startswith("("):
+            value = ",".join(item.strip("\"'") for item in value[1:-1].split())
+        value = _expand(value.strip("\"'"), variables)
+        is_script_argument = re.fullmatch(r"\$\d", value)
+        if value and not is_script_argument:
             variables.setdefault(name, value)  # the first assignment is the default; later ones are in branches
-    launches = (_launch(words, variables) for words in _commands(text) if words)
-    return max(launches, key=lambda launch: len(launch.flags), default=Launch({}))
+    return _with_most_flags([_parse_command(words, variables) for words in _split_commands(text)])
 
 
-def _commands(text: str) -> Iterator[list[str]]:
+def _split_commands(text: str) -> Iterator[list[str]]:
+    """Yield the words of each command."""
     for line in text.splitlines():
         try:
             words = shlex.split(line, comments=True)
         except ValueError:  # a quote that another line closes
             continue
-        yield from (
-            [*part] for is_end, part in groupby(words, lambda word: bool(_COMMAND_END.match(word))) if not is_end
-        )
+        for is_separator, part in groupby(words, lambda word: bool(_COMMAND_END.match(word))):
+            if not is_separator:
+                yield [*part]
 
 
-def _resolved(text: str, variables: Mapping[str, str]) -> str:
+def _expand(text: str, variables: Mapping[str, str]) -> str:
     """Expand shell variables, including nested ones. Variables that the script does not set stay as written."""
-    for _ in range(9):
-        text = _VARIABLE.sub(lambda match: variables.get(match[1] or match[3], match[2] or match[0]), text)
+
+    def value_of(match: re.Match[str]) -> str:
+        braced_name, default, name = match.groups()
+        return variables.get(braced_name or name, default or match[0])
+
+    for _ in range(_MAX_DEPTH + 1):
+        text = _VARIABLE.sub(value_of, text)
     return text
 
 
-def _value(text: str) -> Any:
+def _parse_command(written: list[str], variables: Mapping[str, str]) -> Launch:
+    """Parse a command of the form ``[X=1] [torchrun --flag ...] train.py --flag ...``."""
+    words = []
+    for word in written:
+        text = _expand(word, variables)
+        is_variable_with_flags = word.startswith("$") and text.startswith("--")
+        words += text.split() if is_variable_with_flags else [text]
+    start = next((i for i, word in enumerate(words) if word.endswith(".py") or word == "trl"), 0)
+    program = " ".join(words[start : start + 2]) if words[start] == "trl" else Path(words[start]).name
+    stage = next((stage for name, stage in _STAGE_BY_PROGRAM.items() if name in program), None)
+
+    assignments = dict(re.findall(r"(\w+)=(\S+)", " ".join(words[:start])))
+    launcher = {**variables, **assignments, **flags_of(words[:start])}
+    num_nodes = next(_numbers([launcher], "nnodes", "num_nodes", "num_machines"), 0) or 1
+    gpus = _GPU_NUMBER.findall(str(launcher.get("include", launcher.get("CUDA_VISIBLE_DEVICES", ""))))
+    per_node = (
+        next(_numbers([launcher], "nproc_per_node", "num_gpus"), 0)
+        or next(_numbers([launcher], "num_processes"), 0) // num_nodes  # accelerate counts all nodes
+        or len(gpus)
+    )
+    return Launch(flags_of(words[start + 1 :]), stage, num_nodes, per_node or None)
+
+
+def flags_of(words: Sequence[str]) -> dict[str, Any]:
+    """Parse the flags among a command's words. Several values are a list. ``--x`` alone is true, ``--no_x`` false."""
+    texts: dict[str, list[str]] = {}
+    name = ""
+    for word in words:
+        if word.startswith("--"):
+            name, has_value, value = word[2:].partition("=")
+            texts[name] = [value] if has_value else []
+        elif name:
+            texts[name].append(word)
+    flags: dict[str, Any] = {}
+    for name, values in texts.items():
+        key = name.replace("-", "_")
+        if len(values) > 1:
+            flags[key] = [*map(_parse_value, values)]
+        elif values:
+            flags[key] = _parse_value(values[0])
+        else:
+            flags[key.removeprefix("no_")] = not key.startswith("no_")
+    return flags
+
+
+def _parse_value(text: str) -> Any:
     """Parse a number or a boolean as YAML does. Return any other text unchanged."""
     import yaml
 
@@ -258,42 +416,3 @@ def _value(text: str) -> Any:
     except yaml.YAMLError, ValueError:
         return text
     return value if isinstance(value, bool | int | float) else text
-
-
-def _launch(written: list[str], variables: Mapping[str, str]) -> Launch:
-    """Split a command into a launcher with flags of its own, the program, and its flags."""
-    resolved = [(word, _resolved(word, variables)) for word in written]
-    words = [part for word, text in resolved for part in (text.split() if word[:1] + text[:2] == "$--" else [text])]
-    start = next((i for i, word in enumerate(words) if word.endswith(".py") or word == "trl"), 0)
-    program = " ".join(words[start : start + 2]) if words[start] == "trl" else Path(words[start]).name
-    stage = next((stage for name, stage in _STAGES.items() if name in program), None)
-    launcher = {**variables, **dict(re.findall(r"(\w+)=(\S+)", " ".join(words[:start]))), **flags_of(words[:start])}
-
-    def number(*names: str) -> int | None:
-        return next((int(launcher[name]) for name in names if str(launcher.get(name)).isdecimal()), None)
-
-    devices = re.findall(r"(?:^|(?<=[:,]))\d+", str(launcher.get("include", launcher.get("CUDA_VISIBLE_DEVICES", ""))))
-    num_nodes = number("nnodes", "num_nodes", "num_machines") or 1
-    accelerate_per_node = (number("num_processes") or 0) // num_nodes  # that flag counts the processes of all nodes
-    per_node = number("nproc_per_node", "num_gpus") or accelerate_per_node or len(devices) or None
-    return Launch(flags_of(words[start + 1 :]), stage, num_nodes, per_node)
-
-
-def flags_of(words: Sequence[str]) -> dict[str, Any]:
-    """Map each ``--flag`` among a command's words to its value. A bare ``--no_x`` sets ``x`` to false."""
-    flags: dict[str, list[str]] = {}
-    name = ""
-    for word in words:
-        if word.startswith("--"):
-            name, has_value, value = word[2:].partition("=")
-            flags[name] = [value] if has_value else []
-        elif name:
-            flags[name].append(word)
-    parsed = {}
-    for name, texts in flags.items():
-        values = [_value(text) for text in texts]
-        key, is_negated = name.replace("-", "_"), name.startswith(("no_", "no-")) and not values
-        parsed[key[3:] if is_negated else key] = (
-            (values[0] if len(values) == 1 else values) if values else not is_negated
-        )
-    return parsed

@@ -23,29 +23,33 @@ def main() -> int:
             return _exit_code({rank: process.poll() for rank, process in ranks.items()}, int(stop.sigval))
         except ChildFailedError as error:  # torchrun has stopped the other ranks with SIGTERM
             codes = {rank: failure.exitcode for rank, failure in error.failures.items()}
-            return _exit_code(codes, signal.SIGTERM, was_sent=False)
+            return _exit_code(codes, signal.SIGTERM, was_interrupted=False)
     return 0
 
 
-def _exit_code(codes: Mapping[int, int | None], signal_number: int, *, was_sent: bool = True) -> int:
+def _exit_code(codes: Mapping[int, int | None], signal_number: int, *, was_interrupted: bool = True) -> int:
     """Combine the ranks' exit codes into one.
 
-    The result is 128 + ``signal_number`` only if no rank has failed, because that code means that all is saved.
+    A rank that receives signal N saves its work and exits with 128 + N. The result is that code only if no rank has
+    failed, because it tells the user that everything is saved.
 
     Args:
+        codes: by rank. -N means that signal N killed the process, and None that the process has not ended.
         signal_number: the signal that stopped the ranks.
-        was_sent: whether the signal was sent to the launcher. If not, a rank that the signal killed counts as
-            failed, unless another rank has saved and exited with 128 + ``signal_number``.
+        was_interrupted: whether the launcher received the signal. If not, a rank that the signal killed counts as
+            failed, unless another rank has saved.
     """
-    clean_exit_codes = [0, 128 + signal_number]
-    if was_sent or 128 + signal_number in codes.values():
-        # The signal kills a rank only before it begins to write, or after it has saved.
-        clean_exit_codes.append(-signal_number)
-    failed = sorted((code == -signal_number, rank) for rank, code in codes.items() if code not in clean_exit_codes)
+    saved, killed = 128 + signal_number, -signal_number
+    clean_codes = [0, saved]
+    if was_interrupted or saved in codes.values():
+        clean_codes.append(killed)  # the signal kills a rank only before it begins to write, or after it has saved
+    failed = [rank for rank in sorted(codes) if codes[rank] not in clean_codes]
     if not failed:
-        return 128 + signal_number
-    rank = failed[0][1]
-    if (code := codes[rank] or -signal.SIGKILL) > 0:
+        return saved
+    # Report the cause, rather than a rank that torchrun has stopped because of it.
+    rank = next((rank for rank in failed if codes[rank] != killed), failed[0])
+    code = codes[rank] or -signal.SIGKILL
+    if code > 0:
         return code
     print(f"rank {rank} was killed: {signal.strsignal(-code)}", file=sys.stderr)
     return 1

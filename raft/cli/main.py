@@ -15,18 +15,23 @@ from typing import Any
 
 from raft import __version__
 from raft.cli.arguments import parse
-from raft.cli.commands import COMMANDS, Command, listed
+from raft.cli.commands import (
+    COMMANDS,
+    COMMANDS_BY_HEADING,
+    HIDDEN,
+    Command,
+    agreed_config,
+    listed,
+    merging_for,
+    run_command,
+)
 from raft.cli.help import help_page
-from raft.cli.initial_model import merging_for, with_initial_model
 from raft.cli.inputs import check_inputs, forget_functions
-from raft.cli.rank_agreement import agreed_config
 from raft.cli.schema import UnknownFlags
 from raft.core import environment, signals
 from raft.core.errors import AlreadyComplete, UserError, describe_rank, did_you_mean
 from raft.core.internals.of_transformers import hub_kernels_off
 from raft.core.terminal import escape_unprintable, python_warnings_once, start_command, visible, without_passwords
-from raft.core.token_usage import showing_usage
-from raft.models.endpoints.answer_cache import caching_answers
 
 ABOUT = """Align a language model by reward-ranked fine-tuning (arXiv 2304.06767).
 
@@ -80,15 +85,13 @@ def _run(argv: Sequence[str] | None) -> int:
         print(f"raft {__version__}")
         return 0
 
-    prog = "raft"
+    prog = "raft"  # the prefix of messages
     try:
         prog = f"raft {_find(arguments[0]).name}"
         arguments = rewrite_dry_run(arguments)
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
-        # showing_usage ends with a collective, so no rank deletes cached answers before all have finished.
-        with caching_answers(config), showing_usage(), merging_for(config):
-            importlib.import_module(command.module).main(with_initial_model(config))
+        run_command(command, config)
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.
         migrate = importlib.import_module(COMMANDS["migrate"].module)
@@ -229,9 +232,11 @@ def _add_rank_to_traceback(error: Exception) -> None:
 
 def _overview() -> str:
     """Build the page of ``raft --help``, which lists the commands by group."""
-    sections: dict[str, list[tuple[str, str]]] = {}
-    for command in listed():
-        sections.setdefault(command.group, []).append((command.name, command.summary))
+    sections = {
+        heading: [(command.name, command.summary) for command in commands]
+        for heading, commands in COMMANDS_BY_HEADING.items()
+        if heading != HIDDEN
+    }
     sections["More"] = [
         ("raft COMMAND --help", "show the flags of a command with their defaults"),
         ("raft --version", "show the version"),

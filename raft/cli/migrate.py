@@ -1,25 +1,40 @@
-"""`raft migrate`: translate the settings of LLaMA-Factory, TRL, LMFlow, DeepSpeed-Chat or ColossalChat, key by key."""
+"""`raft migrate`: translate the settings of LLaMA-Factory, TRL, LMFlow, DeepSpeed-Chat or ColossalChat, key by key.
+
+``job_files`` reads the other tool's file, ``migration_rules`` has the counterpart of each key, and
+``migration_defaults`` adds the values that the file leaves to that tool's defaults.
+"""
 
 import os
 import re
 import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
 from raft.cli import migration_rules as rules
 from raft.cli.arguments import from_dict
 from raft.cli.commands import COMMANDS
-from raft.cli.job_files import Launch, flags_of, read_job, read_launch, read_python, read_text
-from raft.cli.migration_defaults import add_defaults, read_recipe, resolve_alias, tool_of
+from raft.cli.job_files import flags_of, read_launch, read_text
+from raft.cli.migration_defaults import Translation, add_defaults, add_lmflow_constants
 from raft.cli.schema import schema_of
-from raft.core.config_files import load_yaml
-from raft.core.errors import UserError, reason_of
+from raft.core.errors import UserError
 from raft.core.flags import Group, argument
 from raft.core.settings import CommandConfig
 from raft.core.terminal import visible
+
+_COMMAND_BY_STAGE = {"pt": "sft", "sft": "sft", "rm": "reward", "dpo": "dpo", "ppo": "ppo"}  # of LLaMA-Factory
+_TYPICAL_KEYS = {
+    "merge": "export_dir output_model_path",
+    "ppo": "num_ppo_epochs total_episodes reward_model_path actor_model_name_or_path num_collect_steps",
+    "align": "reward_funcs num_generations num_raft_iteration raft_batch_size reward_model_name_or_path",
+    "reward": "center_rewards_coefficient num_padding_at_beginning",
+    "dpo": "beta loss_type max_prompt_length",
+}
+"""By command, the keys that identify a file as meant for it. The first command with a matching key wins."""
+_NUMBER = re.compile(r"-?(0|[1-9]\d*)(\.\d+)?")
+_MAX_COMMENT_LENGTH = 200
 
 
 class MigrateOptions(Group):
@@ -57,40 +72,24 @@ class MigrateConfig(CommandConfig):
     )
 
 
-@dataclass
-class Translation:
-    """Settings of a raft command, and the keys that they came from.
-
-    Attributes:
-        origins: by setting, the comment on its line: the original line if that differs, or the reason for the value.
-        unmatched: by original key, the reason why its effect is lost.
-        not_needed: by original key, the reason why it needs no counterpart.
-        notes: for the head of the file, such as a command to run first.
-    """
-
-    tool: str
-    command: str
-    settings: dict[str, Any] = field(default_factory=dict)
-    origins: dict[str, str] = field(default_factory=dict)
-    unmatched: dict[str, str] = field(default_factory=dict)
-    not_needed: dict[str, str] = field(default_factory=dict)
-    notes: list[str] = field(default_factory=list)
-
-
 def main(config: MigrateConfig) -> None:
-    """Print the translation, and on stderr what is still missing."""
-    path = Path(config.migrate.file)
+    """Print the translation to stdout, and what the user must still do to stderr."""
+    options, path = config.migrate, Path(config.migrate.file)
     try:
-        launch, is_script = _read(path)
-        stage = None if "stage" in launch.flags else launch.stage
-        command = stage if stage and config.migrate.command == "auto" else config.migrate.command
-        ranks = config.migrate.num_processes or launch.num_ranks
-        translation = translate(launch.flags, path.parent, command=command, is_script=is_script, num_ranks=ranks)
+        launch = read_launch(path)
+        if options.num_processes:
+            launch = replace(launch, num_nodes=1, per_node=options.num_processes)
+        command: str = options.command
+        if command == "auto" and launch.stage and "stage" not in launch.flags:
+            command = launch.stage
+        translation = translate(
+            launch.flags, path.parent, command=command, is_script=launch.is_script, num_ranks=launch.num_ranks
+        )
     except UserError as error:
-        raise UserError(f"{str(path) if str(path) not in str(error) else ''}: {error}".removeprefix(": ")) from error
+        raise UserError(str(error) if str(path) in str(error) else f"{path}: {error}") from error
     if translation.tool == "another tool" and re.search(r"\braft_align\.py\b", read_text(path)):
-        _add_lmflow_constants(translation)  # the script is LMFlow's, although no flag showed that
-    add_defaults(translation, read_recipe(path, launch.flags, is_script=is_script, num_ranks=ranks or 1))
+        add_lmflow_constants(translation)  # the script is LMFlow's, although no flag showed that
+    add_defaults(translation, launch)
     translation.notes += _first_steps(translation, path)
     print("\n".join(lines_of(translation, path)))
     for note in translation.notes:
@@ -116,38 +115,25 @@ def _first_steps(translation: Translation, path: Path) -> Iterator[str]:
         yield "first: set num_raft_iteration, which is the length of a run here; max_steps can only shorten it"
 
 
-def _read(path: Path) -> tuple[Launch, bool]:
-    """Read a file of any supported kind. Also return whether it is a script, whose values may be unresolved code."""
-    if path.suffix.lower() == ".py":
-        return read_python(read_text(path), path), True
-    if path.suffix.lower() not in (".yaml", ".yml", ".json"):
-        return read_launch(path), True
-    if path.is_file() and re.search(r"""(?m)^[\s{"']*apiVersion\W*:""", text := read_text(path)):
-        import yaml
-
-        try:
-            return read_job([*yaml.safe_load_all(text)], path), True
-        except (yaml.YAMLError, RecursionError) as error:
-            raise UserError(f"{path}: invalid YAML: {reason_of(error)}") from None
-    return Launch(load_yaml(path)), False
-
-
 def translated_command(command: str, arguments: Sequence[str]) -> str:
     """Return a hint with the raft command that matches another tool's flags, or "" if they are not another tool's."""
     if command not in ("sft", "reward", "dpo", "align", "ppo", "merge"):
         return ""
     given, flags = flags_of(arguments), schema_of(_config_class(command)).flags
     unknown = given.keys() - flags.keys() - {"config", "local_rank"}
-    if len(unknown) < 2 or not any(resolve_alias(key, flags) or key in rules.NOT_NEEDED for key in unknown):
+    if len(unknown) < 2 or not any(rules.resolve_alias(key, flags) or key in rules.NOT_NEEDED for key in unknown):
         return ""
     files = {"config": given.pop("config")} if "config" in given else {}
     translation = translate(given, Path(), command=command, num_ranks=int(os.environ.get("WORLD_SIZE", 0)) or None)
     words = ["raft", command]
     for name, value in (files | translation.settings).items():
-        words += [f"--{name}", *map(str, (value or ["none"]) if isinstance(value, list) else [value])]
-    unmatched = "; ".join(f"--{key} ({reason})" for key, reason in translation.unmatched.items())
-    notes = [*translation.notes, *([f"without a counterpart: {unmatched}"] if unmatched else [])]
-    return f" raft migrate translates the command to `{shlex.join(words)}`" + "".join(f"; {n}" for n in notes) + "."
+        values = value if isinstance(value, list) else [value]
+        words += [f"--{name}", *map(str, values or ["none"])]
+    sentences = [f" raft migrate translates the command to `{shlex.join(words)}`", *translation.notes]
+    if translation.unmatched:
+        unmatched = "; ".join(f"--{key} ({reason})" for key, reason in translation.unmatched.items())
+        sentences.append(f"without a counterpart: {unmatched}")
+    return "; ".join(sentences) + "."
 
 
 def translate(
@@ -169,72 +155,71 @@ def translate(
     Raises:
         UserError: if the keys are those of no known tool, or describe a stage that does not exist here.
     """
-    tool = tool_of({str(key) for key in mapping})
+    tool = rules.tool_of({str(key) for key in mapping})
     if tool is None and command == "auto":
         raise UserError(
             "these keys are not typical of LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat. Name the command: --command "
             "sft, for example."
         )
-    job = {str(key): value for key, value in mapping.items() if value is not None}  # null: the default
-    for key, value in job.items():  # convert quoted numbers, except names and paths, which may be all digits
-        if (
-            isinstance(value, str)
-            and re.fullmatch(r"-?(0|[1-9]\d*)(\.\d+)?", value)
-            and not re.search("name|dir|path|dataset", key)
-        ):
-            job[key] = float(value) if "." in value else int(value)
-    translation = Translation(tool or "another tool", rules.command_of(job) if command == "auto" else command)
-    if command == "grpo":
-        translation.command = "align"
-    if translation.command == "align" and (command == "grpo" or job.keys() & {"num_generations", "reward_funcs"}):
+    # A key with null has the tool's default.
+    settings = {str(key): _unquote_number(str(key), value) for key, value in mapping.items() if value is not None}
+    is_grpo = command == "grpo"
+    if is_grpo:
+        command = "align"
+    elif command == "auto":
+        command = _command_of(settings)
+    translation = Translation(tool or "another tool", command)
+    job = rules.Job(settings, directory, command, num_ranks, translation.notes)
+
+    # These settings come first, so that the file's keys override them.
+    if command == "align" and (is_grpo or job.has_grpo_keys):
         translation.settings["algorithm"] = "grpo"
-    if translation.tool == "DeepSpeed-Chat" and translation.command == "ppo":
-        translation.settings |= rules.FIXED
-    if translation.tool in ("DeepSpeed-Chat", "ColossalChat") and translation.command == "reward":
+    if (tool, command) == ("DeepSpeed-Chat", "ppo"):
+        translation.settings |= rules.DEEPSPEED_CHAT_PPO
+    if tool in ("DeepSpeed-Chat", "ColossalChat") and command in ("reward", "ppo"):
         translation.settings["use_lora"] = False
-    if translation.tool == "ColossalChat" and translation.command == "ppo":
-        translation.settings["use_lora"] = False
-    _translate_keys(
-        translation, rules.Job(job, directory, translation.command, num_ranks, translation.notes), is_script
-    )
+    _translate_keys(translation, job, is_script)
+
     if translation.settings.get("save_every_minutes") == 0 and translation.settings.pop("save_steps", None):
         translation.not_needed["save_steps"] = "save_strategy turns checkpoints off"
     if shortest := translation.settings.get("output_max_length_from"):
         translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
-    if translation.tool == "LMFlow" and job.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
-        _add_lmflow_constants(translation)
-    if translation.command == "reward" and "score_head_init" not in translation.settings:
-        translation.settings["score_head_init"] = "transformers"
-        translation.origins["score_head_init"] = "remove this line for a fitted head, which learns more from few pairs"
+    if tool == "LMFlow" and settings.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
+        add_lmflow_constants(translation)
+    if command == "reward" and "score_head_init" not in translation.settings:
+        advice = "remove this line for a fitted head, which learns more from few pairs"
+        translation.set("score_head_init", "transformers", advice)
     return translation
 
 
-def _add_lmflow_constants(translation: Translation) -> None:
-    """Set what LMFlow's RAFT aligner hard-codes. Its filters only get a note, because they can drop all of the data."""
-    settings = translation.settings
-    if translation.command != "align" or settings.get("algorithm", "raft") != "raft":
-        return
-    constants: dict[str, Any] = {"temperature": 0.85, "loss_distribution": "model"}
-    if not settings.keys() & {"kl_loss_coefficient", "kl_budget"}:
-        constants["kl_loss_coefficient"] = 0.0
-        translation.notes.append("LMFlow has no anchor. To keep a long run near its start, remove kl_loss_coefficient")
-    if "prompt_max_length" not in settings:
-        translation.notes.append("LMFlow drops long prompts. To do the same, set prompt_max_length: 256")
-    if "collection_strategy" not in settings:
-        translation.notes.append("assuming collection_strategy: local. With top, LMFlow does not cut or discard")
-    if settings.get("collection_strategy", "local") == "local":
-        constants["stop"] = ["###Human"]
-        if "discard_regex" not in settings:
-            translation.notes.append("LMFlow discards responses with a #. To do the same, set discard_regex: ['#']")
-    for name, value in constants.items():
-        if name not in settings:
-            settings[name], translation.origins[name] = value, "hard-coded in LMFlow"
+def _unquote_number(key: str, value: Any) -> Any:
+    """Convert a number in quotes, unless it is a name or a path, which may be all digits."""
+    if not (isinstance(value, str) and _NUMBER.fullmatch(value)) or re.search("name|dir|path|dataset", key):
+        return value
+    return float(value) if "." in value else int(value)
+
+
+def _command_of(settings: Mapping[str, Any]) -> str:
+    """Return the raft command for the stage that a settings file describes.
+
+    Raises:
+        UserError: if there is no such stage.
+    """
+    if "stage" in settings:
+        stage = str(settings["stage"])
+        if stage not in _COMMAND_BY_STAGE:
+            raise UserError(f"stage: got {stage}, expected one of {', '.join(_COMMAND_BY_STAGE)}.")
+        return _COMMAND_BY_STAGE[stage]
+    if settings.get("lora_task_type") == "SEQ_CLS":
+        return "reward"
+    return next((command for command, names in _TYPICAL_KEYS.items() if settings.keys() & set(names.split())), "sft")
 
 
 def _translate_keys(translation: Translation, job: rules.Job, is_script: bool) -> None:
+    """Add the counterpart of each of the job's keys to the translation, or the reason why there is none."""
     flags = schema_of(_config_class(translation.command)).flags
     for key, value in job.settings.items():
-        if is_script and key not in rules.NOT_NEEDED and re.search(r"\$[\w{(]|`", str(value)):
+        if is_script and key not in rules.NOT_NEEDED and rules.UNEVALUATED_CODE.search(str(value)):
             translation.unmatched[key] = f"set it: the script takes it from {value}"
             continue
         for name, counterpart in _counterparts(key, value, job, flags, translation):
@@ -260,14 +245,16 @@ def _counterparts(
     elif rule := rules.RULES.get(key):
         try:
             result = rule(value, job)
-        except AttributeError, LookupError, TypeError, ValueError:
+        except AttributeError, LookupError, TypeError, ValueError:  # the rules do not check the value's type
             result = f"cannot convert {value!r}"
         if isinstance(result, str):
             translation.unmatched[key] = result
         else:
             yield from result.items()
-    elif name := key if key in flags else resolve_alias(key, flags):
-        yield name, value
+    elif key in flags:
+        yield key, value
+    elif alias := rules.resolve_alias(key, flags):
+        yield alias, value
     else:
         translation.unmatched[key] = "no such setting"
 
@@ -277,12 +264,12 @@ def lines_of(translation: Translation, path: Path) -> Iterator[str]:
     import yaml
 
     def comment(text: str) -> str:
-        return visible(" ".join(text.split()))[:200]
+        return visible(" ".join(text.split()))[:_MAX_COMMENT_LENGTH]
 
     yield f"# {comment(path.name)}, translated from {translation.tool}: raft {translation.command} --config run.yaml"
     yield from (f"# {visible(' '.join(note.split()))}" for note in translation.notes)
     for name, value in translation.settings.items():
-        style = None if isinstance(value, list) else False
+        style = None if isinstance(value, list) else False  # None writes a list on one line, as [a, b]
         line = yaml.safe_dump({name: value}, default_flow_style=style, width=10**6).strip()
         origin = translation.origins.get(name)
         yield f"{line}  # {comment(origin)}" if origin else line

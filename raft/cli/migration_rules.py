@@ -1,46 +1,45 @@
-"""The rules by which `raft migrate` converts settings whose values or meanings differ in other tools.
+"""Map the keys of other tools to our flags, for `raft migrate` and for the hint about an unknown flag.
 
-``RULES`` maps another tool's key to a function of its value and the ``Job``. The function returns our settings, or a
-string that says why the key has no counterpart.
+A key is in one of three tables, which are consulted in this order:
+
+- ``NOT_NEEDED``: the key has no counterpart, and nothing is lost.
+- ``RULES``: its value or its meaning differs. A *rule* is a function of the value and the ``Job``. It returns our
+  settings, or a string that tells the user why there are none.
+- ``NAMES_ELSEWHERE``: only its name differs.
 """
 
 import re
 import shlex
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 from raft.core import text_files
-from raft.core.errors import UserError
 from raft.core.flags import TRUE_WORDS
 from raft.data.messages import ROLES, TOOL_ROLES
 
-STAGES = {"pt": "sft", "sft": "sft", "rm": "reward", "dpo": "dpo", "ppo": "ppo"}
-SIGNS = {
-    "merge": "export_dir output_model_path",
-    "ppo": "num_ppo_epochs total_episodes reward_model_path actor_model_name_or_path num_collect_steps",
-    "align": "reward_funcs num_generations num_raft_iteration raft_batch_size reward_model_name_or_path",
-    "reward": "center_rewards_coefficient num_padding_at_beginning",
-    "dpo": "beta loss_type max_prompt_length",
-}
-"""By command, the keys that identify a file as meant for it. The first command with a matching key wins."""
-KNOWN_TAGS = {*ROLES, *TOOL_ROLES, "role", "content", "from", "value"}
-DTYPES = {"bfloat16": "bf16", "bf16": "bf16", "float32": "fp32", "fp32": "fp32", "auto": "auto"}
-AGGREGATIONS = {"grpo": "sequence", "bnpo": "token", "dapo": "token"}
-COLUMNS = {"prompt": "instruction", "query": "input", "response": "output", "messages": "conversations"}
-"""Our name for each column in LLaMA-Factory's dataset_info.json."""
-FORMAT = r"rule:regex,pattern=(?s)\A(?!<think>.*</think>\s*<answer>.*</answer>\s*\Z)"
-FIXED = {"kl_coefficient": 0.1, "reward_clip": 5.0, "scale_rewards": False, "use_lora": False}
+MIGRATION_HINT = "see docs/migration.md"
+THINK_ANSWER_REWARD = r"rule:regex,pattern=(?s)\A(?!<think>.*</think>\s*<answer>.*</answer>\s*\Z)"
+"""Open R1's reward "format": it penalises a response unless it has the form <think>...</think><answer>...</answer>."""
+DEEPSPEED_CHAT_PPO = {"kl_coefficient": 0.1, "reward_clip": 5.0, "scale_rewards": False, "use_lora": False}
 """Settings that DeepSpeed-Chat's PPO hard-codes."""
-REWARDS = {"accuracy_reward": "rule:math,column=solution", "accuracy": "rule:math,column=solution", "format": FORMAT}
-"""Reward functions of TRL and Open R1."""
-ATTENTION = {"fa2": "flash_attention_2", "sdpa": "sdpa", "disabled": "eager", "auto": "auto", True: "flash_attention_2"}
+UNEVALUATED_CODE = re.compile(r"\$[\w{(]|`")  # in a value that a script computes: $X, ${X}, $(...) or `...`
+_MESSAGE_TAGS = {*ROLES, *TOOL_ROLES, "role", "content", "from", "value"}  # the keys and roles that our reader knows
+
+# Our values, by those of other tools.
+_DTYPES = {"bfloat16": "bf16", "bf16": "bf16", "float32": "fp32", "fp32": "fp32", "auto": "auto"}
+_AGGREGATIONS = {"grpo": "sequence", "bnpo": "token", "dapo": "token"}
+_COLUMNS = {"prompt": "instruction", "query": "input", "response": "output", "messages": "conversations"}
+_MATH_REWARD = "rule:math,column=solution"
+_REWARDS = {"accuracy_reward": _MATH_REWARD, "accuracy": _MATH_REWARD, "format": THINK_ANSWER_REWARD}
+_FLASH = "flash_attention_2"
+_ATTENTION = {"fa2": _FLASH, True: _FLASH, "sdpa": "sdpa", "disabled": "eager", "auto": "auto"}
 
 
 @dataclass(frozen=True)
 class Job:
-    """The context of a rule: the file's settings and directory, the target command, its ranks, and notes to print."""
+    """The context of a rule: the other tool's settings and their folder, our command, and notes for the user."""
 
     settings: Mapping[str, Any]
     directory: Path
@@ -48,7 +47,7 @@ class Job:
     num_ranks: int | None = None
     notes: list[str] = field(default_factory=list)
 
-    def of_all_ranks(self, per_device: int) -> int:
+    def prompts_per_iteration(self, per_device: int) -> int:
         """Convert prompts per device to prompts per iteration, and add a note that shows the product."""
         count = f"{self.num_ranks} processes" if self.num_ranks else "1 process (raft migrate --num_processes N)"
         self.notes.append(f"raft_batch_size is {per_device} per device x {count}")
@@ -59,25 +58,24 @@ class Job:
         """The adapter from an earlier stage that LLaMA-Factory loads onto its model."""
         return self.settings.get("checkpoint_dir") or self.settings.get("adapter_name_or_path")
 
+    @property
+    def rows_per_step(self) -> Any:
+        """The rows of an optimizer step on one device, with the defaults of transformers."""
+        return self.settings.get("per_device_train_batch_size", 8) * self.settings.get("gradient_accumulation_steps", 1)
+
+    @property
+    def has_grpo_keys(self) -> bool:
+        return bool(self.settings.keys() & {"num_generations", "reward_funcs"})
+
 
 Result = dict[str, Any] | str
 """New settings by name, or the reason why there are none."""
+Rule = Callable[[Any, Job], Result]
 
 
-def command_of(settings: Mapping[str, Any]) -> str:
-    """Return the raft command for the stage that a settings file describes.
-
-    Raises:
-        UserError: if there is no such stage.
-    """
-    if "stage" in settings:
-        stage = str(settings["stage"])
-        if stage not in STAGES:
-            raise UserError(f"stage: got {stage}, expected one of {', '.join(STAGES)}.")
-        return STAGES[stage]
-    if settings.get("lora_task_type") == "SEQ_CLS":
-        return "reward"
-    return next((command for command, names in SIGNS.items() if settings.keys() & set(names.split())), "sft")
+def _no_settings(value: Any, job: Job) -> Result:
+    """Accept a key that the rule of another key reads."""
+    return {}
 
 
 def _dataset(value: Any, job: Job) -> Result:
@@ -87,22 +85,24 @@ def _dataset(value: Any, job: Job) -> Result:
     directory = Path(str(job.settings.get("dataset_dir", "data")))
     folders = [folder for folder in (directory, job.directory / directory) if (folder / "dataset_info.json").is_file()]
     dataset_info = text_files.read_json_object(folders[0] / "dataset_info.json") if folders else {}
-    our_names = COLUMNS | ({"prompt": "text"} if job.settings.get("stage") == "pt" else {})
+    our_names = _COLUMNS | ({"prompt": "text"} if job.settings.get("stage") == "pt" else {})
     paths, columns = [], dict[str, str]()
-    for name in value if isinstance(value, list) else str(value).split(","):
-        entry = dataset_info.get(name.strip(), {})
+    names = value if isinstance(value, list) else str(value).split(",")
+    for name in [name.strip() for name in names]:
+        entry = dataset_info.get(name, {})
         tags = {text for tag, text in entry.get("tags", {}).items() if tag.endswith("_tag")}
-        if tags - KNOWN_TAGS:
-            return f"convert {name.strip()}: its messages use {', '.join(sorted(tags - KNOWN_TAGS))}"
+        if tags - _MESSAGE_TAGS:
+            return f"convert {name}: its messages use {', '.join(sorted(tags - _MESSAGE_TAGS))}"
         if "hf_hub_url" in entry:  # it outranks file_name: data/README.md of LLaMA-Factory
             paths.append(_hub_name(entry["hf_hub_url"], entry.get("subset"), entry.get("split")))
         elif "file_name" in entry:
             paths.append(str(folders[0] / entry["file_name"]))
         else:
-            return f"set dataset_path: {directory}/dataset_info.json has no file for {name.strip()}"
+            return f"set dataset_path: {directory}/dataset_info.json has no file for {name}"
         for their_name, column in entry.get("columns", {}).items():
-            if column and columns.setdefault(our_name := our_names.get(their_name, their_name), column) != column:
-                return f"convert {name.strip()}: it has {our_name} in another column than the other data sets"
+            our_name = our_names.get(their_name, their_name)
+            if column and columns.setdefault(our_name, column) != column:
+                return f"convert {name}: it has {our_name} in another column than the other data sets"
     renamed = [f"{our_name}={column}" for our_name, column in columns.items() if our_name != column]
     return {"dataset_path": ",".join(paths)} | ({"columns": renamed} if renamed else {})
 
@@ -114,8 +114,9 @@ def _eval_dataset(value: Any, job: Job) -> Result:
 
 def _hub_name(name: str, config: str | None, split: str | None) -> str:
     """Format ``owner/name:config:split``, omitting missing parts and the split ``train``."""
-    split = None if split == "train" else split
-    return name + (f":{config or ''}" if config or split else "") + (f":{split}" if split else "")
+    if split and split != "train":
+        return name + f":{config or ''}:{split}"
+    return name + (f":{config}" if config else "")
 
 
 def _hub_dataset(value: Any, job: Job) -> Result:
@@ -134,7 +135,7 @@ def _deepspeed(value: Any, job: Job) -> Result:
     """Choose our ZeRO preset from the name of the other tool's DeepSpeed file. Its other keys are flags here."""
     if value in (None, True):
         return {}
-    stage = re.search(r"(?:z|zero|stage)_?([0-3])", Path(value).stem.lower())
+    stage = re.search(r"(?:z|zero|stage)_?([0-3])", Path(value).stem.lower())  # as in ds_z3_config.json
     if not stage:
         return f"use the ZeRO stage of {value}: raft:zero2, for example"
     offload = "_offload" if "offload" in value and "no_offload" not in value and stage[1] in "23" else ""
@@ -149,17 +150,17 @@ def _warmup_steps(value: Any, job: Job) -> Result:
     steps = job.settings.get("max_steps")
     if job.command in ("sft", "reward", "dpo") and isinstance(steps, int) and 1 <= value <= steps:
         return {"warmup_ratio": value / steps}
-    return (
-        {"warmup_ratio": value} if 0 < value < 1 else {} if value == 0 else "set warmup_ratio, a fraction of all steps"
-    )
+    if 0 < value < 1:  # transformers reads this as a fraction
+        return {"warmup_ratio": value}
+    return {} if value == 0 else "set warmup_ratio, a fraction of all steps"
 
 
-def _strategy(value: Any, job: Job) -> Result:
+def _interval_unit(value: Any, job: Job) -> Result:
     return "set the interval in steps" if value == "epoch" else {}
 
 
 def _save_strategy(value: Any, job: Job) -> Result:
-    return {"save_every_minutes": 0} if value in ("no", False) else _strategy(value, job)
+    return {"save_every_minutes": 0} if value in ("no", False) else _interval_unit(value, job)
 
 
 def _trackers(value: Any, job: Job) -> Result:
@@ -173,13 +174,15 @@ def _loss_type(value: Any, job: Job) -> Result:
     value = value[0] if isinstance(value, list) and len(value) == 1 else value
     if job.command != "align":
         return {"loss_type": value}
-    return {"algorithm": "dr-grpo"} if value == "dr_grpo" else {"loss_aggregation": AGGREGATIONS.get(value, value)}
+    return {"algorithm": "dr-grpo"} if value == "dr_grpo" else {"loss_aggregation": _AGGREGATIONS.get(value, value)}
 
 
 def _reward_funcs(value: Any, job: Job) -> Result:
     """Map an unknown function to ``rewards.py:NAME``, for the user to write, so that no other reward is optimised."""
     names = [str(name) for name in (value if isinstance(value, list) else [value])]
-    return {"reward": [REWARDS.get(name, name if re.search("[:/.]", name) else f"rewards.py:{name}") for name in names]}
+    return {
+        "reward": [_REWARDS.get(name, name if re.search("[:/.]", name) else f"rewards.py:{name}") for name in names]
+    }
 
 
 def _reward_model(value: Any, job: Job) -> Result:
@@ -192,7 +195,7 @@ def _other_scorer(value: Any, job: Job) -> Result:
     return "serve the model with raft serve-reward, or call your server in a function: reward: rewards.py:NAME"
 
 
-def _earlier_stage(value: Any, job: Job) -> Result:
+def _earlier_adapter(value: Any, job: Job) -> Result:
     """Start from the adapter of an earlier stage; a new adapter needs it merged."""
     get = job.settings.get
     if "," in value:
@@ -204,18 +207,20 @@ def _earlier_stage(value: Any, job: Job) -> Result:
     merged, base = f"{value.rstrip('/')}_merged", get("model_name_or_path")
     words = ["--adapter", value, *(["--model_name_or_path", base] if base else []), "--output_dir", merged]
     job.notes.append(f"first: raft merge {shlex.join(words)}")
-    is_on_merged = get("create_new_adapter") or get("resume_lora_training") is False
+    settings = {"model_name_or_path": merged}
+    trains_new_adapters = get("create_new_adapter") or get("resume_lora_training") is False
     has_reward_adapter = "reward_model" in job.settings and get("reward_model_type", "lora") == "lora"
-    return {"model_name_or_path": merged} | (
-        {"reward_base_model": merged} if is_on_merged and has_reward_adapter else {}
-    )
+    if trains_new_adapters and has_reward_adapter:  # so the reward adapter was trained on the merged model too
+        settings["reward_base_model"] = merged
+    return settings
 
 
 def _stage(value: Any, job: Job) -> Result:
+    """Apply the default ``ppo_buffer_size`` of LLaMA-Factory's PPO. The stage itself only selects the command."""
     return _ppo_buffer_size(1, job) if value == "ppo" and "ppo_buffer_size" not in job.settings else {}
 
 
-def _mixer(value: Any, job: Job) -> Result:
+def _dataset_mixer(value: Any, job: Job) -> Result:
     """Convert alignment-handbook's ``dataset_mixer``, which maps data sets to fractions. All use the same splits."""
     splits = job.settings.get("dataset_splits", ["train", "test"])
     train, test = (
@@ -226,14 +231,15 @@ def _mixer(value: Any, job: Job) -> Result:
     return {"dataset_path": ",".join(train)} | ({"eval_dataset_path": ",".join(test)} if test else {})
 
 
-def _mixture(value: Any, job: Job) -> Result:
+def _dataset_mixture(value: Any, job: Job) -> Result:
     """Convert alignment-handbook's newer ``dataset_mixture``: data sets with their splits, and a held-out size."""
     weights = {
         _hub_name(entry["id"], entry.get("config"), entry.get("split")): entry.get("weight")
         for entry in value["datasets"]
     }
     _note_fractions(weights, job)
-    if (size := value.get("test_split_size") or 0) >= 1:
+    size = value.get("test_split_size") or 0  # a fraction, or a number of rows
+    if size >= 1:
         job.notes.append(f"test_split_size is {size} rows: set validation_split_percentage")
     return {"dataset_path": ",".join(weights)} | ({"validation_split_percentage": 100 * size} if size < 1 else {})
 
@@ -247,12 +253,13 @@ def _note_fractions(fractions: Mapping[str, Any], job: Job) -> None:
 
 
 def _experience_batch_size(value: Any, job: Job) -> Result:
-    return {"raft_batch_size": job.of_all_ranks(value * job.settings.get("num_collect_steps", 2))}
+    return {"raft_batch_size": job.prompts_per_iteration(value * job.settings.get("num_collect_steps", 2))}
 
 
 def _plugin(value: Any, job: Job) -> Result:
-    files = {"ddp": "0", "zero2": "2", "zero2_cpu": "2_offload", "gemini": "3", "gemini_auto": "3_offload"}
-    return {"deepspeed": f"raft:zero{files[value]}"} if value in files else "set deepspeed: raft:zero3, for example"
+    """Choose the ZeRO preset that matches a plugin of ColossalAI."""
+    stages = {"ddp": "0", "zero2": "2", "zero2_cpu": "2_offload", "gemini": "3", "gemini_auto": "3_offload"}
+    return {"deepspeed": f"raft:zero{stages[value]}"} if value in stages else "set deepspeed: raft:zero3, for example"
 
 
 def _max_samples(value: Any, job: Job) -> Result:
@@ -271,30 +278,30 @@ def _lora_rank(value: Any, job: Job) -> Result:
 
 def _ppo_buffer_size(value: Any, job: Job) -> Result:
     """Convert LLaMA-Factory's ``ppo_buffer_size``: an iteration samples the prompts of that many optimizer steps."""
-    rows = job.settings.get("per_device_train_batch_size", 8) * job.settings.get("gradient_accumulation_steps", 1)
-    return {"raft_batch_size": job.of_all_ranks(value * rows)}
+    return {"raft_batch_size": job.prompts_per_iteration(value * job.rows_per_step)}
 
 
-def _episodes(value: Any, job: Job) -> Result:
+def _total_episodes(value: Any, job: Job) -> Result:
     """Convert TRL's ``total_episodes``, the responses of a whole run. An iteration samples one step's batch."""
-    rows = job.settings.get("per_device_train_batch_size", 8) * job.settings.get("gradient_accumulation_steps", 1)
-    rows = job.of_all_ranks(rows)
-    return {"raft_batch_size": rows, "num_raft_iteration": -(-value // rows)}
+    num_prompts = job.prompts_per_iteration(job.rows_per_step)
+    return {"raft_batch_size": num_prompts, "num_raft_iteration": -(-value // num_prompts)}  # rounded up
 
 
 def _generation_batches(value: Any, job: Job) -> Result:
-    return {"raft_batch_size": job.of_all_ranks(value * job.settings.get("per_device_generation_batch_size", 4))}
+    return {
+        "raft_batch_size": job.prompts_per_iteration(value * job.settings.get("per_device_generation_batch_size", 4))
+    }
 
 
-def _zero_stage(flag: str) -> Callable[[Any, Job], Result]:
+def _zero_stage(flag: str) -> Rule:
     return lambda value, job: {flag: f"raft:zero{value}"} if value else {}
 
 
-def _off_with_ratios(name: str, off: float) -> Callable[[Any, Job], Result]:
+def _must_be_off_with_ratios(name: str, off: float) -> Rule:
     """Make the rule for a setting that must equal ``off`` in methods with probability ratios, such as PPO and GRPO."""
 
     def rule(value: Any, job: Job) -> Result:
-        has_ratios = job.command == "ppo" or bool(job.settings.keys() & {"num_generations", "reward_funcs"})
+        has_ratios = job.command == "ppo" or job.has_grpo_keys
         return {name: value} if not has_ratios or value == off else f"{job.command} needs {name} {off:g}"
 
     return rule
@@ -306,7 +313,7 @@ def _num_train_epochs(value: Any, job: Job) -> Result:
     return {"num_train_epochs": value}
 
 
-def _mask_if(when: bool, train_on: str) -> Callable[[Any, Job], Result]:
+def _mask_if(when: bool, train_on: str) -> Rule:
     """Make the rule for a switch that selects a loss mask if it has the value ``when``."""
 
     def rule(value: Any, job: Job) -> Result:
@@ -355,7 +362,7 @@ def _new_tokens(value: Any, job: Job) -> Result:
     if job.command != "sft":
         return _embedding_rows_reason(value, job)
     lists = (job.settings.get(key, []) for key in ("add_tokens", "add_special_tokens", "new_special_tokens"))
-    literal = (tokens for tokens in lists if not re.search(r"\$[\w{(]|`", str(tokens)) or tokens is value)
+    literal = (tokens for tokens in lists if not UNEVALUATED_CODE.search(str(tokens)) or tokens is value)
     return {"add_tokens": [token for tokens in literal for token in _as_list(tokens)]}
 
 
@@ -375,10 +382,10 @@ def _embedding_rows_reason(value: Any, job: Job) -> Result:
     return "add and train new tokens with raft sft first"
 
 
-RULES: dict[str, Callable[[Any, Job], Result]] = {
-    "adapter_name_or_path": _earlier_stage,
+RULES: dict[str, Rule] = {
     "actor_lora_dim": _lora_dim,
     "actor_zero_stage": _zero_stage("deepspeed"),
+    "adapter_name_or_path": _earlier_adapter,
     "add_special_tokens": _new_tokens,
     "add_tokens": _new_tokens,
     "additional_target": _saved_modules,
@@ -386,62 +393,51 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "attn_implementation": lambda value, job: {"attn_implementation": value or "auto"},
     "beta": _beta,
     "bf16": lambda value, job: {"dtype": "bf16"} if value else {},
-    "checkpoint_dir": _earlier_stage,
+    "checkpoint_dir": _earlier_adapter,
     "completion_only_loss": _mask_if(False, "all"),
-    "custom_reward_function": _other_scorer,
-    "dataset": _dataset,
-    "dataset_mixer": _mixer,
-    "dataset_mixture": _mixture,
-    "dataset_splits": lambda value, job: {},
-    "enable_tensorboard": lambda value, job: {"report_to": ["tensorboard"]},
-    "experience_batch_size": _experience_batch_size,
-    "external_plugins": _other_scorer,
-    "num_collect_steps": lambda value, job: (
-        {} if "experience_batch_size" in job.settings else _experience_batch_size(8, job)
-    ),
-    "plugin": _plugin,
-    "ptx_coef": lambda value, job: {"replay_coef": value} if value else {},
-    "remote_rm_url": _other_scorer,
-    "reward_model_plugin": _other_scorer,
-    "rm_pretrain": lambda value, job: {} if "rm_checkpoint_path" in job.settings else {"reward_model_or_path": value},
-    "save_aggregated_lora": lambda value, job: "run raft merge afterwards" if value else {},
-    "use_wandb": lambda value, job: {"report_to": ["wandb"]} if value else {},
-    "dataset_dir": lambda value, job: {} if "dataset" in job.settings else {"dataset_path": value},
-    "dataset_config": lambda value, job: {},
-    "dataset_name": _hub_dataset,
-    "dataset_prompt_column": lambda value, job: {"columns": [f"prompt={value}"]},
-    "dataset_test_split": lambda value, job: {},
-    "dataset_text_field": lambda value, job: {"columns": [f"text={value}"]} if value != "text" else {},
-    "dataset_train_split": lambda value, job: {},
     "critic_zero_stage": _zero_stage("critic_deepspeed"),
+    "custom_reward_function": _other_scorer,
     "data_path": lambda value, job: {"dataset_path": ",".join(value) if isinstance(value, list) else value},
     "data_split": lambda value, job: "every stage uses all rows",
+    "dataset": _dataset,
+    "dataset_config": _no_settings,
+    "dataset_dir": lambda value, job: {} if "dataset" in job.settings else {"dataset_path": value},
+    "dataset_mixer": _dataset_mixer,
+    "dataset_mixture": _dataset_mixture,
+    "dataset_name": _hub_dataset,
     "dataset_path_list": lambda value, job: {"dataset_path": ",".join(value)},
+    "dataset_prompt_column": lambda value, job: {"columns": [f"prompt={value}"]},
+    "dataset_splits": _no_settings,
+    "dataset_test_split": _no_settings,
+    "dataset_text_field": lambda value, job: {"columns": [f"text={value}"]} if value != "text" else {},
+    "dataset_train_split": _no_settings,
     "deepspeed": _deepspeed,
     "disable_group_texts": lambda value, job: {"packing": not _is_on(value)},
-    "dtype": lambda value, job: {"dtype": DTYPES.get(value, value)},
+    "dtype": lambda value, job: {"dtype": _DTYPES.get(value, value)},
+    "enable_tensorboard": lambda value, job: {"report_to": ["tensorboard"]},
     "enable_thinking": lambda value, job: {"chat_template_kwargs": {"enable_thinking": value}},
+    "epsilon": lambda value, job: {"clip_low": value, "clip_high": job.settings.get("epsilon_high") or value},
+    "epsilon_high": _no_settings,
     "eval_dataset": _eval_dataset,
-    "eval_strategy": _strategy,
-    "evaluation_strategy": _strategy,
+    "eval_strategy": _interval_unit,
+    "evaluation_strategy": _interval_unit,
+    "experience_batch_size": _experience_batch_size,
+    "external_plugins": _other_scorer,
     "finetuning_type": lambda value, job: (
         {"use_lora": {"lora": True, "full": False}.get(value, value)} if job.command != "merge" else {}
     ),
-    "flash_attn": lambda value, job: {"attn_implementation": ATTENTION.get(value, value)},
-    "epsilon": lambda value, job: {"clip_low": value, "clip_high": job.settings.get("epsilon_high") or value},
-    "epsilon_high": lambda value, job: {},
+    "flash_attn": lambda value, job: {"attn_implementation": _ATTENTION.get(value, value)},
     "fp16": lambda value, job: "use dtype: fp16 is not supported" if value else {},
-    "generation_batches": _generation_batches,
     "generation_batch_size": lambda value, job: {"raft_batch_size": value / job.settings.get("num_generations", 8)},
+    "generation_batches": _generation_batches,
     "load_best_model_at_end": _best_model,
-    "logging_strategy": _strategy,
+    "logging_strategy": _interval_unit,
     "lora_dim": _lora_dim,
-    "lora_dropout": _off_with_ratios("lora_dropout", 0),
+    "lora_dropout": _must_be_off_with_ratios("lora_dropout", 0),
     "lora_modules_to_save": _saved_modules,
     "lora_rank": _lora_rank,
     "lora_target": lambda value, job: {"lora_target_modules": "all-linear" if value == "all" else value},
     "loss_type": _loss_type,
-    "rope_scaling": _rope_scaling,
     "mask_history": _mask_if(True, "last_response"),
     "max_samples": _max_samples,
     "model_name_or_path": lambda value, job: (
@@ -452,6 +448,9 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "modules_to_save": _saved_modules,
     "neat_packing": lambda value, job: {"packing": True} if _is_on(value) else {},
     "new_special_tokens": _new_tokens,
+    "num_collect_steps": lambda value, job: (
+        {} if "experience_batch_size" in job.settings else _experience_batch_size(8, job)
+    ),
     "num_train_epochs": _num_train_epochs,
     "num_warmup_steps": _warmup_steps,
     "optim": lambda value, job: {} if "adamw" in value else "the optimizer is AdamW",
@@ -461,23 +460,31 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "per_device_generation_batch_size": lambda value, job: (
         {} if "generation_batches" in job.settings else _generation_batches(1, job)
     ),
+    "plugin": _plugin,
     "ppo_buffer_size": _ppo_buffer_size,
+    "ptx_coef": lambda value, job: {"replay_coef": value} if value else {},
     "quantization_bit": lambda value, job: {f"load_in_{value}bit": True} if value else {},
+    "remote_rm_url": _other_scorer,
     "report_to": _trackers,
     "resume_from_checkpoint": lambda value, job: {"resume": "true"} if value else {},
     "reward_funcs": _reward_funcs,
     "reward_model": _reward_model,
+    "reward_model_plugin": _other_scorer,
+    "rm_pretrain": lambda value, job: {} if "rm_checkpoint_path" in job.settings else {"reward_model_or_path": value},
+    "rope_scaling": _rope_scaling,
+    "save_aggregated_lora": lambda value, job: "run raft merge afterwards" if value else {},
     "save_strategy": _save_strategy,
     "simpo_gamma": lambda value, job: {"simpo_gamma": value} if job.settings.get("pref_loss") == "simpo" else {},
     "stage": _stage,
-    "top_k": _off_with_ratios("top_k", 0),
-    "top_p": _off_with_ratios("top_p", 1),
-    "total_episodes": _episodes,
-    "torch_dtype": lambda value, job: {"dtype": DTYPES.get(value, value)},
+    "top_k": _must_be_off_with_ratios("top_k", 0),
+    "top_p": _must_be_off_with_ratios("top_p", 1),
+    "torch_dtype": lambda value, job: {"dtype": _DTYPES.get(value, value)},
+    "total_episodes": _total_episodes,
     "train_on_prompt": _mask_if(True, "all"),
     "trainable_token_indices": _embedding_rows_reason,
-    "use_flash_attention": lambda value, job: {"attn_implementation": ATTENTION.get(bool(value), "auto")},
+    "use_flash_attention": lambda value, job: {"attn_implementation": _ATTENTION.get(bool(value), "auto")},
     "use_vllm": lambda value, job: {"rollout_backend": "vllm"} if value else {},
+    "use_wandb": lambda value, job: {"report_to": ["wandb"]} if value else {},
     "val_size": lambda value, job: (
         {"validation_split_percentage": 100 * value} if value < 1 else "set validation_split_percentage"
     ),
@@ -485,7 +492,7 @@ RULES: dict[str, Callable[[Any, Job], Result]] = {
     "zero_stage": _zero_stage("deepspeed"),
 }
 
-_REASONS = {
+_KEYS_BY_REASON = {
     "the command decides": "do_train do_eval do_predict reward_model_type",
     "responses end at EOS": "stop_token",
     "dropout is off by default": "disable_dropout disable_actor_dropout disable_critic_dropout "
@@ -508,5 +515,103 @@ _REASONS = {
     "TensorBoard's files are in the run directory": "tensorboard_path",
     "each stage trains a new adapter": "resume_lora_training create_new_adapter",
 }
-NOT_NEEDED = {name: reason for reason, names in _REASONS.items() for name in names.split()}
+NOT_NEEDED = {name: reason for reason, names in _KEYS_BY_REASON.items() for name in names.split()}
 """Keys that have no counterpart because nothing is missing, with the reason."""
+
+
+NAMES_ELSEWHERE = {  # in LMFlow, TRL, LLaMA-Factory, DeepSpeed-Chat and ColossalAI
+    "adapter": "adapter_name_or_path checkpoint_dir",
+    "attn_implementation": "use_flash_attention use_flash_attn flash_attn",
+    "beta": "pref_beta",
+    "centering": "center_rewards_coefficient",
+    "clip_high": "cliprange epsilon_high",
+    "clip_low": "epsilon",
+    "critic_deepspeed": "critic_zero_stage",
+    "critic_init_path": "critic_checkpoint_path",
+    "critic_learning_rate": "critic_lr critic_lora_learning_rate",
+    "critic_lora_r": "critic_lora_dim",
+    "dataset_path": "dataset_name dataset dataset_dir data_path prompt_dataset dataset_path_list train_dataset "
+    "dataset_train_split",
+    "deepspeed": "actor_zero_stage zero_stage offload zero_cpu_offload",
+    "discard_unfinished": "mask_truncated_completions",
+    "dtype": "bf16 mixed_precision",
+    "eval_dataset_path": "eval_dataset validation_file",
+    "eval_steps": "eval_strategy evaluation_strategy eval_interval",
+    "gae_lambda": "lam",
+    "gradient_accumulation_steps": "accumulation_steps",
+    "gradient_checkpointing": "actor_gradient_checkpointing grad_checkpoint",
+    "inference_batch_size_per_device": "local_rollout_forward_batch_size inference_batch_size",
+    "kl_coefficient": "init_kl_coef kl_coef",
+    "kl_horizon": "horizon",
+    "kl_loss_coefficient": "beta",
+    "kl_target": "adap_kl_ctrl ppo_target target",
+    "label_smoothing": "dpo_label_smoothing",
+    "learning_rate": "actor_learning_rate actor_lora_learning_rate lr",
+    "load_in_4bit": "quantization_bit",
+    "logging_steps": "logging_strategy",
+    "lora_r": "lora_rank lora_dim actor_lora_dim",
+    "lora_target_modules": "lora_target trainable actor_lora_module_name",
+    "loss_type": "pref_loss",
+    "max_grad_norm": "grad_clip",
+    "max_length": "cutoff_len max_seq_len max_seq_length max_len",
+    "model_name_or_path": "actor_model_name_or_path pretrain sft_model_path checkpoint_dir",
+    "num_raft_iteration": "num_episodes total_episodes",
+    "num_rows": "max_train_samples max_samples sanity_check",
+    "num_samples_per_prompt": "num_generations num_output_sequences",
+    "num_train_epochs": "num_iterations ppo_epochs num_ppo_epochs num_update_steps max_epochs",
+    "output_dir": "output_model_path output_reward_path export_dir save_path save_dir exp_id",
+    "output_max_length": "max_completion_length max_answer_seq_len response_length max_seq_len",
+    "overlong": "truncation_mode",
+    "packing": "neat_packing",
+    "pairing": "sampling_paired_method",
+    "per_device_train_batch_size": "per_device_mini_train_batch_size per_device_training_batch_size "
+    "mini_batch_size train_batch_size",
+    "prompt_max_length": "max_prompt_seq_len cutoff_len max_prompt_length",
+    "raft_batch_size": "generation_batch_size generation_batch_numbers num_collect_steps ppo_buffer_size "
+    "generation_batches per_device_generation_batch_size experience_batch_size batch_size",
+    "replay_coef": "unsup_coef ptx_coef",
+    "replay_dataset_path": "unsupervised_dataset_name ptx_dataset",
+    "report_to": "enable_tensorboard use_wandb",
+    "resume": "resume_from_checkpoint",
+    "reward": "reward_funcs",
+    "reward_clip": "score_clip",
+    "reward_model_or_path": "reward_model critic_model_name_or_path reward_model_adapters reward_model_path "
+    "rm_pretrain rm_checkpoint_path",
+    "rollout_backend": "use_vllm",
+    "save_every_n_iterations": "save_interval",
+    "save_steps": "save_strategy",
+    "scale_rewards": "ppo_score_norm use_score_scaling",
+    "seed": "random_seed",
+    "sft_coef": "loss_weights pref_ftx",
+    "stop": "stop_token",
+    "system": "system_prompt default_system",
+    "train_on": "train_on_prompt mask_history assistant_only_loss completion_only_loss",
+    "use_lora": "use_peft finetuning_type only_optimize_lora",
+    "validation_split_percentage": "val_size",
+    "value_clip": "cliprange_value",
+    "warmup_ratio": "warmup_steps num_warmup_steps warmup_rate",
+    "weight_decay": "actor_weight_decay",
+    "whiten_token_rewards": "ppo_whiten_rewards whiten_rewards",
+}
+"""By flag, its names in other tools. If several flags list a name, it means the first flag that the command has."""
+
+
+_KEYS_OF_TOOLS = {  # keys that only a settings file of this tool has
+    "ColossalChat": "plugin num_collect_steps conversation_template_config",
+    "LLaMA-Factory": "export_dir stage finetuning_type cutoff_len lora_rank lora_target dataset_dir",
+    "LMFlow": "dataset_path_list conversation_template output_reward_path use_accelerator lora_model_path "
+    "save_aggregated_lora",
+    "TRL": "dataset_name use_peft reward_funcs max_completion_length lora_task_type dataset_mixer dataset_mixture",
+    "DeepSpeed-Chat": "data_path data_split num_padding_at_beginning actor_model_name_or_path",
+}
+
+
+def tool_of(keys: Container[str]) -> str | None:
+    """Return the tool whose settings file has these keys, or None."""
+    return next((tool for tool, typical in _KEYS_OF_TOOLS.items() if any(key in keys for key in typical.split())), None)
+
+
+def resolve_alias(name: str, flags: Container[str]) -> str | None:
+    """Return the flag that another tool calls ``name``, or None if there is none among ``flags``."""
+    names = NAMES_ELSEWHERE.items()
+    return next((flag for flag, aliases in names if flag in flags and name in aliases.split()), None)

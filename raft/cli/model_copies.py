@@ -1,7 +1,13 @@
-"""Copy the model that a run starts from, to merge its adapter, add tokens, or scale its context.
+"""Find the model that a run starts from, and copy it if the run needs a modified one.
 
-``initial_model`` makes the copies that a run needs, next to its run directory. The run then has an ordinary base model,
-so its reference policy, its exports and its evaluation need no special case.
+There are three kinds of copies:
+
+- *merged*: a LoRA run starts from an adapter. peft cannot nest adapters, so the old one is merged into its base model.
+- *scaled*: ``--rope_scaling`` lengthens the context. The copy has another config.json, which later stages inherit.
+- *extended*: ``--add_tokens`` adds to the vocabulary and the embeddings.
+
+A copy is next to the run directory, and has a digest of its sources in its name, so runs share equal copies. The run
+then has an ordinary base model: its reference policy, its exports and other programs need no special case.
 """
 
 import io
@@ -9,8 +15,8 @@ import json
 import math
 import os
 import shutil
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, redirect_stdout, suppress
 from copy import replace
 from datetime import timedelta
 from functools import partial
@@ -65,44 +71,46 @@ from raft.models.quantization import read_update, write_update
 from raft.models.tokenizer import export_tokenizer, load_tokenizer
 from raft.rewards.models.contract import RewardContract
 from raft.runs.files import refuse_unwritable
-from raft.runs.resume_policy import digest, digest_of_file
+from raft.runs.provenance import digest, digest_of_file
 from raft.runs.run_directory import new_run_path
 from raft.runs.stored_run import initial_model_of
 from raft.stages.offline_config import RewardModelingConfig
 from raft.stages.start import check_inputs_outside_output_dir
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Merge the adapter that a LoRA run starts from, because peft cannot nest adapters.
-
 _MERGE_TIMEOUT = timedelta(days=1)  # --ddp_timeout is meant for a step, and a large merge can exceed it
 _CARD_SUFFIXES = (".md", ".png")  # a card can be rewritten without changing the model
+_ROPE_FLAG = "--rope_scaling"
+_EDIT_CONFIG_HINT = "Omit the flag, or edit a copy of its config.json as its makers describe."
+_NOT_COPIED = ["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]  # weights in other formats than safetensors
+_DTYPES = {"BF16": torch.bfloat16, "F16": torch.float16}  # by their names in safetensors files
 
 
 def initial_model(config: StageConfig) -> str:
     """Return the directory or hub name to train from. All ranks call this, and wait while rank 0 writes a copy."""
-    model = _without_adapter(config)
+    model = _merged_if_needed(config)
     data: Any = getattr(config, "data", None)
     if scaling := getattr(data, "rope_scaling", None):
-        unscaled, home = replace(config.model, model_name_or_path=model), _copies_directory(config, model)
-        model = _while_others_wait(config, partial(scaled_copy, unscaled, scaling, data.max_length, home))
-    if not (tokens := getattr(data, "add_tokens", None)):
-        return model
-    source = replace(config.model, model_name_or_path=model)
-    return _while_others_wait(config, lambda: extended_copy(source, tokens, _copies_directory(config, model)))
+        source, parent = replace(config.model, model_name_or_path=model), _copies_directory(config, model)
+        model = _write_on_rank_0(config, partial(_scaled_copy, source, scaling, data.max_length, parent))
+    if tokens := getattr(data, "add_tokens", None):
+        source = replace(config.model, model_name_or_path=model)
+        return _write_on_rank_0(config, lambda: _extended_copy(source, tokens, _copies_directory(config, model)))
+    return model
 
 
-def _without_adapter(config: StageConfig) -> str:
-    model = _named_model(config)
+def _merged_if_needed(config: StageConfig) -> str:
+    model = _model_of_run(config)
     if not needs_merged_copy(model, config.lora):
         if config.run.resume != "true":
             warn_of_newer_adapter(Path(model))
         return model
-    if adapter_task(model) == "SEQ_CLS" and not isinstance(config, RewardModelingConfig):
+    is_reward_model = adapter_task(model) == "SEQ_CLS"
+    if is_reward_model and not isinstance(config, RewardModelingConfig):
         raise reward_model_error(MODEL_FLAG, model)
-    return _while_others_wait(config, lambda: _merged_copy(config, model))
+    return _write_on_rank_0(config, lambda: _merged_copy(config, model))
 
 
-def _named_model(config: StageConfig) -> str:
+def _model_of_run(config: StageConfig) -> str:
     """Resolve a run directory to its best/ or final/. On resume, keep the original choice, even if verdicts change."""
     name = config.model.model_name_or_path
     model = model_in(name)
@@ -113,7 +121,8 @@ def _named_model(config: StageConfig) -> str:
     return str(Path(name, folder)) if folder in ("final", "best") and Path(name, folder).is_dir() else model
 
 
-def _while_others_wait(config: StageConfig, write: Callable[[], str]) -> str:
+def _write_on_rank_0(config: StageConfig, write: Callable[[], str]) -> str:
+    """Call ``write`` on rank 0 while the other ranks wait, and return its result on all ranks."""
     silence_libraries()
     distributed.initialize(config.run.ddp_timeout / 60)
     if distributed.world_size() == 1:
@@ -134,8 +143,9 @@ def _while_others_wait(config: StageConfig, write: Callable[[], str]) -> str:
 def _copies_directory(config: StageConfig, *sources: str) -> Path:
     """Return the parent of the run directory. Refuse a run whose ``--overwrite_output_dir`` would delete a source."""
     run = Path(config.run.output_dir or new_run_path("run"))
-    for source in sources if config.run.overwrite_output_dir else ():
-        check_inputs_outside_output_dir(with_derived(config, model_name_or_path=source), run)
+    if config.run.overwrite_output_dir:
+        for source in sources:
+            check_inputs_outside_output_dir(with_derived(config, model_name_or_path=source), run)
     return (run.resolve() if run.name in ("", "..") else run).parent
 
 
@@ -143,10 +153,10 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     """Merge into a folder next to the run directory, unless an earlier run has done so, and return that folder."""
     is_reward = find_task(adapter) == "SEQ_CLS"  # it also warns of weights that are not merged
     base, dtype = adapter_base(adapter), resolve_dtype(config.model.dtype)
-    folder = _copies_directory(config, adapter, base) / _name_of(Path(adapter), dtype)
-    local = local_base(Path(adapter), read_settings(adapter)["base_model_name_or_path"])
+    folder = _copies_directory(config, adapter, base) / _merged_copy_name(Path(adapter), dtype)
+    base_folder = local_base(Path(adapter), read_settings(adapter)["base_model_name_or_path"])
     if folder.is_dir():
-        check_copy(adapter, local, dtype, folder)
+        check_copy(adapter, base_folder, dtype, folder)
         print(f"starting from {folder}, the merged copy of {adapter}")
         return str(folder)
 
@@ -157,16 +167,29 @@ def _merged_copy(config: StageConfig, adapter: str) -> str:
     contract = RewardContract.load(adapter) if is_reward else None
     write = partial(merge, settings, base, is_reward=is_reward, contract=contract)
     with redirect_stdout(io.StringIO()):
-        write_copy(adapter, local, dtype, folder, lambda output: write(output=output))
+        write_copy(adapter, base_folder, dtype, folder, lambda output: write(output=output))
     return str(folder)
 
 
-def _name_of(adapter: Path, dtype: str) -> str:
+def _merged_copy_name(adapter: Path, dtype: str) -> str:
     """Name a merged copy ``RUN-merged-DIGEST``, so that a changed adapter, base model or dtype gets a new copy."""
     adapter = adapter.resolve()
     files = sorted(file for file in entries(adapter) if file.is_file() and file.suffix not in _CARD_SUFFIXES)
     content_hash = digest([dtype, *((file.name, digest_of_file(file)) for file in files), *_base_digests(str(adapter))])
-    return f"{adapter.parent.name if adapter.name in ('final', 'best') else adapter.name}-merged-{content_hash[:8]}"
+    return _copy_name(adapter, "merged", content_hash)
+
+
+def _copy_name(model: Path, kind: str, content_hash: str) -> str:
+    """Name a copy ``MODEL-KIND-DIGEST``. The final/ or best/ of a run is named after the run."""
+    name = model.parent.name if model.name in ("final", "best") else model.name
+    return f"{name}-{kind}-{content_hash[:8]}"
+
+
+def _name_of_changed_copy(model: str, kind: str, changes: Sequence[object]) -> str:
+    """Name a scaled or extended copy. Its digest covers the model's files, or its hub name, and the ``changes``."""
+    local = Reference.to(model)
+    identity = (local.weights, local.settings) if local else model
+    return _copy_name(Path(model).absolute(), kind, digest([identity, *changes]))
 
 
 def _base_digests(adapter: str) -> list[str]:
@@ -178,51 +201,48 @@ def _base_digests(adapter: str) -> list[str]:
     return digests + (_base_digests(base) if is_adapter(base) else [])
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Add the tokens of ``--add_tokens``. Other programs can load the run's adapter on this copy as on any base model.
-
-
-def extended_copy(source: ModelConfig, tokens: Sequence[str], home: Path) -> str:
-    """Return a model that has the tokens: the source itself, or a copy in ``home``, which is written only once."""
+def _extended_copy(source: ModelConfig, tokens: Sequence[str], parent: Path) -> str:
+    """Return a model that has the tokens: the source itself, or a copy in ``parent``, which is written only once."""
     name, tokenizer = source.model_name_or_path, load_tokenizer(replace(source, chat_template_kwargs=None))
     vocab = tokenizer.get_vocab()
     if not (missing := [text for text in dict.fromkeys(tokens) if text not in vocab]):
         return name
-    local, path = Reference.to(name), Path(name).absolute()
-    content_hash = digest([(local.weights, local.settings) if local else name, *missing])
-    folder = home / f"{path.parent.name if path.name in ('final', 'best') else path.name}-extended-{content_hash[:8]}"
+    folder = parent / _name_of_changed_copy(name, "extended", missing)
     description = f"a copy of {name} with {len(missing)} more tokens"
     print(f"--add_tokens: starting from {folder}, {description}. Keep it: adapters and --resume need it.", flush=True)
     if not folder.is_dir():
-        refuse_unwritable(folder, f"--add_tokens: the copy of {name}")
-        home.mkdir(parents=True, exist_ok=True)
-        with TemporaryDirectory(".part", f"{folder.name}.", home) as temporary:
-            _write_extended(source, tokenizer, missing, written := Path(temporary, folder.name))
-            _move_into_place(written, folder)
+        with _new_copy(folder, f"--add_tokens: the copy of {name}") as directory:
+            _write_extended(source, tokenizer, missing, directory)
     return str(folder)
 
 
-def _move_into_place(written: Path, folder: Path) -> None:
-    """Rename a finished copy, unless another run of a sweep has been faster."""
-    try:
-        os.rename(written, folder)
-    except OSError:
-        if not folder.is_dir():
-            raise
+@contextmanager
+def _new_copy(folder: Path, error_prefix: str) -> Iterator[Path]:
+    """Yield a temporary path to write a model to. Rename it to ``folder``, unless a parallel run has been faster."""
+    refuse_unwritable(folder, error_prefix)
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with TemporaryDirectory(".part", f"{folder.name}.", folder.parent) as temporary:
+        directory = Path(temporary, folder.name)
+        yield directory
+        try:
+            os.rename(directory, folder)
+        except OSError:
+            if not folder.is_dir():
+                raise
 
 
 def _write_extended(source: ModelConfig, tokenizer: Any, missing: Sequence[str], directory: Path) -> None:
-    name, pieces = source.model_name_or_path, tokenizer([*missing], add_special_tokens=False).input_ids
+    """Add the ``missing`` tokens to the tokenizer and the model, and save both with the model's other records."""
+    name = source.model_name_or_path
+    pieces = tokenizer([*missing], add_special_tokens=False).input_ids
     tokenizer.add_tokens([AddedToken(text, normalized=False) for text in missing])
     model: Any = load_causal_lm(replace(source, attn_implementation="auto"), on_disk=True)
     _init_new_embeddings(model, dict(zip(tokenizer.convert_tokens_to_ids(missing), pieces, strict=True)))
-    import_silently()
+    import_silently()  # DeepSpeed, which saving a model would import with noisy messages
     if on_disk.is_on_demand(model):
         stored_dtype = None if is_adapter(name) else main_dtype(hub.folder_of(name))
-        on_disk.save(
-            model, directory, {"BF16": torch.bfloat16, "F16": torch.float16}.get(stored_dtype or "", torch.float32)
-        )
-    else:  # it was published quantised
+        on_disk.save(model, directory, _DTYPES.get(stored_dtype or "", torch.float32))
+    else:  # a model that was published quantised is loaded into memory
         forget_conversions(model)
         model.save_pretrained(directory)
     complete_config(model, directory)
@@ -240,71 +260,62 @@ def _init_new_embeddings(model: Any, pieces: Mapping[int, list[int]]) -> None:
     def weights() -> set[Any]:
         return {*model.get_input_embeddings().parameters(), *model.get_output_embeddings().parameters()}
 
-    for weight in weights():
+    for weight in weights():  # load them from the disk
         set_values(weight, source_of(weight)().clone())
     if max(pieces) >= len(model.get_input_embeddings().weight):  # many models have spare rows
         model.resize_token_embeddings(max(pieces) + 1, mean_resizing=False)
     for weight in weights():
         for token, old_token_ids in pieces.items():
-            weight[token] = weight[old_token_ids or slice(None)].mean(0)
+            rows = weight[old_token_ids] if old_token_ids else weight
+            weight[token] = rows.mean(0)
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Write ``--rope_scaling`` into the copy's config.json. The run's exports and later stages inherit the longer context.
-
-ROPE_FLAG = "--rope_scaling"
-_EDIT_CONFIG_HINT = "Omit the flag, or edit a copy of its config.json as its makers describe."
-_NOT_COPIED = ["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]
-
-
-def scaled_copy(source: ModelConfig, scaling: str, max_length: int, home: Path) -> str:
-    """Return a model that has the scaling: the source itself, or a copy in ``home``, which is written only once.
+def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Path) -> str:
+    """Return a model that has the scaling: the source itself, or a copy in ``parent``, which is written only once.
 
     Args:
         scaling: ``KIND:FACTOR``, or ``KIND`` for the smallest whole factor that reaches ``max_length``.
     """
     name = source.model_name_or_path
-    require(not is_adapter(name), f"{ROPE_FLAG}: got the adapter {name}, expected a full model. Run raft merge first.")
+    require(not is_adapter(name), f"{_ROPE_FLAG}: got the adapter {name}, expected a full model. Run raft merge first.")
     settings = load_config(name, trust_remote_code=source.trust_remote_code).to_dict()
-    (kind, _, factor_text), old_scaling, context = scaling.partition(":"), scaling_of(settings), context_in(settings)
+    kind, _, factor_text = scaling.partition(":")
+    old_scaling, context = scaling_of(settings), context_in(settings)
     has_one_rope = "rope_theta" in (text_part(settings).get(ROPE) or {})
-    has_one_rope &= bool(context)
-    require(has_one_rope, f"{ROPE_FLAG}: {name} does not have one RoPE for all its layers. {_EDIT_CONFIG_HINT}")
-    assert context
-    if old_scaling.get("rope_type") == kind and (
-        float(factor_text) == old_scaling.get("factor") if factor_text else context >= max_length
-    ):
+    if not (has_one_rope and context):
+        raise UserError(f"{_ROPE_FLAG}: {name} does not have one RoPE for all its layers. {_EDIT_CONFIG_HINT}")
+    has_factor = float(factor_text) == old_scaling.get("factor") if factor_text else context >= max_length
+    if old_scaling.get("rope_type") == kind and has_factor:
         return name
     positions = describe_positions(text_part(settings))
-    require(not old_scaling, f"{ROPE_FLAG}: {name} has {positions} already. {_EDIT_CONFIG_HINT}")
+    require(not old_scaling, f"{_ROPE_FLAG}: {name} has {positions} already. {_EDIT_CONFIG_HINT}")
     factor = float(factor_text or math.ceil(max_length / context))
     if factor == 1:
         note(
-            f"{ROPE_FLAG} {scaling} is not needed: --max_length {max_length} is within the model's context of {context}"
+            f"{_ROPE_FLAG} {scaling} is not needed: --max_length {max_length} is within the model's context "
+            f"of {context}"
         )
         return name
-    local, path = Reference.to(name), Path(name).absolute()
-    content_hash = digest([(local.weights, local.settings) if local else name, kind, factor])
-    folder = home / f"{path.parent.name if path.name in ('final', 'best') else path.name}-{kind}-{content_hash[:8]}"
+    folder = parent / _name_of_changed_copy(name, kind, [kind, factor])
     description = f"a copy of {name} that reads {int(factor * context):,} tokens"
     if not folder.is_dir():
-        refuse_unwritable(folder, f"{ROPE_FLAG}: the copy of {name}")
-        home.mkdir(parents=True, exist_ok=True)
-        rope = {"rope_type": kind, "factor": factor} | ({ORIGINAL: context} if kind == "yarn" else {})
-        with TemporaryDirectory(".part", f"{folder.name}.", home) as temporary:
-            _write_scaled(name, rope, context, written := Path(temporary, folder.name))
+        rope: dict[str, Any] = {"rope_type": kind, "factor": factor}
+        if kind == "yarn":
+            rope[ORIGINAL] = context
+        with _new_copy(folder, f"{_ROPE_FLAG}: the copy of {name}") as directory:
+            _write_scaled(name, rope, context, directory)
             try:
-                load_config(str(written), trust_remote_code=source.trust_remote_code)
+                load_config(str(directory), trust_remote_code=source.trust_remote_code)
             except UserError:
                 raise UserError(
-                    f"{ROPE_FLAG}: transformers has no {kind} for the type of {name}. {_EDIT_CONFIG_HINT}"
+                    f"{_ROPE_FLAG}: transformers has no {kind} for the type of {name}. {_EDIT_CONFIG_HINT}"
                 ) from None
-            _move_into_place(written, folder)
-    print(f"{ROPE_FLAG}: starting from {folder}, {description}. Keep it: adapters and --resume need it.", flush=True)
+    print(f"{_ROPE_FLAG}: starting from {folder}, {description}. Keep it: adapters and --resume need it.", flush=True)
     return str(folder)
 
 
 def _write_scaled(name: str, rope: dict[str, Any], context: int, directory: Path) -> None:
+    """Copy a model, with hard links to its weights if possible, and add the ``rope`` settings to its config.json."""
     directory.mkdir()
     source = Path(name) if Path(name).is_dir() else hub.download(name, ignored=_NOT_COPIED)
     for file in filter(Path.is_file, entries(source)):
@@ -317,7 +328,7 @@ def _write_scaled(name: str, rope: dict[str, Any], context: int, directory: Path
     settings = text_files.read_json_object(directory / "config.json")
     text_config = text_part(settings)
     text_config[LENGTH] = context
-    key = ROPE if ROPE in text_config else "rope_scaling"
+    key = ROPE if ROPE in text_config else "rope_scaling"  # the key of older config files
     old_rope = (text_config.pop("rope_scaling", None) or {}) | (text_config.get(ROPE) or {})
     text_config[key] = {name: value for name, value in old_rope.items() if name != "type"} | rope
     (directory / "config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")

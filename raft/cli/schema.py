@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raft.cli.migration_defaults import WHERE, resolve_alias
+from raft.cli.migration_rules import MIGRATION_HINT, resolve_alias
 from raft.core.config_files import KeyPath, with_callers_paths
 from raft.core.errors import UserError, closest, did_you_mean
 from raft.core.flags import FALSE_WORDS, TRUE_WORDS, Flag, Group, quoted
@@ -39,7 +39,7 @@ class Schema:
     Attributes:
         groups: the groups with the command's defaults, in the order of the help.
         flags: the flags by name and by alias.
-        negations: the switches by their name with ``no_``.
+        negations: the boolean flags by the name that turns them off, such as ``no_use_lora``.
     """
 
     config_class: Any
@@ -63,11 +63,12 @@ class Schema:
 def schema_of(config_class: Any) -> Schema:
     """Collect a command's flags from its config class."""
     groups = default_groups(config_class)
-    schema = Schema(config_class, {name: groups[name] for name in (*config_class.first_groups, *groups)}, {}, {})
+    ordered_groups = {name: groups[name] for name in (*config_class.first_groups, *groups)}
+    schema = Schema(config_class, ordered_groups, flags={}, negations={})
     for group_name, group in schema.groups.items():
         for declared in group.flags().values():
             flag = replace(declared, group=group_name, default=getattr(group, declared.name))
-            names = [flag.name, *map(underscored, flag.options.aliases)]
+            names = [flag.name, *map(_underscored, flag.options.aliases)]
             negations = [f"no_{flag.name}"] if flag.is_switch else []
             for name in names + negations:
                 is_taken = name in _RESERVED_NAMES or name in schema.flags or name in schema.negations
@@ -83,7 +84,7 @@ def listed_flags(config_class: Any) -> list[Flag]:
     return [flag for name, flag in schema_of(config_class).flags.items() if name == flag.name and name not in hidden]
 
 
-def underscored(name: str) -> str:
+def _underscored(name: str) -> str:
     """Normalise a name: dashes and underscores are equivalent."""
     return name.replace("-", "_")
 
@@ -110,7 +111,7 @@ def read_command_line(schema: Schema, argv: Sequence[str], prog: str) -> tuple[l
             flag = schema.flags[name]
             earlier = texts.get(flag.name, [])
             _check_number_of_values(flag, name, values, earlier)
-            values = values or [flag.options.bare or "true"]
+            values = values or [flag.options.bare or "true"]  # a flag without a value, such as --resume
             texts[flag.name] = earlier + values if flag.is_list else values
     return files, {name: _convert_texts(schema.flags[name], values) for name, values in texts.items()}
 
@@ -118,7 +119,7 @@ def read_command_line(schema: Schema, argv: Sequence[str], prog: str) -> tuple[l
 def _split_at_flags(schema: Schema, argv: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
     """Yield each flag's name, with dashes as underscores, and the values that follow the name or its ``=``.
 
-    The positional flag gets the values before the first flag, or else the surplus values of another flag:
+    The command's positional flag gets the values before the first flag, or else the surplus values of another flag:
     ``--seed 1 RUN`` equals ``RUN --seed 1``.
     """
     words, positional = list(argv), schema.positional
@@ -131,14 +132,15 @@ def _split_at_flags(schema: Schema, argv: Sequence[str]) -> Iterator[tuple[str, 
             raise _stray_value(schema, word)
         name, equals, value = word[2:].partition("=")
         values = [value] if equals else _pop_values(words)
-        flag = schema.flags.get(underscored(name))
-        if positional and values and flag and flag != positional and not flag.is_list:
+        flag = schema.flags.get(_underscored(name))
+        takes_one_value = flag and flag != positional and not flag.is_list
+        if positional and values and flag and takes_one_value:
             takes_first = not flag.is_switch or values[0].lower() in TRUE_WORDS + FALSE_WORDS
             values, surplus = (values[:1], values[1:]) if takes_first else ([], values)
             if surplus:
                 yield positional.name, surplus
                 positional = None
-        yield underscored(name), values
+        yield _underscored(name), values
 
 
 def _pop_values(words: list[str]) -> list[str]:
@@ -150,7 +152,8 @@ def _pop_values(words: list[str]) -> list[str]:
 
 
 def _stray_value(schema: Schema, word: str) -> UserError:
-    similar_name = closest(underscored(word.lstrip("-")), schema.flags)
+    """Build the error for a word that belongs to no flag."""
+    similar_name = closest(_underscored(word.lstrip("-")), schema.flags)
     hint = f" Did you mean --{similar_name}?" if similar_name else ""
     if word.endswith((".yaml", ".yml")):
         hint = " A settings file follows --config."
@@ -171,6 +174,7 @@ def _refuse_unknown(schema: Schema, names: Sequence[str], prog: str) -> None:
 
 
 def _nproc_hint(schema: Schema, prog: str) -> str:
+    """Explain how to start several processes. Only the shell scripts have the flag ``--nproc``."""
     if "num_processes" in schema.flags:  # raft plan, which starts no processes
         return "Use --num_processes."
     if script := _LAUNCH_SCRIPTS.get(prog):
@@ -181,7 +185,7 @@ def _nproc_hint(schema: Schema, prog: str) -> str:
 def _flag_hint(schema: Schema, name: str) -> str:
     """Suggest a flag for an unknown one: our name for another tool's flag, else the most similar name."""
     if flag := resolve_alias(name, schema.flags):
-        return f"Use --{flag}: {WHERE}"
+        return f"Use --{flag}: {MIGRATION_HINT}"
     similar_name = closest(name, [*schema.flags, *schema.negations, "config", "help"])
     return f"Did you mean --{similar_name}?" if similar_name else ""
 
@@ -225,7 +229,8 @@ def read_mapping(
     values: dict[str, Any] = {}
     for path, value in _entries(schema, mapping):
         place = f"{file}, line {lines[path]}" if lines and path in lines else file
-        prefix, key = f"{place}: " if place else "", ".".join(path)
+        prefix = f"{place}: " if place else ""
+        key = ".".join(path)
         flag = _flag_at(schema, path, prefix)
         if flag.name in values:
             raise UserError(f'{prefix}"{key}" sets {flag.name} a second time')
@@ -245,8 +250,9 @@ def _entries(schema: Schema, mapping: Mapping[Any, Any]) -> Iterator[tuple[KeyPa
 
 def _flag_at(schema: Schema, path: KeyPath, prefix: str) -> Flag:
     """Look up the flag of a setting's path, or raise a UserError that starts with ``prefix``."""
-    group, key = path[0] if len(path) > 1 else None, path[-1]
-    flag = schema.flags.get(underscored(key))
+    group = path[0] if len(path) > 1 else None
+    key = path[-1]
+    flag = schema.flags.get(_underscored(key))
     if flag and group in (None, flag.group):
         return flag
     unknown = f'{prefix}unknown key "{".".join(path)}".'
@@ -254,10 +260,10 @@ def _flag_at(schema: Schema, path: KeyPath, prefix: str) -> Flag:
         raise UserError(f'{unknown} It belongs under "{flag.group}"')
     if not group and key in schema.groups:
         raise UserError(f'{prefix}"{key}" is a group of settings, expected lines of `name: value` under it')
-    if alias := resolve_alias(underscored(key), schema.flags):
-        raise UserError(f'{unknown} Use "{alias}": {WHERE}')
+    if alias := resolve_alias(_underscored(key), schema.flags):
+        raise UserError(f'{unknown} Use "{alias}": {MIGRATION_HINT}')
     same_group = [name for name, candidate in schema.flags.items() if group in (None, candidate.group)]
-    joined = underscored("_".join(path))  # "lora: {r: 8}" means lora_r
+    joined = _underscored("_".join(path))  # "lora: {r: 8}" means lora_r
     hint = did_you_mean(joined if joined in schema.flags else key, same_group)
     raise UserError(unknown + (hint or did_you_mean(key, [*schema.flags, *schema.groups])))
 
@@ -273,7 +279,7 @@ def relative_to_caller(flag: Flag, value: Any) -> Any:
     is_path = flag.names_path or flag.name.endswith("_model")
     if caller_dir == os.getcwd() or not (value and isinstance(value, str) and is_path):
         return value
-    if flag.name.startswith("output"):
+    if flag.name.startswith("output"):  # a new output goes to the user's directory
         in_caller_dir = os.path.join(caller_dir, value)
         return in_caller_dir if os.path.exists(in_caller_dir) or not os.path.exists(value) else value
     return with_callers_paths(value)

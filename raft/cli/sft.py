@@ -1,4 +1,8 @@
-"""`raft sft`: train, then evaluate the initial and the trained model if the data comes from a task's config."""
+"""`raft sft`: train, then evaluate the initial and the trained model if the data comes from a task's config.
+
+A *task* is a config of ``raft align``, with prompts and rewards. This module is in ``cli/`` because it joins two
+commands, ``raft.stages.sft`` and ``raft.commands.evaluate``, which must not import each other.
+"""
 
 import gc
 import shlex
@@ -9,9 +13,8 @@ from typing import Any
 import torch
 
 from raft.cli.arguments import from_dict
-from raft.cli.commands import COMMANDS
+from raft.cli.commands import COMMANDS, agreed_config
 from raft.cli.inputs import check_inputs
-from raft.cli.rank_agreement import agreed_config
 from raft.commands import evaluate
 from raft.commands.task_configs import EvaluateConfig
 from raft.core import distributed, signals
@@ -26,7 +29,7 @@ from raft.stages.offline.training import print_verdict
 from raft.stages.sft import train_sft
 from raft.stages.sft_config import SFTConfig
 
-FOLDER = "evaluation"
+FOLDER = "evaluation"  # in the run directory
 
 
 def main(config: SFTConfig) -> Path:
@@ -36,22 +39,23 @@ def main(config: SFTConfig) -> Path:
     """
     trained = train_sft(config)
     if config.data.task and trained.has_held_out and "checks" not in config.run.skip:
+        # A failure inside ``extra`` is only a warning.
         with extra("measuring the responses", is_joint=True):
-            _evaluate(trained.path, config.run.skip, is_whole=trained.is_whole)
+            _evaluate(trained.path, config.run.skip, fits_one_device=trained.is_whole)
     print_verdict(trained.path)
     return trained.path
 
 
-def _evaluate(run: Path, skip: Sequence[str], *, is_whole: bool) -> None:
-    """Evaluate the run, or print the command to do so if one device cannot hold the whole model (``is_whole``)."""
+def _evaluate(run: Path, skip: Sequence[str], *, fits_one_device: bool) -> None:
+    """Evaluate the run. If the model needs several devices, only print the command to do so."""
     command = f"raft evaluate {shlex.quote(str(run))}"
-    if not is_whole:
+    if not fits_one_device:
         note(f"to measure its responses, on a device that holds the whole model: {command}")
         return
     signals.forget()
     gc.collect()  # frees the training engine
     try:
-        report = evaluate.main(agreed_config(COMMANDS["evaluate"], lambda: _evaluation_of(run)))
+        report = evaluate.main(agreed_config(COMMANDS["evaluate"], lambda: _evaluation_config(run)))
     except (UserError, MemoryError, torch.OutOfMemoryError) as error:
         if distributed.world_size() > 1:  # the other ranks may be waiting for this one
             raise UserError(f"the model is saved, but its responses were not measured: {error}") from error
@@ -65,12 +69,13 @@ def _evaluate(run: Path, skip: Sequence[str], *, is_whole: bool) -> None:
 def _add_to_run(run: Path, report: dict[str, Any], skip: Sequence[str]) -> None:
     """Add the evaluation's result to the run's summary, model cards and page. Further training overwrites them."""
     summary = {**read_records(run).summary, "evaluation": next(conclusions(report))}
-    if (changes := report["comparisons"]) and is_fair_comparison(report, changes[0]):
-        summary["verdict"] = with_task_result(summary["verdict"], changes[0], main_kind(report))
+    comparisons = report["comparisons"]  # the first compares the trained model with the initial one
+    if comparisons and is_fair_comparison(report, comparisons[0]):
+        summary["verdict"] = with_task_result(summary["verdict"], comparisons[0], main_kind(report))
     write_reports(run, summary, skip)
 
 
-def _evaluation_of(run: Path) -> EvaluateConfig:
+def _evaluation_config(run: Path) -> EvaluateConfig:
     settings: EvaluateConfig = from_dict(EvaluateConfig, {"models": [str(run)], "output_dir": str(run / FOLDER)})
     check_inputs(settings)
     return settings

@@ -74,7 +74,7 @@ from raft.rollout.samplers.saved_model import (
     sampler_names,
 )
 from raft.rollout.samples import Sample, read_samples
-from raft.runs.files import refuse_input, refuse_unwritable, write_text
+from raft.runs.files import refuse_overwriting_input, refuse_unwritable, write_text
 from raft.runs.stored_run import run_of
 
 FLAG = "--models"
@@ -94,7 +94,7 @@ def main(config: CompareConfig) -> None:
     silence_libraries()
     for file in options.output_file:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
-        refuse_input(Path(file), "--output_file", options.dataset_path)
+        refuse_overwriting_input(Path(file), "--output_file", options.dataset_path)
     run = config.served_run()
     _note_other_task(config)
     samples, served = _compare_served(config, run) if run else (_answer(config), {})

@@ -16,7 +16,7 @@ from raft.rollout.answering_config import AnswerConfig, LoadingConfig
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.episodes.config import OWN_PROMPTS, ActingConfig
 from raft.rollout.samplers.kinds import HELP, SamplerOptions
-from raft.runs.stored_run import groups_of, run_of
+from raft.runs.stored_run import relocated_config, run_of
 
 SUFFIXES = (".md", ".html", ".json")
 
@@ -53,7 +53,7 @@ class ServedRun:
         policy = path.name if run != path else "best" if Path(model_in(models[0])).name == "best" else "final"
         if not (run and (run / "held_out").is_dir() and (policy in ("final", "best") or policy.isdigit())):
             return None
-        settings = flattened(groups_of(run))
+        settings = flattened(relocated_config(run))
         return cls(run, policy, settings) if "eval_temperature" in settings else None
 
     def flags(self) -> dict[str, Any]:

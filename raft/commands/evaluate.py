@@ -69,10 +69,10 @@ from raft.rollout.samplers.interface import Sampler, count_missing_as_wrong, fir
 from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.saved_model import find_sources, sampler_names
 from raft.rollout.samples import Sample
-from raft.runs import resume_policy, upgrade
+from raft.runs import provenance, upgrade
 from raft.runs.files import json_safe, refuse_unwritable, write_json, write_jsonl
 from raft.runs.run_directory import new_run_path
-from raft.runs.stored_run import groups_of, run_of
+from raft.runs.stored_run import relocated_config, run_of
 
 FLAG = "--models"
 RESULT, RESPONSES, PAGE = FILES = ("evaluation.json", "responses.jsonl", "report.html")
@@ -181,7 +181,7 @@ def _pin_template_date(config: EvaluateConfig) -> None:
     """Fix the date that chat templates see: the recorded date of the first run among the models, or else today."""
     jinja_template.fix_run_time(None)
     runs = [run for run in map(run_of, config.models) if run]
-    recorded = resume_policy.recorded_time(runs[0]) if runs else None
+    recorded = provenance.recorded_time(runs[0]) if runs else None
     jinja_template.fix_run_time(distributed.broadcast(recorded or jinja_template.run_time().isoformat()))
 
 
@@ -304,7 +304,7 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
     run = run_of(subject.text)
     if run is None:
         return ""
-    run_settings = EvaluateConfig.flat(groups_of(run))
+    run_settings = EvaluateConfig.flat(relocated_config(run))
     trained_path = located(run_settings.get("dataset_path"))
     evaluated_path = config.held_out.eval_dataset_path or config.raft.dataset_path
     if not trained_path or Path(trained_path).resolve() != Path(evaluated_path).resolve():
@@ -312,7 +312,7 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
 
     has_split = not run_settings.get("eval_dataset_path")
     held_out_percent = run_settings.get("validation_split_percentage", 0) if has_split else 0
-    has_smaller_splits = upgrade.kept(run).split != "end"
+    has_smaller_splits = upgrade.legacy_behaviour(run).split != "end"
     if held_out_percent == evaluated_percent or (has_smaller_splits and held_out_percent > evaluated_percent):
         return unknown_training(subject.name, seen_prompts.NO_DIGESTS, task)  # the file may have changed
 

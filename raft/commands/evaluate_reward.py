@@ -44,7 +44,7 @@ from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.rewards import Rewards, Scored, load_rewards
 from raft.rewards.source import Candidate
-from raft.runs.files import refuse_input, refuse_unwritable, write_json, write_jsonl, write_text
+from raft.runs.files import refuse_overwriting_input, refuse_unwritable, write_json, write_jsonl, write_text
 from raft.runs.run_directory import new_run_path
 from raft.runs.upgrade import Split
 
@@ -94,7 +94,7 @@ def _check_outputs(report: ReportOptions, dataset_path: str) -> None:
     folder = Path(report.output_dir or "output_models")
     refuse_unwritable(folder, "--output_dir")
     for name in ("evaluation.json", SCORES):
-        refuse_input(folder / name, "--output_dir", dataset_path)
+        refuse_overwriting_input(folder / name, "--output_dir", dataset_path)
     if report.card_figure:
         refuse_unwritable(Path(report.card_figure), "--card_figure", is_file=True)
     for path, text in read_cards(report).items():

@@ -44,10 +44,10 @@ from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.self_test import sample_head_weights
-from raft.runs import manifest, resume_policy, upgrade
+from raft.runs import manifest, provenance, upgrade
 from raft.runs.config_file import was_derived
 from raft.runs.files import check_output_dir
-from raft.runs.stored_run import groups_of, initial_model_of
+from raft.runs.stored_run import initial_model_of, relocated_config
 from raft.stages import reward_head, reward_pairs, reward_setup
 from raft.stages.offline.new_tokens import NewTokens
 from raft.stages.offline_config import RewardModelingConfig
@@ -58,9 +58,9 @@ def main(config: ExportConfig) -> str:
     silence_libraries()
     run, output = Path(config.export.run), Path(config.export.output_dir)
     checkpoint = find_checkpoint(run, config.export.checkpoint)
-    settings = groups_of(run)
+    settings = relocated_config(run)
     upgrade.check_readable(run)
-    jinja_template.fix_run_time(resume_policy.recorded_time(run))
+    jinja_template.fix_run_time(provenance.recorded_time(run))
     name = located(initial_model_of(run, restores=True))
     model = replace(
         ModelConfig(**settings["model"]),
@@ -138,7 +138,7 @@ def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Pa
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
     config = replace(with_given(RewardModelingConfig(), Given(flattened(recorded))), model=source)
     unsharded = with_flags(config, {"deepspeed": None})
-    kept = upgrade.kept(saved.run)  # the behaviour that a run of an earlier version keeps
+    kept = upgrade.legacy_behaviour(saved.run)  # the behaviour that a run of an earlier version keeps
     reader = PairReader(source, kept=kept)
     classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
     is_limit_chosen = not was_derived(flattened(saved.settings), "max_length")
@@ -193,7 +193,7 @@ class StoredCheckpoint:
 
     def check_base(self, module: Any, source: ModelConfig) -> None:
         """Raise UserError unless the initial model has the fingerprint that the run recorded."""
-        actual, expected = initial_weights_of(module), resume_policy.recorded_digests(self.run).get(MODEL_FLAG)
+        actual, expected = initial_weights_of(module), provenance.recorded_digests(self.run).get(MODEL_FLAG)
         if expected not in (None, actual):
             raise UserError(
                 f"{source.model_name_or_path} has changed since {self.run} started from it: found fingerprint "

@@ -36,7 +36,7 @@ from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.generation import SamplingParams
 from raft.runs.nodes import check_software
-from raft.runs.run_directory import environment
+from raft.runs.provenance import environment
 from raft.stages.planning.estimate import TIGHT, Model, Pass, ResourcePlan, RunParts, estimate
 from raft.stages.planning.machine import format_bytes, this_machine
 from raft.stages.planning.passes import simulate_sampling

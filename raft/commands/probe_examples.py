@@ -46,9 +46,9 @@ from raft.rewards.kinds import reward_reads
 from raft.rewards.rewards import Rewards
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import Sample
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 from raft.runs.run_directory import new_run_path
-from raft.runs.stored_run import groups_of, run_of
+from raft.runs.stored_run import relocated_config, run_of
 
 RESULT, SECTION = "probe.json", "worked_examples"  # the file that describes the examples, and its key
 _SET_SIZES = (4, 8, 4)  # the number of examples in each set to try
@@ -233,7 +233,7 @@ def _saved_examples(runs: Sequence[Path], model: str) -> dict[Path, Mapping[str,
 
 def _rows_of_run(task: Task, runs: Sequence[Path]) -> list[Row]:
     """Read the training file of the first run, for a task that has only rows to evaluate."""
-    path = EvaluateConfig.flat(groups_of(runs[0])).get("dataset_path") if runs else None
+    path = EvaluateConfig.flat(relocated_config(runs[0])).get("dataset_path") if runs else None
     if not path:
         return []
     return task.as_asked(replace(task, dataset_path=located(path)).rows({"prompt"}, say=lambda _: None).rows)

@@ -29,8 +29,8 @@ from raft.models.usage import with_model_name
 from raft.rewards.models.contract import FILE as CONTRACT
 from raft.rewards.models.contract import RewardContract
 from raft.runs import upgrade
-from raft.runs.card_file import CARD, EARLIER_CARDS, has_checksum, read_card, rewritten, would_lose_edits
-from raft.runs.stored_run import run_around, settings_of
+from raft.runs.card_file import CARD, EARLIER_CARDS, edit_card, has_checksum, read_card, would_lose_edits
+from raft.runs.stored_run import parent_run, settings_of
 
 if TYPE_CHECKING:
     from huggingface_hub import HfApi
@@ -187,7 +187,7 @@ def stage(directory: Path, folder: Path, repository: str) -> None:
         public = card if has_checksum(card) else upgrade.without_private_settings(card)
         if public != card:
             note("the card is uploaded without the flags and notes that an earlier version copied into it")
-        texts[CARD] = rewritten(public, lambda text: with_model_name(_with_hub_base(text, directory), repository))
+        texts[CARD] = edit_card(public, lambda text: with_model_name(_with_hub_base(text, directory), repository))
     for name, text in texts.items():
         (folder / name).write_text(text, encoding="utf-8")
     if contract := RewardContract.load(str(directory)):
@@ -223,7 +223,7 @@ def user_texts(directory: Path, folder: Path) -> dict[str, str]:
     settings = (
         text_files.read_json_object(directory / TOKENIZER_CONFIG) if (directory / TOKENIZER_CONFIG).is_file() else {}
     )
-    task, flags = ModelTask.read(settings, directory) or ModelTask(), settings_of(run_around(directory))
+    task, flags = ModelTask.read(settings, directory) or ModelTask(), settings_of(parent_run(directory))
     texts = {
         "system message": settings.get(SYSTEM) or flags.get("system"),
         "prompt template": task.prompt_template or flags.get("prompt_template"),

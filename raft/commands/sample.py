@@ -24,7 +24,7 @@ from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
-from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.files import refuse_overwriting_input, refuse_unwritable, write_jsonl
 from raft.runs.journal import Journal, use_journal
 
 
@@ -35,7 +35,7 @@ def main(config: SampleConfig) -> str:
     step, output = config.step, Path(config.step.output_file)
     agent = load_agent(config.acting)  # runs tools or an environment, if there are any
     refuse_unwritable(output, "--output_file", is_file=True)
-    refuse_input(output, "--output_file", step.dataset_path)
+    refuse_overwriting_input(output, "--output_file", step.dataset_path)
     source = config.model.model_name_or_path
     task = _task(config, agent).as_split_by([source])  # a trained model's held-out prompts stay held out
     data = _read_prompts(task)

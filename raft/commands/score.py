@@ -32,7 +32,7 @@ from raft.models.pretrained import silence_libraries
 from raft.rewards.rewards import Rewards, Scored, load_rewards
 from raft.rewards.source import Candidate, count_failures
 from raft.rollout.samples import Sample, verdict_as_json
-from raft.runs.files import json_line, json_safe, refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.files import json_line, json_safe, refuse_overwriting_input, refuse_unwritable, write_jsonl
 
 # The output keys that hold results.
 RESULTS = {"score", "scores", "is_penalty", "verdict", "failures", "judged", "judge_reasons"}
@@ -87,7 +87,7 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
 def _read(files: FileOptions, task: Task) -> list[Row]:
     if files.output_file:
         refuse_unwritable(Path(files.output_file), "--output_file", is_file=True)
-        refuse_input(Path(files.output_file), "--output_file", files.dataset_path)
+        refuse_overwriting_input(Path(files.output_file), "--output_file", files.dataset_path)
     data = task.rows({"conversation", "preference", "text", "prompt"})
     takes_lists = any(spec.kind == "rule" and spec.target in ("json", "calls") for spec in task.sources)
     rows = [

@@ -41,7 +41,7 @@ from raft.rollout.discards import (
 )
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of, turns_as_json
-from raft.runs.files import refuse_input, refuse_unwritable, write_jsonl
+from raft.runs.files import refuse_overwriting_input, refuse_unwritable, write_jsonl
 
 
 class PairsOptions(Group):
@@ -87,7 +87,7 @@ def _select(config: SelectConfig) -> str:
     """Write the selected rows, and print how many were discarded."""
     step, output = config.step, Path(config.step.output_file)
     refuse_unwritable(output, "--output_file", is_file=True)
-    refuse_input(output, "--output_file", step.dataset_path)
+    refuse_overwriting_input(output, "--output_file", step.dataset_path)
     files = [Path(name.strip()) for name in step.dataset_path.split(",")]
     lines = [line for file in files for line in text_files.read_json_lines(file)]
     rows = [row for _, row in lines]
@@ -192,7 +192,9 @@ def _pairs(config: PairsConfig) -> str:
     refuse_unwritable(Path(options.output_file), "--output_file", is_file=True)
     source = Path(options.run_dir)
     require(source.exists(), f"--run_dir: {source} does not exist, expected a run or a file of raft score.")
-    refuse_input(Path(options.output_file), "--output_file", str(source if source.is_file() else source / "iterations"))
+    refuse_overwriting_input(
+        Path(options.output_file), "--output_file", str(source if source.is_file() else source / "iterations")
+    )
     generator = np.random.default_rng(options.seed) if options.pairing == "best-random" else None
     pairs, num_ties, num_unscored, num_contradicted = [], 0, 0, 0
     for scored in scored_samples(source) if source.is_file() else samples_by_iteration(source):

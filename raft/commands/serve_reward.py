@@ -21,7 +21,7 @@ from raft.rewards.remote_scorer import build_app, read_token
 from raft.rewards.rewards import load_rewards
 from raft.rewards.source import Candidate, NoScore, Scores
 from raft.rewards.spec import TOKEN_VARIABLE
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 SECONDS_TO_FINISH = 30  # for open requests after SIGINT or SIGTERM
 SECONDS_TO_ASK = 20.0  # for a client to send all headers; raft.rewards.remote_scorer limits the time for the body

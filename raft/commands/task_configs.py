@@ -26,7 +26,7 @@ from raft.rollout.length_limits import LENGTH_LIMITS
 from raft.rollout.samplers.kinds import HELP
 from raft.runs import upgrade
 from raft.runs.config_file import ORIGINS_KEY, with_recorded_origins
-from raft.runs.stored_run import groups_of, initial_model_of, run_of, settings_of
+from raft.runs.stored_run import initial_model_of, relocated_config, run_of, settings_of
 from raft.stages.offline_config import DPOConfig, RewardModelingConfig
 from raft.stages.sft_config import SFTConfig
 
@@ -156,7 +156,7 @@ class EvaluateConfig(AlignConfig):
         run = next(filter(None, map(run_of, models)), None)
         if run is None:
             return files, flags
-        initial, task = initial_model_of(run, restores=len(models) == 1), flattened(groups_of(run)).get("task")
+        initial, task = initial_model_of(run, restores=len(models) == 1), flattened(relocated_config(run)).get("task")
         if len(models) == 1 and initial:
             if _is_gone(Path(initial)) and "model_name_or_path" not in flags:
                 note(f"{run} started from {initial}, which is gone. To compare with that model, name it first.")
@@ -256,7 +256,7 @@ def _chosen_by_run(given: Mapping[str, Any]) -> dict[str, Any]:
     run = next(filter(None, map(run_of, given.get("models", ()))), None)
     if run is None or "config" not in given:
         return {}
-    stored = EvaluateConfig.flat(groups_of(run))
+    stored = EvaluateConfig.flat(relocated_config(run))
     if located(stored.get("dataset_path")) != located(given.get("dataset_path")):
         return {}
     names = ("output_max_length", "prompt_max_length", "validation_split_percentage", "temperature")
@@ -298,7 +298,7 @@ def has_own_response_limit(config: EvaluateConfig, model: str) -> bool:
 
 
 def _settings_from_run(run: Path, given: Mapping[str, Any]) -> dict[str, Any]:
-    settings = EvaluateConfig.flat(groups_of(run))
+    settings = EvaluateConfig.flat(relocated_config(run))
     has_reward = settings.get("reward") or "eval_temperature" in settings
     if not (
         has_reward or given.keys() & _REWARD_FLAGS or settings.get("reward_model_or_path") not in (None, DEFAULT_MODEL)
@@ -338,7 +338,7 @@ def _sft_run_overrides(run: Path, task: Sequence[str], flags: Mapping[str, Any])
     task_settings: dict[str, Any] = {}
     for path in task:
         task_settings |= flattened(load_yaml(located(path, "--config")))
-    settings = EvaluateConfig.flat(groups_of(run))
+    settings = EvaluateConfig.flat(relocated_config(run))
     texts = (*flag_strings(task_settings.get("columns")), *flag_strings(settings.get("columns")))
     renamed = dict(text.partition("=")[::2] for text in texts)
     if (reference := answer_column(task_settings)) and renamed.get("answer") == reference:

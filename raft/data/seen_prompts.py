@@ -258,7 +258,7 @@ def with_stable_split(data: Dataset, run: RunDirectory) -> Dataset:
 
 def split_as_stored_run(run: Path, data: Dataset) -> Dataset:
     """Split the rows as the stored ``run`` would if it resumed on this data."""
-    recorded, data = recorded_in(run, _SPLIT_FILE), split_again(data, upgrade.kept(run).split)
+    recorded, data = recorded_in(run, _SPLIT_FILE), split_again(data, upgrade.legacy_behaviour(run).split)
     return _restore_split(data, recorded)[0] if len(recorded) and data.held_out_percentage else data
 
 

@@ -29,7 +29,7 @@ from raft.models.pretrained import MODEL_FLAG, load_config
 from raft.models.quantization import dequantized, linear_layers_in
 from raft.models.scoring import has_score_head
 from raft.models.sharding import layer_by_layer, sharded_loading
-from raft.runs import resume_policy
+from raft.runs import provenance
 
 TokenChooser = Callable[[Any], Sequence[int]]
 """A function that takes the base model, and returns the IDs of the tokens whose embeddings LoRA also trains."""
@@ -206,7 +206,7 @@ def initial_weights(config: Any, engine: Engine) -> dict[str, str]:
 def digest_of_model(path: str, engine: Engine) -> str:
     """Digest the model that an engine was built from: see :func:`initial_weights`."""
     adapter = Path(path) / ADAPTER_WEIGHTS
-    return resume_policy.digest_of_file(adapter) if adapter.is_file() else engine.initial_weights
+    return provenance.digest_of_file(adapter) if adapter.is_file() else engine.initial_weights
 
 
 def num_embeddings(module: Any) -> int:

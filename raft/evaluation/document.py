@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from raft.core.terminal import table, visible
-from raft.runs.card_file import without_names
+from raft.runs.card_file import without_reward_names
 
 WIDTH = 110  # of a paragraph in the terminal
 CARD_WARNING = "> **Warning:** "
@@ -100,7 +100,7 @@ def for_card(document: Document) -> str:
     if document.outcome:
         public_notes = [note for note in document.notes if not _PRIVATE_NOTE.search(note)]
         sentences = [f"**{document.title.capitalize()}: {document.outcome}.**", document.finding, *public_notes]
-        paragraphs.append(without_names(" ".join(filter(None, sentences))))
+        paragraphs.append(without_reward_names(" ".join(filter(None, sentences))))
     paragraphs.append("## Results")
     paragraphs += [textwrap.indent(_block_text(block), "    ") for block in document.details]
     return "\n\n".join(paragraphs)
@@ -108,7 +108,7 @@ def for_card(document: Document) -> str:
 
 def card_warning(warning: str) -> str:
     """Format a warning as one line of a model card. Later commands find that line by its prefix, ``CARD_WARNING``."""
-    return CARD_WARNING + without_names(" ".join(warning.split()))
+    return CARD_WARNING + without_reward_names(" ".join(warning.split()))
 
 
 def table_text(figures: Table) -> str:

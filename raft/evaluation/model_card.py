@@ -25,10 +25,9 @@ from raft.models.saved_task import ModelTask
 from raft.models.usage import answering_example, without_private_paths
 from raft.rewards.builtin_rules import RULES
 from raft.rewards.spec import parse_specs
-from raft.runs.card_file import CARD, save_card
-from raft.runs.public_settings import PUBLIC_SETTINGS
+from raft.runs.card_file import CARD, PUBLIC_SETTINGS, save_card
 from raft.runs.run_directory import ENVIRONMENT
-from raft.runs.stored_run import as_written, initial_model_of, settings_of
+from raft.runs.stored_run import initial_model_of, settings_of, stored_config
 
 _FIGURES = ("reward.png", "loss.png")  # the card shows the first that the run has drawn
 _REWARD_LIMIT = "- The reward is a proxy: a policy can raise it with phrases that it over-rewards. Read samples.\n"
@@ -62,7 +61,7 @@ def write_card(run: Path, name: str = "final") -> Path:
 
 def _card_text(run: Path, name: str, figure: str | None) -> str:
     """Format the card: metadata for the hub, the verdict and results, an example, and how the model was trained."""
-    config, environment = as_written(run)[0], text_files.read_json_object(run / ENVIRONMENT)
+    config, environment = stored_config(run)[0], text_files.read_json_object(run / ENVIRONMENT)
     summary, settings = text_files.read_json_object(run / "summary.json"), flattened(config)
     method, tag = _method_and_tag(config)
     base, directory = initial_model_of(run), run / name

@@ -26,8 +26,8 @@ from raft.rewards.source import (
     score_as_json,
     score_from_json,
 )
-from raft.runs.journal import Ahead, map_units
-from raft.runs.resume_policy import digest, digest_of_file
+from raft.runs.journal import Prefetcher, map_units
+from raft.runs.provenance import digest, digest_of_file
 
 SLOW_RULE_BATCH_SIZE = 32
 """Responses per batch for a rule that declares ``is_slow``."""
@@ -212,12 +212,12 @@ class EarlyScores:
     def __init__(self, sources: Mapping[str, RewardSource], task: str, group_size: int | None) -> None:
         self.sources, self.group_size = sources, group_size
         self._groups = defaultdict[int, list[Candidate]](list)
-        self.work: dict[str, Ahead] = {}
+        self.work: dict[str, Prefetcher] = {}
         for name, source in sources.items():
             if source.early_scoring and (group_size or not source.compares):
                 batch_size, num_threads = source.early_scoring
                 score = partial(_score_early, source, batch_size)
-                self.work[name] = Ahead(f"{task}/{name}", score, batch_size, num_threads)
+                self.work[name] = Prefetcher(f"{task}/{name}", score, batch_size, num_threads)
 
     def add(self, candidate: Candidate, source_names: Sequence[str]) -> None:
         """Queue a response for the named sources."""

@@ -23,7 +23,7 @@ from raft.data.messages import PREFILL, Message
 from raft.data.nested_values import field_at
 from raft.data.rows import Row
 from raft.rewards.spec import FILE_OPTIONS, RewardSpec
-from raft.runs.resume_policy import digest, digest_of_file
+from raft.runs.provenance import digest, digest_of_file
 
 THINK = "<think>"
 MIN_FAILED = 8

@@ -1,7 +1,10 @@
 """Write a model card (README.md) without losing the user's edits, or files that the user added to the model's folder.
 
-A generated card ends with an HTML comment that holds the checksum of the text above it. Text below that comment is the
-user's.
+A run replaces ``final/`` and ``best/`` whenever it trains further. To recognise edits, a card has three parts::
+
+    The generated text, from raft.evaluation.model_card.
+    <!-- raft wrote the text above (CHECKSUM). Add your own below this line. -->
+    The user's text, if any.
 """
 
 import os
@@ -12,6 +15,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from pathlib import Path
+from typing import NamedTuple
 
 from raft.core.model_identity import EXACT
 from raft.core.terminal import note
@@ -20,6 +24,14 @@ from raft.runs.files import write_text
 
 CARD = "README.md"
 EARLIER_CARDS = "README.earlier-*.md"
+PUBLIC_SETTINGS = (
+    "algorithm", "dtype", "use_lora", "lora_r", "lora_alpha", "load_in_4bit", "load_in_8bit", "learning_rate",
+    "lr_scheduler_type", "num_train_epochs", "max_steps", "per_device_train_batch_size", "gradient_accumulation_steps",
+    "weight_decay", "max_length", "validation_split_percentage", "beta", "loss_type", "num_raft_iteration",
+    "raft_batch_size", "num_samples_per_prompt", "temperature", "top_p", "top_k", "prompt_max_length",
+    "output_max_length", "kl_coefficient", "seed",
+)  # fmt: skip
+"""The settings that a card shows. None is free text, which could reveal a path or a secret."""
 _CHECKSUM_COMMENT = "\n<!-- raft wrote the text above ({}). Add your own below this line. -->\n"
 _CHECKSUM_PATTERN = re.compile(re.escape(_CHECKSUM_COMMENT).replace(re.escape("{}"), "([0-9a-f]{8})"))
 _MODEL_FILES = (
@@ -28,7 +40,29 @@ _MODEL_FILES = (
     "adapter_config.json", "*processor_config.json", "tokenizer*.json", "special_tokens_map.json", "added_tokens.json",
     "*.model", "*.spm", "*.tiktoken", "tekken.json", "vocab.*", "merges.txt", "chat_template.*",
 )  # fmt: skip
-_CONVERTED = ("*.gguf", "*.onnx*")
+"""The files that an export writes. Any other file in a model's folder is the user's."""
+_CONVERTED_WEIGHTS = ("*.gguf", "*.onnx*")
+
+
+class _Card(NamedTuple):
+    """The parts of a card. Without the checksum comment, the whole card counts as ``generated``, and as edited."""
+
+    generated: str
+    checksum: str = ""
+    user_text: str = ""
+
+    @property
+    def is_edited(self) -> bool:
+        """Whether the user has changed the generated text."""
+        return self.checksum != _checksum(self.generated)
+
+
+def _parse(card: str) -> _Card:
+    return _Card(*_CHECKSUM_PATTERN.split(card, maxsplit=1))
+
+
+def _format(generated: str, user_text: str) -> str:
+    return generated + _CHECKSUM_COMMENT.format(_checksum(generated)) + user_text
 
 
 def save_card(text: str, directory: Path, *, replaces: Path) -> None:
@@ -37,22 +71,22 @@ def save_card(text: str, directory: Path, *, replaces: Path) -> None:
     Text that the user added below the old card's checksum is kept at the end of the new card. If the old card has any
     other edit, it is saved as ``README.earlier-*.md``.
     """
-    earlier = read_card(replaces)
-    generated, checksum, user_text = _parts(earlier)
-    if directory != replaces and replaces.name in ("final", "best") and (replaces.parent / "config.yaml").is_file():
-        keep_added_files(replaces, directory)
+    is_model_of_run = replaces.name in ("final", "best") and (replaces.parent / "config.yaml").is_file()
+    if directory != replaces and is_model_of_run:
+        _copy_added_files(replaces, directory)
     elif directory != replaces:
         for file in replaces.glob(EARLIER_CARDS):
             shutil.copyfile(file, directory / file.name)
-    if earlier and checksum != _checksum(generated):
-        copy = EARLIER_CARDS.replace("*", _checksum(earlier))
-        (directory / copy).unlink(missing_ok=True)
-        shutil.copyfile(replaces / CARD, directory / copy)
-        note(f"{replaces / CARD} is replaced. The earlier card may have your edits, so it is kept as {copy}")
-    write_text(directory / CARD, text + _CHECKSUM_COMMENT.format(_checksum(text)) + user_text)
+    old_card = read_card(replaces)
+    if old_card and _parse(old_card).is_edited:
+        backup = _backup_name(old_card)
+        (directory / backup).unlink(missing_ok=True)
+        shutil.copyfile(replaces / CARD, directory / backup)
+        note(f"{replaces / CARD} is replaced. The earlier card may have your edits, so it is kept as {backup}")
+    write_text(directory / CARD, _format(text, _parse(old_card).user_text))
 
 
-def keep_added_files(model: Path, directory: Path) -> None:
+def _copy_added_files(model: Path, directory: Path) -> None:
     """Copy the files that the user added to ``model``, which is about to be deleted, into ``directory``.
 
     GGUF and ONNX conversions hold the old weights, so they go to a separate ``converted_from_*`` folder.
@@ -61,7 +95,7 @@ def keep_added_files(model: Path, directory: Path) -> None:
     converted_dir = next(folder for folder in folders if not folder.exists())
     for path in added_files(model):
         target = directory / path.name
-        if any(path.match(pattern) or any(path.rglob(pattern)) for pattern in _CONVERTED):
+        if any(path.match(pattern) or any(path.rglob(pattern)) for pattern in _CONVERTED_WEIGHTS):
             target = converted_dir / path.name
             note(f"{path} has the earlier weights, so it moves to {converted_dir}")
         target.parent.mkdir(exist_ok=True)
@@ -79,24 +113,24 @@ def added_files(model: Path) -> list[Path]:
 
 
 def keep_edits(model: Path, directory: Path) -> None:
-    """Call :func:`keep_added_files`, and also copy the card of ``model`` if the user may have edited it."""
-    keep_added_files(model, directory)
+    """Save the user's work in ``model``, which is about to be deleted: copy added files and an edited card."""
+    _copy_added_files(model, directory)
     card = read_card(model)
-    generated, checksum, user_text = _parts(card)
-    if card and card != read_card(directory) and (user_text or checksum != _checksum(generated)):
+    parts = _parse(card)
+    if card and card != read_card(directory) and (parts.user_text or parts.is_edited):
         directory.mkdir(exist_ok=True)
-        copy = EARLIER_CARDS.replace("*", _checksum(card))
-        _link_or_copy(model / CARD, directory / copy)
+        _link_or_copy(model / CARD, directory / _backup_name(card))
 
 
 def _link_or_copy(file: str | Path, target: str | Path) -> None:
+    """Create a hard link, which needs no disk space, or a copy if the file system has no links."""
     with suppress(OSError):
         return os.link(file, target, follow_symlinks=False)
     with suppress(shutil.SameFileError):
         shutil.copy(file, target, follow_symlinks=False)
 
 
-def without_names(verdict: str) -> str:
+def without_reward_names(verdict: str) -> str:
     """Remove the names of rewards and judges from a verdict's text, because they may reveal local file names."""
     verdict = re.sub(r"the held-out judge [\w.-]*\w", "a held-out judge", verdict)
     return re.sub(r"the reward [\w.-]+(?= (fell|rose|went) from )", "one of the rewards", verdict)
@@ -113,26 +147,22 @@ def has_checksum(card: str) -> bool:
     return bool(_CHECKSUM_PATTERN.search(card))
 
 
-def rewritten(card: str, change: Callable[[str], str]) -> str:
+def edit_card(card: str, change: Callable[[str], str]) -> str:
     """Apply ``change`` to a card, and update its checksum unless the user has edited the generated text."""
-    generated, checksum, user_text = _parts(card)
-    if checksum != _checksum(generated):
-        return change(card)
-    generated = change(generated)
-    return generated + _CHECKSUM_COMMENT.format(_checksum(generated)) + user_text
+    parts = _parse(card)
+    return change(card) if parts.is_edited else _format(change(parts.generated), parts.user_text)
 
 
-def would_lose_edits(earlier: str, card: str) -> bool:
-    """Whether an earlier card has text that the toolkit did not write, and that ``card`` may lack."""
-    generated, checksum, user_text = _parts(earlier)
-    return earlier.strip() not in card and (
-        checksum != _checksum(generated) or user_text.strip() not in _parts(card)[2]
-    )
+def would_lose_edits(old_card: str, new_card: str) -> bool:
+    """Whether ``old_card`` has text of the user that ``new_card`` may lack."""
+    if old_card.strip() in new_card:
+        return False
+    old = _parse(old_card)
+    return old.is_edited or old.user_text.strip() not in _parse(new_card).user_text
 
 
-def _parts(card: str) -> tuple[str, ...]:
-    """Split a card into the text above its comment, the checksum, and the text below."""
-    return (*_CHECKSUM_PATTERN.split(card, maxsplit=1), "", "")[:3]
+def _backup_name(card: str) -> str:
+    return EARLIER_CARDS.replace("*", _checksum(card))
 
 
 def _checksum(text: str) -> str:

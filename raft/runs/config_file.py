@@ -1,11 +1,16 @@
 """Write a run's config.yaml, and tell from it which settings the user chose and which the run derived.
 
-The file lists every setting. Its setting ``origins`` is the *record* of where they came from, for example::
+The file can be passed to ``--config`` to start another run. That run must obey the user's choices, but may derive the
+other values again, for example for a new data set. The file lists every setting, so its key ``origins`` has a *record*
+that tells them apart::
 
     origins: chosen seed=0f1e2d3c reward=4b5a6978; derived output_max_length=8796a5b4
 
+``chosen`` values are the user's, and ``derived`` ones follow from other flags, the data or the model. A third kind,
+``default_run``, is for values from the bundled config raft:default. A flag with its declared default has no entry.
+
 Each name has a checksum of its value, so a value that the user edits in a copy of the file counts as chosen. A second
-copy of the value would not do, because a search and replace would change both. Plain defaults have no entry.
+copy of the value would not do, because a search and replace would change both.
 """
 
 import json
@@ -24,7 +29,9 @@ START_FLAGS = ("output_dir", "overwrite_output_dir", "resume")
 _UNRECORDED = (ORIGINS_KEY, "changed_inputs", *START_FLAGS)
 _ORIGIN_BY_KIND: dict[str, Origin] = {"chosen": "run", "derived": "inherited", "default_run": "default_run"}
 """The kinds of entries in a record, and the origin that their values get in a later run."""
-_MAX_CHOSEN_FRACTION = 0.8  # if more flags look chosen, they came from a config.yaml without a record
+_RECORD_SECTION = re.compile(rf"({'|'.join(_ORIGIN_BY_KIND)})((?:\s+\w+=\w+)+)")  # a kind, then NAME=CHECKSUM ...
+_MAX_CHOSEN_FRACTION = 0.8
+"""No user sets more flags than this. They came from an old config.yaml without a record, so origins are unknown."""
 
 
 class _Entry(NamedTuple):
@@ -45,12 +52,13 @@ def to_yaml(config: Any) -> str:
     return text
 
 
-def _format_record(config: Any, written: Mapping[str, Any]) -> str:
+def _format_record(config: Any, settings: Mapping[str, Any]) -> str:
+    """Format the record of a config. ``settings`` has the values by flag, as the file will show them."""
     given, defaults = given_settings(config), flat_settings(type(config)())
     if sum(map(given.is_choice, defaults)) > _MAX_CHOSEN_FRACTION * len(defaults):
         return ""
     entries: dict[str, list[str]] = {kind: [] for kind in _ORIGIN_BY_KIND}
-    for name, value in written.items():
+    for name, value in settings.items():
         kind = _kind_of(given, name)
         is_plain_default = kind == "derived" and _checksum(value) == _checksum(defaults[name])
         if not is_plain_default and name not in _UNRECORDED:
@@ -66,10 +74,12 @@ def _kind_of(given: Given, name: str) -> str:
 
 def _read_record(settings: Mapping[str, Any]) -> dict[str, _Entry]:
     """Parse the record among flat settings; {} if they have none."""
-    sections = re.findall(rf"({'|'.join(_ORIGIN_BY_KIND)})((?:\s+\w+=\w+)+)", str(settings.get(ORIGINS_KEY)))
-    return {
-        name: _Entry(kind, checksum) for kind, text in sections for name, checksum in re.findall(r"(\w+)=(\w+)", text)
-    }
+    record = {}
+    for kind, entries in _RECORD_SECTION.findall(str(settings.get(ORIGINS_KEY))):
+        for entry in entries.split():
+            name, checksum = entry.split("=")
+            record[name] = _Entry(kind, checksum)
+    return record
 
 
 def _checksum(value: Any) -> str:
@@ -85,7 +95,8 @@ def is_written_by_run(settings: Mapping[str, Any]) -> bool:
 def with_recorded_origins(settings: Mapping[str, Any], defaults: Mapping[str, Any], origin: Origin) -> Given:
     """Give the flat settings of a file their origins.
 
-    In the result, the key ``origins`` lists the chosen flags that the user has deleted from the file.
+    The result no longer needs the record. Its key ``origins`` instead lists the chosen flags that the user has deleted
+    from the file, separated by spaces, because deleting a choice counts as a change.
 
     Args:
         defaults: the declared default of each flag.
@@ -129,8 +140,11 @@ def recorded_names(settings: Mapping[str, Any]) -> set[str]:
     return set(_read_record(settings))
 
 
-def restamped(record: str, settings: Mapping[str, Any], changes: Mapping[str, Any]) -> str:
-    """Update the checksums in a record, so that ``changes`` do not count as edits. New settings count as derived."""
+def with_updated_checksums(record: str, settings: Mapping[str, Any], changes: Mapping[str, Any]) -> str:
+    """Return a record that matches ``settings`` after ``changes``, so that an upgrade does not look like a user's edit.
+
+    A changed name that is missing from ``settings`` is added as derived.
+    """
     for name, value in changes.items():
         if name in settings:
             record = record.replace(f" {name}={_checksum(settings[name])}", f" {name}={_checksum(value)}")

@@ -1,16 +1,17 @@
-"""Journal of completed work units, shared by all ranks: after a restart they are read instead of repeated.
+"""Share work between ranks, and journal its results, so that a restarted run reads them instead of computing again.
 
-A *unit* (a chunk of responses, a batch of scores) is a pure function of its key: the same inputs give the same result
-on any rank at any time. A killed run therefore restarts from its last checkpoint and finds its completed units here. A
-*task* is a named list of units.
+A *unit* is a piece of work, such as a chunk of responses or a batch of scores. It is a pure function of its *key*: the
+same inputs give the same result on any rank at any time. A killed run therefore restarts from its last checkpoint and
+finds its completed units here. A *task* is a named list of units, which are numbered from 0.
 
-A journal is a directory with one file per rank and task, and one line per unit: checksum, number, key, value. Truncated
-lines are ignored. A lost line only costs the time to repeat its unit, so lines are flushed to disk at most once a
-second; the manifest of a checkpoint lists the journal files that it depends on.
+A journal is a directory with one file per rank and task, and one line per unit: a checksum, and then the JSON list
+``[number, digest of the key, result]``. Truncated lines are ignored. A lost line only costs the time to repeat its
+unit, so lines are flushed to disk at most once a second.
 """
 
 import errno
 import json
+import math
 import os
 import re
 import shutil
@@ -32,6 +33,10 @@ from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
 from raft.core.text_files import entries
+
+_active_journal: ContextVar[Journal | None] = ContextVar("journal", default=None)
+_SYNC_SECONDS = 1.0
+_MIN_PREFETCH_BATCH = 8  # while more items are coming, wait for this many per batch, as servers may limit requests
 
 
 def map_units(
@@ -65,11 +70,12 @@ def map_units(
 
 
 class Units(SharedIterator):
-    """An iterator over the numbers of this rank's units. The caller must call :meth:`finish` for each.
+    """An iterator over the numbers of the units that this rank computes. The caller must call :meth:`finish` for each.
 
     Attributes:
-        results: the results of all units from all ranks, set when the ``with`` block of :func:`share_units` ends.
         known: the results that were read from the journal, by unit number.
+        computed: the results that this rank has computed, by unit number.
+        results: the results of all units from all ranks, set when the ``with`` block of :func:`share_units` ends.
     """
 
     results: list[Any]
@@ -77,20 +83,21 @@ class Units(SharedIterator):
 
     def __init__(self, name: str, missing: Sequence[int], key: Callable[[int], Any], on_done: Callable[[int], object]):
         super().__init__(self._take(missing))
-        self.name, self.key, self.on_done, self.journal = name, key, on_done, JOURNAL.get()
-        self.mine: dict[int, Any] = {}  # the results that this rank computed, by unit number
+        self.name, self.key, self.on_done = name, key, on_done
+        self.journal = _active_journal.get()
+        self.computed: dict[int, Any] = {}
         self._digests: dict[int, str] = {}
 
     def _take(self, missing: Sequence[int]) -> Iterator[int]:
         for position in distributed.take_chunks(self.name, len(missing)):
-            number = missing[position]  # digest the key first, because user code in the work may mutate it
-            self._digests[number] = _digest(self.name, self.key(number))
+            number = missing[position]
+            self._digests[number] = _digest(self.name, self.key(number))  # now, because user code may mutate the key
             yield number
 
     def finish(self, number: int, value: Any) -> None:
-        """Keep the result of a unit, a JSON value."""
+        """Store the result of a unit, a JSON value. After a signal to stop, no rank gets another unit."""
         with self.lock:
-            self.mine[number] = value
+            self.computed[number] = value
             if self.journal:
                 digest = self._digests.get(number) or _digest(self.name, self.key(number))
                 self.journal.write(self.name, number, digest, value)
@@ -104,8 +111,8 @@ class Units(SharedIterator):
 def share_units(
     name: str, num_units: int, *, key: Callable[[int], Any], on_done: Callable[[int], object] = lambda number: None
 ) -> Iterator[Units]:
-    """:func:`map_units` for a loop: ``for number in units: units.finish(number, result)``."""
-    journal = JOURNAL.get()
+    """Like :func:`map_units`, but the caller runs the loop: ``for number in units: units.finish(number, result)``."""
+    journal = _active_journal.get()
     finished: dict[int, Any] = {}
     if journal:
         # Rank 0 decides which units are missing, because the others may see other files.
@@ -124,12 +131,12 @@ def share_units(
     finally:
         if journal:
             journal.close()
-    results = finished | _gathered(units.mine, error)
+    results = finished | _gather_results(units.computed, error)
     assert len(results) == num_units, f"{name}: every unit is done exactly once"
     units.results = [results[number] for number in range(num_units)]
 
 
-def _gathered(local_results: dict[int, Any], error: UserError | None) -> dict[int, Any]:
+def _gather_results(local_results: dict[int, Any], error: UserError | None) -> dict[int, Any]:
     """Gather the results of all ranks by unit number. Raise any rank's error or stop request on every rank."""
     parts = distributed.all_gather((local_results, error, signals.requested()))
     if stop := max(signal for _, _, signal in parts):  # first, because a signal makes a waiting request fail
@@ -140,15 +147,29 @@ def _gathered(local_results: dict[int, Any], error: UserError | None) -> dict[in
     return {number: value for part, _, _ in parts for number, value in part.items()}
 
 
+def unit_size(name: str, num_items: int, limit: int) -> int:
+    """Choose up to ``limit`` items per unit, on all ranks together. A unit's result must be a list of its items.
+
+    A task that is already in the journal keeps its unit size, so that a run can resume on another number of ranks.
+    """
+    size = math.ceil(num_items / distributed.world_size())
+    if journal := _active_journal.get():
+        units = journal.units_of(name) if distributed.is_main() else ()
+        size = distributed.broadcast(next((len(result) for number, _, result in units if number == 0), size))
+    return max(1, min(size, limit))
+
+
 def flatten_units(units: Sequence[Sequence[int]], results: Sequence[Sequence[Any]]) -> list[Any]:
-    """Reorder results by unit into a list by item; a unit is a list of item indices."""
-    by_item = {i: item for unit, part in zip(units, results, strict=True) for i, item in zip(unit, part, strict=True)}
-    return [by_item[i] for i in range(len(by_item))]
+    """Put batched results back in order: units ``[[2, 0], [1]]`` and results ``[[c, a], [b]]`` give ``[a, b, c]``."""
+    by_index: dict[int, Any] = {}
+    for indices, values in zip(units, results, strict=True):
+        by_index.update(zip(indices, values, strict=True))
+    return [by_index[index] for index in range(len(by_index))]
 
 
 def compute_once[T](name: str, work: Callable[[], T]) -> T:
     """Run ``work`` on all ranks together, and journal its JSON result. After a restart, read the result instead."""
-    journal = JOURNAL.get()
+    journal = _active_journal.get()
     if journal is None:
         return work()
     finished: dict[int, T] = distributed.broadcast(journal.read(name, 1, lambda _: None))
@@ -163,54 +184,28 @@ def compute_once[T](name: str, work: Callable[[], T]) -> T:
     return value
 
 
-def early_units(name: str) -> tuple[dict[str, Any], Callable[[dict[str, Any] | None], None]]:
-    """Return a task's precomputed results by key, and a function ``record`` that journals further results.
-
-    These results have a separate file, so that another thread can write them. ``record(None)`` closes that file.
-    """
-    journal = JOURNAL.get()
-    # ``own`` is the journal of that separate file, or None once it is closed.
-    own, marker = journal and Journal(journal.directory, suffix="-ahead"), _digest(name, "ahead")
-
-    def record(results: dict[str, Any] | None) -> None:
-        nonlocal own
-        if own and results is not None:
-            own.write(name, 0, marker, results)
-        elif own:
-            own.close()
-            own = None
-
-    units = journal.units_of(name) if journal else ()
-    return {key: value for _, digest, results in units if digest == marker for key, value in results.items()}, record
-
-
 def discard_units(name: str) -> None:
     """Delete the completed units of a task, on all ranks together; a restart repeats them."""
-    if journal := JOURNAL.get():
+    if journal := _active_journal.get():
         distributed.barrier()  # all ranks have read them
         if distributed.is_main():
             for path in journal.files_of(name):
                 path.unlink()
 
 
-def is_complete() -> bool:
-    """Whether the active journal must already contain every unit: see ``complete`` in :class:`Journal`."""
-    return bool((journal := JOURNAL.get()) and journal.complete)
-
-
 def is_recording() -> bool:
     """Whether a journal is active, as it is when a run calls a user's function."""
-    return JOURNAL.get() is not None
+    return _active_journal.get() is not None
 
 
 @contextmanager
 def use_journal(journal: Journal | None) -> Iterator[Journal | None]:
     """Record the units of :func:`map_units` and :func:`compute_once` in ``journal``. None disables recording."""
-    token = JOURNAL.set(journal)
+    token = _active_journal.set(journal)
     try:
         yield journal
     finally:
-        JOURNAL.reset(token)
+        _active_journal.reset(token)
 
 
 class Journal:
@@ -219,25 +214,31 @@ class Journal:
     Attributes:
         directory: where every rank writes. Units that rank 0 cannot read there are repeated.
         complete: whether a missing unit is an error, because the model that computed it has been trained since.
+        was_cleared: whether this process has called :meth:`clear`, so that no file of a killed process is left.
     """
 
     def __init__(self, directory: Path, *, suffix: str = "") -> None:
-        self.directory, self._suffix = directory, suffix
-        self.complete = self.was_cleared = False
+        self.directory = directory
+        self.complete = False
+        self.was_cleared = False
+        self._suffix = suffix  # of the file names, to separate two writers on one rank
         self._file: Any = None
-        self._last_sync_time, self._tasks = 0.0, set[str]()
+        self._last_sync_time = 0.0
+        self._tasks_read: set[str] = set()  # as file names
 
     def read(self, name: str, num_units: int, key: Callable[[int], Any]) -> dict[int, Any]:
         """Read the values of completed units by number; units with another key or a corrupt line are skipped."""
-        wanted = cache(lambda number: _digest(name, key(number)))
-        return {n: value for n, digest, value in self.units_of(name) if n < num_units and digest == wanted(n)}
+        expected_digest = cache(lambda number: _digest(name, key(number)))
+        units = self.units_of(name)
+        return {
+            number: value for number, digest, value in units if number < num_units and digest == expected_digest(number)
+        }
 
     def units_of(self, name: str) -> list[tuple[int, str, Any]]:
         """Read number, digest and value of every intact line of a task."""
-        self._tasks.add(_file_name(name))
-        return [
-            unit for path in self.files_of(name) for line in path.read_bytes().splitlines() if (unit := _parse(line))
-        ]
+        self._tasks_read.add(_file_name(name))
+        lines = (line for path in self.files_of(name) for line in path.read_bytes().splitlines())
+        return [unit for unit in map(_parse_line, lines) if unit]
 
     def write(self, name: str, number: int, digest: str, value: Any) -> None:
         """Append a completed unit; it survives a killed process immediately and a power loss after a second."""
@@ -252,7 +253,7 @@ class Journal:
         line = xxhash.xxh3_64_hexdigest(text).encode() + b" " + text + b"\n"
         if self._file.write(line) != len(line):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), self._file.name)
-        if time.monotonic() - self._last_sync_time > 1.0:
+        if time.monotonic() - self._last_sync_time > _SYNC_SECONDS:
             os.fsync(self._file.fileno())
             self._last_sync_time = time.monotonic()
 
@@ -264,7 +265,7 @@ class Journal:
             self._file = None
 
     def files(self) -> list[Path]:
-        """All files of the journal."""
+        """List all files of the journal."""
         return entries(self.directory, "*.jsonl")
 
     def files_in_use(self) -> list[Path]:
@@ -272,10 +273,10 @@ class Journal:
 
         A killed process may have left files of later tasks. They are excluded, because they will still grow.
         """
-        return [path for path in self.files() if path.name.rpartition(".rank")[0] in self._tasks]
+        return [path for path in self.files() if path.name.rpartition(".rank")[0] in self._tasks_read]
 
     def files_of(self, name: str) -> list[Path]:
-        """Files with the units of a task."""
+        """List the files with the units of a task."""
         return sorted(self.directory.glob(f"{_file_name(name)}.rank*.jsonl"))
 
     def clear(self) -> None:
@@ -284,6 +285,112 @@ class Journal:
         if distributed.is_main():
             shutil.rmtree(self.directory, ignore_errors=True)
         distributed.barrier()
+
+
+class Prefetcher:
+    """Background threads that compute I/O-bound results, such as a server's scores, while the device is sampling.
+
+    The caller adds (key, item) pairs as they arise, and later collects the results by key. Results are journaled. A
+    failure only stops the prefetching: the caller then computes the missing results itself, and gets the error there.
+
+    Args:
+        name: the task's name in the journal.
+        work: maps a batch of items to one JSON value per item. None leaves that item to the caller.
+    """
+
+    def __init__(
+        self, name: str, work: Callable[[list[Any]], Sequence[Any]], batch_size: int, num_threads: int
+    ) -> None:
+        self._name, self._work = name, work
+        self._batch_size, self._num_threads = batch_size, num_threads
+        self._min_batch_size = min(batch_size, _MIN_PREFETCH_BATCH)
+        self._line_digest = _digest(name, "ahead")  # every line in the journal has this digest, and results by key
+        self._results: dict[str, Any] = {}
+        self._journal: Journal | None = None
+        self._is_closed = False
+        if journal := _active_journal.get():
+            self._journal = Journal(journal.directory, suffix="-ahead")  # the main thread writes to the usual file
+            self._is_closed = journal.complete
+            for _, digest, results in journal.units_of(name):
+                if digest == self._line_digest:
+                    self._results |= results
+        self._added_keys = set(self._results)
+        self._queue = deque[list[tuple[str, Any]]]()  # groups of pairs; a group is never split between batches
+        self._num_running = 0
+        self._condition = threading.Condition()  # guards the queue, the results and the number of threads
+
+    def add(self, items: Sequence[tuple[str, Any]], *, together: bool = False) -> None:
+        """Queue the items with new keys. With ``together``, queue all items as one group if any key is new."""
+        new_items = {key: item for key, item in items if key not in self._added_keys}
+        self._added_keys.update(new_items)
+        with self._condition:
+            if together and new_items:
+                self._queue.append([*items])
+            else:
+                self._queue.extend([pair] for pair in new_items.items())
+            self._start_threads()
+
+    def results(self, progress: str | None) -> dict[str, Any]:
+        """Wait for all ranks, and return their results. After a stop request, wait only for the running batches.
+
+        Args:
+            progress: the label of the progress bar; None for no bar.
+        """
+        with self._condition:
+            self._min_batch_size = 1
+            self._start_threads()
+        is_hidden = progress is None or not distributed.is_main() or not self._num_running
+        with (
+            self._condition,
+            tqdm(total=len(self._added_keys), desc=progress, unit="text", leave=False, disable=is_hidden) as bar,
+        ):
+            while self._num_running:
+                if signals.requested():
+                    self._is_closed = True
+                bar.update(len(self._results) - bar.n)
+                self._condition.wait(0.2)
+        self.close()
+        return {key: value for part in distributed.all_gather(self._results) for key, value in part.items()}
+
+    def close(self) -> None:
+        """Start no more batches, and stop writing to the journal."""
+        with self._condition:
+            self._is_closed = True
+            if self._journal:
+                self._journal.close()
+                self._journal = None
+
+    def _start_threads(self) -> None:
+        num_batches = 0 if self._is_closed else len(self._queue) // self._min_batch_size
+        for _ in range(min(num_batches, self._num_threads - self._num_running)):
+            self._num_running += 1
+            threading.Thread(target=copy_context().run, args=(self._process_batches,), daemon=True).start()
+
+    def _process_batches(self) -> None:
+        while batch := self._next_batch():
+            try:
+                values = zip(batch, self._work([item for _, item in batch]), strict=True)
+                computed = {key: value for (key, _), value in values if value is not None}
+                with self._condition:
+                    self._results |= computed
+                    if self._journal:
+                        self._journal.write(self._name, 0, self._line_digest, computed)
+            # Catch a Rust panic too, or results() would wait for this thread forever.
+            except BaseException as error:
+                self._is_closed = True
+                warn_once(f"work beside sampling failed ({type(error).__name__}), and is repeated after sampling.")
+
+    def _next_batch(self) -> list[tuple[str, Any]]:
+        """Take a batch from the queue. An empty batch means that the calling thread ends."""
+        with self._condition:
+            batch: list[tuple[str, Any]] = []
+            if len(self._queue) >= self._min_batch_size and not self._is_closed:
+                while self._queue and len(batch) < self._batch_size:
+                    batch += self._queue.popleft()
+            if not batch:
+                self._num_running -= 1
+            self._condition.notify_all()
+            return batch
 
 
 def _incomplete_error(journal: Journal, name: str) -> UserError:
@@ -299,122 +406,13 @@ def _file_name(name: str) -> str:
 
 
 def _digest(name: str, key: Any) -> str:
-    """Digest of the task and of everything that determines a unit's result."""
+    """Digest a task's name and a unit's key."""
     return str(xxhash.xxh3_64_hexdigest(json.dumps([name, key], sort_keys=True, default=str).encode()))
 
 
-def _parse(line: bytes) -> tuple[int, str, Any] | None:
+def _parse_line(line: bytes) -> tuple[int, str, Any] | None:
     checksum, _, text = line.partition(b" ")
     if not text or xxhash.xxh3_64_hexdigest(text).encode() != checksum:
         return None
-    number, key, value = json.loads(text)
-    return number, key, value
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Choose the size of work units, so that every rank gets work and a restart can reuse the completed units.
-
-JOURNAL: ContextVar[Any] = ContextVar("journal", default=None)
-"""The ``Journal`` in use, or None."""
-
-
-def unit_size(name: str, num_items: int, limit: int) -> int:
-    """Choose up to ``limit`` items per unit, on all ranks together. A unit's result must be a list of its items.
-
-    A task that is already in the journal keeps its unit size, so that a run can resume on another number of ranks.
-    """
-    size = -(-num_items // distributed.world_size())
-    if journal := JOURNAL.get():
-        units = journal.units_of(name) if distributed.is_main() else ()
-        size = distributed.broadcast(next((len(result) for number, _, result in units if number == 0), size))
-    return max(1, min(size, limit))
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Prefetch I/O-bound results, such as a server's scores, in threads while the device computes.
-
-MIN_BATCH = 8  # while more items are coming, wait for this many per batch, as servers may limit requests
-
-
-class Ahead:
-    """A prefetcher that computes results by key in background threads, and records them in the journal.
-
-    A failure only stops the prefetching. The caller then computes the missing results itself, and gets the error there.
-
-    Args:
-        name: the task's name in the journal.
-        work: maps a batch of items to one JSON value per item. None leaves that item to the caller.
-    """
-
-    def __init__(
-        self, name: str, work: Callable[[list[Any]], Sequence[Any]], batch_size: int, num_threads: int
-    ) -> None:
-        self._work, self._batch_size, self._num_threads = work, batch_size, num_threads
-        self._min_batch = min(batch_size, MIN_BATCH)
-        self._results, self._record = early_units(name)
-        self._asked, self._waiting = set(self._results), deque[list[tuple[str, Any]]]()
-        self._changed, self._num_running, self._is_closed = threading.Condition(), 0, is_complete()
-
-    def add(self, items: Sequence[tuple[str, Any]], *, together: bool = False) -> None:
-        """Queue the items with new keys. With ``together``, queue all items as one batch if any key is new."""
-        new_items = [*{key: (key, item) for key, item in items if key not in self._asked}.values()]
-        self._asked |= {key for key, _ in new_items}
-        with self._changed:
-            self._waiting += [[*items]] if together and new_items else [[entry] for entry in new_items]
-            self._start()
-
-    def _start(self) -> None:
-        num_batches = 0 if self._is_closed else len(self._waiting) // self._min_batch
-        for _ in range(min(num_batches, self._num_threads - self._num_running)):
-            self._num_running += 1
-            threading.Thread(target=copy_context().run, args=(self._serve,), daemon=True).start()
-
-    def results(self, progress: str | None) -> dict[str, Any]:
-        """Wait for all ranks, and return their results. After a stop request, wait only for the running batches.
-
-        Args:
-            progress: label of the progress bar; None: no bar.
-        """
-        with self._changed:
-            self._min_batch = 1
-            self._start()
-        hidden = progress is None or not distributed.is_main() or not self._num_running
-        with (
-            self._changed,
-            tqdm(total=len(self._asked), desc=progress, unit="text", leave=False, disable=hidden) as bar,
-        ):
-            while self._num_running:
-                self._is_closed |= bool(signals.requested())
-                bar.update(len(self._results) - bar.n)
-                self._changed.wait(0.2)
-        self.close()
-        return {key: value for part in distributed.all_gather(self._results) for key, value in part.items()}
-
-    def close(self) -> None:
-        """Start nothing more, and record nothing more."""
-        with self._changed:
-            self._is_closed = True
-            self._record(None)
-
-    def _serve(self) -> None:
-        while batch := self._take():
-            try:
-                values = zip(batch, self._work([item for _, item in batch]), strict=True)
-                computed = {key: value for (key, _), value in values if value is not None}
-                with self._changed:
-                    self._results |= computed
-                    self._record(computed)
-            # Catch a Rust panic too, or results() would wait for this thread forever.
-            except BaseException as error:
-                self._is_closed = True
-                warn_once(f"work beside sampling failed ({type(error).__name__}), and is repeated after sampling.")
-
-    def _take(self) -> list[tuple[str, Any]]:
-        with self._changed:
-            batch: list[tuple[str, Any]] = []
-            has_enough = len(self._waiting) >= self._min_batch and not self._is_closed
-            while has_enough and self._waiting and len(batch) < self._batch_size:
-                batch += self._waiting.popleft()
-            self._num_running -= not batch
-            self._changed.notify_all()
-            return batch
+    number, digest, value = json.loads(text)
+    return number, digest, value

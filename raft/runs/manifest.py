@@ -1,6 +1,8 @@
-"""Write and verify manifests, which list a directory's files with their sizes and checksums.
+"""Write and verify the manifest of a checkpoint, which lists its files with their sizes and checksums.
 
-The manifest is written last, so a valid manifest proves that the directory is complete.
+The manifest is written last, so a valid manifest proves that the directory is complete::
+
+    {"files": {"state.json": {"bytes": 512, "xxh3_64": "9f86d081884c7d65"}}}
 """
 
 import errno
@@ -22,10 +24,12 @@ _BLOCK_SIZE = 1 << 24
 
 
 class HashedFile:
-    """A file that is being written, with the checksum of its bytes so far."""
+    """A wrapper of an open file that computes the checksum while writing, so that the file need not be read again."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self._file, self._digest, self.flush = file, xxhash.xxh3_64(), file.flush
+        self._file = file
+        self._digest = xxhash.xxh3_64()
+        self.flush = file.flush
 
     def write(self, data: bytes) -> int:
         self._digest.update(data)
@@ -38,22 +42,25 @@ class HashedFile:
         return {"bytes": self._file.tell(), "xxh3_64": self._digest.hexdigest()}
 
 
-def write_manifest(directory: Path, others: Sequence[Path] = (), known: Mapping[str, Any] | None = None) -> None:
-    """Flush and list every file, on rank 0.
+def write_manifest(
+    directory: Path, external_files: Sequence[Path] = (), known_entries: Mapping[str, Any] | None = None
+) -> None:
+    """Flush every file of a directory to disk, and write the manifest. Only rank 0 does the work.
 
     Args:
-        others: files elsewhere that the directory needs.
-        known: precomputed entries by file name, so that those files are not read again. If None, all ranks must call
-            this function, and they wait for rank 0.
+        external_files: files elsewhere that the directory needs, such as those of the journal.
+        known_entries: results of :meth:`HashedFile.entry` by file name, so that those files are not read again. If
+            None, all ranks must call this function, and they wait for rank 0.
     """
     if distributed.is_main():
-        paths, files = [path for path in entries(directory, "**/*") if path.is_file()], dict(known or {})
-        for name in {os.path.relpath(path, directory) for path in [*paths, *others]} - files.keys():
+        paths = [path for path in entries(directory, "**/*") if path.is_file()]
+        files = dict(known_entries or {})
+        for name in {os.path.relpath(path, directory) for path in [*paths, *external_files]} - files.keys():
             files[name] = _entry(directory / name)
         for folder in {path.parent for path in paths}:
             sync_directory(folder)
         write_json(directory / NAME, {"files": dict(sorted(files.items()))})
-    if known is None:
+    if known_entries is None:
         distributed.barrier()
 
 
@@ -97,6 +104,7 @@ def _describe_missing(path: Path, error: OSError) -> str:
 
 
 def _entry(path: Path) -> dict[str, Any]:
+    """Flush a file to disk, and return its size and checksum."""
     digest = xxhash.xxh3_64()
     with open(path, "rb") as file:
         os.fsync(file.fileno())
@@ -106,6 +114,7 @@ def _entry(path: Path) -> dict[str, Any]:
 
 
 def _fault(path: Path, expected: Any) -> str | None:
+    """Describe how a file differs from its ``expected`` entry in the manifest; None if it is intact."""
     if not isinstance(expected, dict) or not isinstance(expected.get("bytes"), int):
         return f"{path.name}: no size in the manifest"
     try:
@@ -116,5 +125,5 @@ def _fault(path: Path, expected: Any) -> str | None:
         return None if _entry(path) == expected else f"{path.name} has the wrong checksum"
     except OSError as error:
         return _describe_missing(path, error)
-    except ValueError:  # a zero byte or half a surrogate pair
+    except ValueError:  # the name contains a null byte or invalid Unicode
         return f"{NAME} lists an invalid file name"

@@ -16,11 +16,12 @@ import raft
 from raft.core import distributed
 from raft.core.errors import UserError, describe_rank
 from raft.core.text_files import entries
-from raft.runs.files import existing_part
-from raft.runs.run_directory import TRIAL, package_versions
+from raft.runs.files import nearest_existing_path
+from raft.runs.provenance import package_versions
+from raft.runs.run_directory import TRIAL_PREFIX
 
 MAX_CLOCK_DIFFERENCE = 60.0  # seconds
-VISIBLE_WITHIN = 10.0  # seconds: network file systems cache directories
+VISIBLE_WITHIN = 10.0  # seconds until all nodes must see a new file; network file systems cache directories
 
 
 def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
@@ -28,7 +29,7 @@ def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
 
     Args:
         run: the run directory, as rank 0 chose it.
-        settings: of this rank, by flag.
+        settings: this rank's values by flag.
 
     Raises:
         UserError: on all ranks, naming the first rank that differs from rank 0.
@@ -36,8 +37,8 @@ def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
     if distributed.world_size() == 1:
         return
     check_software()
-    refuse_difference(settings, other_setting)
-    _check_shared(run)
+    refuse_difference(settings, setting_mismatch_error)
+    _check_shared_file_system(run)
     distributed.barrier()
     clocks = distributed.all_gather((time.time(), describe_rank()))
     (min_time, earliest), (max_time, latest) = min(clocks), max(clocks)
@@ -46,15 +47,17 @@ def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
 
 
 def check_software() -> None:
-    refuse_difference({"raft": _digest_of_code(), **package_versions()}, _other_version)
+    """Raise UserError on all ranks if they differ in the code of raft, or in the version of a package."""
+    refuse_difference({"raft": _digest_of_code(), **package_versions()}, _version_mismatch_error)
 
 
 def refuse_difference(values: Mapping[str, Any], describe: Callable[[str, Any, Any, str], str]) -> None:
     """Raise UserError on all ranks if a value of one rank differs from rank 0's.
 
     Args:
-        values: of this rank.
-        describe: (name, value of rank 0, other value, place of the other rank) -> the error.
+        values: this rank's values by name.
+        describe: formats the error from the name, the value of rank 0, the other value, and the rank that has it,
+            such as "rank 3 on node2".
     """
     (expected, _), *others = distributed.all_gather((dict(values), describe_rank()))
     for actual, where in others:
@@ -63,18 +66,19 @@ def refuse_difference(values: Mapping[str, Any], describe: Callable[[str, Any, A
                 raise UserError(describe(name, expected.get(name), actual.get(name), where))
 
 
-def other_input(flag: str, expected: str, actual: str, where: str) -> str:
+def input_mismatch_error(flag: str, expected: str, actual: str, where: str) -> str:
     """Format the error for data or weights that differ between nodes."""
     return f"{flag}: {where} has other contents ({actual}) than rank 0 ({expected}). Copy them from there."
 
 
-def _other_version(name: str, expected: str, actual: str, where: str) -> str:
+def _version_mismatch_error(name: str, expected: str, actual: str, where: str) -> str:
     if name == "raft":
         return f"the code in {Path(raft.__file__).parent} of {where} differs from rank 0's. Copy it to all nodes."
     return f"{where} has {name} {actual}, rank 0 has {expected}. Install the same packages on all nodes."
 
 
-def other_setting(flag: str, expected: Any, actual: Any, where: str) -> str:
+def setting_mismatch_error(flag: str, expected: Any, actual: Any, where: str) -> str:
+    """Format the error for a flag that differs between ranks."""
     return f"--{flag}: {where} got {actual}, rank 0 got {expected}. Run the same command on all nodes."
 
 
@@ -86,16 +90,16 @@ def _digest_of_code() -> str:
     return digest.hexdigest()
 
 
-def _check_shared(run: Path) -> None:
+def _check_shared_file_system(run: Path) -> None:
     """Raise UserError on all ranks if one of them does not see a file that rank 0 creates next to the run."""
-    parent = existing_part(run)
-    with tempfile.NamedTemporaryFile(prefix=TRIAL, dir=parent if distributed.is_main() else None) as file:
-        name, deadline = distributed.broadcast(Path(file.name).name), time.monotonic() + VISIBLE_WITHIN
-        while not (is_visible := (parent / name).exists()) and time.monotonic() < deadline:
+    parent = nearest_existing_path(run)
+    with tempfile.NamedTemporaryFile(prefix=TRIAL_PREFIX, dir=parent if distributed.is_main() else None) as file:
+        test_file = parent / distributed.broadcast(Path(file.name).name)
+        deadline = time.monotonic() + VISIBLE_WITHIN
+        while not test_file.exists() and time.monotonic() < deadline:
             time.sleep(0.1)
-        # The places of the ranks that do not see the file.
-        ranks = [where for sees, where in distributed.all_gather((is_visible, describe_rank())) if not sees]
-    if ranks:
+        reports = distributed.all_gather((test_file.exists(), describe_rank()))
+    if ranks := [rank for sees_file, rank in reports if not sees_file]:
         raise UserError(
             f"--output_dir: {run} is not shared: {ranks[0]} does not see the files of rank 0 there. Choose a directory "
             "on a file system that all nodes mount."

@@ -5,17 +5,18 @@
     checkpoints/  best/  final/  plots/*.png  tensorboard/
 
 Only rank 0 writes; on other ranks the same functions do nothing. (Exceptions: every rank writes its part of a
-checkpoint and its completed units in ``journal/``, see ``raft.runs.journal``.) ``run.lock`` exists during a run.
+checkpoint and its completed units in ``journal/``, see ``raft.runs.journal``.)
+
+A process holds a lock on ``run.lock`` while it uses the directory. The system releases the lock even after a kill.
 """
 
 import errno
+import fcntl
 import json
 import os
-import platform
 import secrets
 import shutil
 import socket
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -23,24 +24,36 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
 from dataclasses import asdict
-from functools import cache
-from importlib import metadata
 from pathlib import Path
 from typing import Any, Protocol
 
-from raft import __version__
 from raft.core import text_files
 from raft.core.errors import UserError
 from raft.core.optional_work import run_job
-from raft.core.terminal import without_passwords
 from raft.core.text_files import entries
 from raft.runs import upgrade
-from raft.runs.files import json_safe, naming, refuse_unwritable, write_json, write_jsonl, write_text
-from raft.runs.upgrade import ENVIRONMENT, FORMAT
+from raft.runs.files import (
+    add_path_to_disk_errors,
+    json_safe,
+    refuse_unwritable,
+    write_bytes,
+    write_json,
+    write_jsonl,
+    write_text,
+)
+from raft.runs.provenance import environment
+from raft.runs.upgrade import ENVIRONMENT
 
-PACKAGES = ("torch", "transformers", "deepspeed", "peft", "datasets", "numpy", "safetensors", "tokenizers", "vllm")
+LOCK_FILE = "run.lock"
+TRIAL_PREFIX = ".raft-trial-"
+"""The prefix of temporary files that test the directory before a run starts, such as a trial export of the model."""
+_NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)  # the errors of a file system that does not support locks
+_SWITCH_SECONDS = 1e-4
+"""Python's thread switch interval. Each torch call releases the GIL, and by default would wait 5 ms to regain it."""
 
-TRIAL = ".raft-trial-"  # prefix of the directory in which a run rehearses its final export at the start
+_open_runs: list[RunDirectory] = []
+_lock_descriptors: dict[Path, int] = {}  # by the lock's path; closing a descriptor releases its lock
+_is_inside_job = ContextVar("is_inside_job", default=False)  # true in the thread of a Backlog
 
 
 def new_run_path(command: str) -> str:
@@ -56,9 +69,6 @@ class Tracker(Protocol):
     def close(self) -> None: ...
 
 
-_open_runs: list[RunDirectory] = []
-
-
 def close_all() -> None:
     """Close the runs that an exception left open in this process, so that another process can resume them."""
     while _open_runs:
@@ -66,7 +76,11 @@ def close_all() -> None:
 
 
 class RunDirectory:
-    """The directory of one run; only rank 0 ``writes``."""
+    """The directory of one run, and what the run records about itself. ``writes`` is true only on rank 0.
+
+    A stage creates this object first, and sets its attributes while it loads the data and the models
+    (``raft.stages.start``). :meth:`start` then locks the directory and stores them.
+    """
 
     def __init__(self, path: str | Path, *, writes: bool = True) -> None:
         self.path = Path(path)
@@ -75,25 +89,29 @@ class RunDirectory:
         self.backlog = Backlog()  # orders all writes; call wait() before reading a file back
         self.samples: dict[int, list[dict[str, Any]]] = {}  # the rows that were written last, by their iteration
         self.opened_at = time.monotonic()
-        self.command = ""  # the command that runs: sft, align, ...
-        self.resumes = False  # whether an earlier run is continued
-        self.started_with: dict[str, int] = {}  # batch settings of its optimizer steps: see raft.runs.resume_policy
-        self.chosen: dict[str, Any] = {}  # flags chosen to fit this machine's memory: see raft.stages.fitting
-        self.learning_rate_reason = ""  # see raft.stages.start
-        self.learned: dict[str, dict[str, str]] = {}  # descriptions of rewards and judges: see raft.rewards.references
-        self.inputs: dict[str, str] = {}  # digests: see raft.runs.resume_policy
-        self.records: dict[str, bytes] = {}  # files to write at the start, by name
-        self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs.stored_run
+
+        # The run's provenance, which start() writes to environment.json under the same names.
+        self.command = ""  # sft, align, ...
+        self.time: str | None = None  # local time of the first start (ISO 8601), for chat templates that print a date
+        self.paths: dict[str, Any] = {}  # where the inputs are: see raft.runs.stored_run.record_inputs
         self.first_paths: dict[str, str] = {}  # data paths at the first start, by flag: prompt IDs contain them
-        self.time: str | None = None  # local time of the first start (ISO 8601), which chat templates see
+        self.started_with: dict[str, int] = {}  # the number of processes and the batch size flags at the first start
+        self.chosen: dict[str, Any] = {}  # the values of flags that were chosen to fit this machine's memory
+        self.inputs: dict[str, str] = {}  # digests of the data and the models, by flag
         self.exports_template = False  # whether the run's models get --template as their chat template
-        self.shared_by_prompts: dict[str, Any] = {}  # such as a system message; saved with the exported models
+        self.shared_by_prompts: dict[str, Any] = {}  # what all prompts have, such as a system message, for exports
+        self.kept = upgrade.LegacyBehaviour()  # what the run keeps from the earlier version that started it
+        self.learned: dict[str, dict[str, str]] = {}  # see raft.rewards.references.learned_sources
+        self.learning_rate_reason = ""  # why the default learning rate has its value
+        self.records: dict[str, bytes] = {}  # further files that start() writes, by name
+
+        # How this start relates to the run's previous one.
+        self.resumes = False
         self.accepts_changed_inputs = False  # --changed_inputs accept
-        self.confirms_inputs = False  # --changed_inputs unchanged: the user vouches for uncheckable inputs
-        self.moved_inputs: dict[str, str] = {}  # old key of a digest -> new one
-        self.kept = upgrade.Kept()  # behaviour inherited from the version that started the run
-        self.has_other_prompts = False  # whether a resumed run's held-out prompts differ from those it evaluated
-        self.forgets_journal = False  # whether changed settings or inputs invalidate the journal of a resumed run
+        self.confirms_inputs = False  # --changed_inputs unchanged: the user vouches for inputs that cannot be checked
+        self.moved_inputs: dict[str, str] = {}  # old key in ``inputs`` -> new key, if it contains a path that has moved
+        self.has_other_prompts = False  # whether the held-out prompts differ from those that the run has evaluated
+        self.forgets_journal = False  # whether changed settings or inputs invalidate the journal
 
     def check(self, *, resume: bool, overwrite: bool) -> None:
         """Raise UserError if the run may not use this directory; changes nothing.
@@ -142,8 +160,9 @@ class RunDirectory:
     def _has_content(self) -> bool:
         """Whether the directory holds more than the leftovers of a killed start."""
         leftovers = {LOCK_FILE, f"{ENVIRONMENT}.part", "config.yaml.part"}
-        leftovers |= {ENVIRONMENT} if self._has_environment() else set()
-        paths = (path for path in entries(self.path) if not path.name.startswith(TRIAL))
+        if self._has_environment():
+            leftovers.add(ENVIRONMENT)
+        paths = (path for path in entries(self.path) if not path.name.startswith(TRIAL_PREFIX))
         return any(path.name not in leftovers for path in paths)
 
     def start(self, config_yaml: str, *, resume: bool, overwrite: bool) -> None:
@@ -156,31 +175,31 @@ class RunDirectory:
         _open_runs.append(self)
         if resume:
             upgrade.detach_checkpoints(self.path)
-        if self.forgets_journal:  # and the checkpoints that depend on it
+        if self.forgets_journal:  # checkpoints inside an iteration have a dash in their name, and need the journal
             for path in (self.path / "journal", *self.path.glob("checkpoints/*-*")):
                 shutil.rmtree(path, ignore_errors=True)
         if not resume:
             self._clear()
         self._drop_partial_line()
-        provenance: dict[str, Any] = {"command": self.command, "time": self.time}
-        provenance |= {"output_dir": str(self.path), "paths": self.paths, "first_paths": self.first_paths}
-        provenance |= {"started_with": self.started_with, "chosen": self.chosen, "inputs": self.inputs}
-        provenance |= {"exports_template": self.exports_template, "shared_by_prompts": self.shared_by_prompts}
-        if self.kept != upgrade.Kept():
+        write_json(self.path / ENVIRONMENT, environment() | self._provenance())
+        write_text(self.path / "config.yaml", config_yaml)
+        for name, contents in self.records.items():
+            write_bytes(self.path / name, contents)
+
+    def _provenance(self) -> dict[str, Any]:
+        provenance: dict[str, Any] = {
+            "command": self.command, "time": self.time, "output_dir": str(self.path), "paths": self.paths,
+            "first_paths": self.first_paths, "started_with": self.started_with, "chosen": self.chosen,
+            "inputs": self.inputs, "exports_template": self.exports_template,
+            "shared_by_prompts": self.shared_by_prompts,
+        }  # fmt: skip
+        if self.kept != upgrade.LegacyBehaviour():
             provenance["kept"] = asdict(self.kept)
         if self.learned:
             provenance["learned"] = self.learned
         if self.learning_rate_reason:
             provenance["learning_rate_reason"] = self.learning_rate_reason
-        write_json(self.path / ENVIRONMENT, environment() | provenance)
-        write_text(self.path / "config.yaml", config_yaml)
-        for name, contents in self.records.items():
-            part = self.path / f"{name}.part"
-            with naming(part), part.open("wb") as file:
-                file.write(contents)
-                file.flush()
-                os.fsync(file.fileno())
-            part.replace(self.path / name)
+        return provenance
 
     def _clear(self) -> None:
         """Delete an earlier run. Its identifying files go last, so that an interrupted overwrite can be repeated."""
@@ -197,7 +216,7 @@ class RunDirectory:
             self.backlog.add(self._append, json_safe({"time": round(time.time(), 3), **metrics}))
 
     def _append(self, record: Mapping[str, Any]) -> None:
-        with naming(self.path):
+        with add_path_to_disk_errors(self.path):
             with open(self.path / "metrics.jsonl", "a", encoding="utf-8") as file:
                 file.write(json.dumps(record, allow_nan=False) + "\n")
             for tracker in self.trackers:
@@ -213,7 +232,7 @@ class RunDirectory:
             _open_runs.remove(self)
 
     def log_length(self) -> int:
-        """Size of metrics.jsonl in bytes, after flushing it to disk."""
+        """Flush metrics.jsonl to disk, and return its size in bytes, which a checkpoint stores."""
         path = self.path / "metrics.jsonl"
         if not self.writes or not path.exists():
             return 0
@@ -235,18 +254,19 @@ class RunDirectory:
 
     def forget_after(self, iteration: int) -> None:
         """Delete the files of later iterations: a resumed run repeats them or ends earlier."""
-        for path in [
-            *self.path.glob("iterations/*"),
-            *self.path.glob("exports/*"),
-            *self.path.glob("held_out/*.jsonl"),
-        ]:
-            if path.stem.isdecimal() and int(path.stem) > iteration:
-                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        for pattern in ("iterations/*", "exports/*", "held_out/*.jsonl"):
+            for path in [*self.path.glob(pattern)]:
+                if not (path.stem.isdecimal() and int(path.stem) > iteration):
+                    continue
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
 
     def write_json(self, name: str, value: object) -> None:
         """Write ``name`` in the run directory, on rank 0."""
         if self.writes:
-            self.backlog.add(write_json, self.path / name, json_safe(value))  # a copy
+            self.backlog.add(write_json, self.path / name, json_safe(value))  # a copy, as the caller may change it
 
     def write_jsonl(self, name: str, rows: Iterable[Mapping[str, Any]]) -> None:
         """Write ``name`` in the run directory, on rank 0."""
@@ -254,64 +274,15 @@ class RunDirectory:
             self.backlog.add(write_jsonl, self.path / name, [*rows])
 
     def write_samples(self, iteration: int, name: str, rows: Iterable[dict[str, Any]]) -> None:
-        """Write a file of an iteration; the rows of ``samples.jsonl`` stay in memory for the drift watch."""
+        """Write a file of an iteration. The rows of ``samples.jsonl`` stay in ``samples``, for the drift detection."""
         rows = [*rows] if self.writes else []
         self.write_jsonl(f"{self.iteration(iteration)}/{name}", rows)
         if name == "samples.jsonl":
             self.backlog.add(setattr, self, "samples", {iteration: rows})
 
     def iteration(self, iteration: int) -> str:
-        """Path of an iteration's directory relative to the run directory."""
+        """Return the path of an iteration's directory, relative to the run directory."""
         return f"iterations/{iteration:04d}"
-
-
-def package_versions() -> dict[str, str | None]:
-    """Versions of the packages that results depend on; None: not installed."""
-    return {name: _version(name) for name in PACKAGES}
-
-
-@cache
-def _version(package: str) -> str | None:
-    try:
-        return metadata.version(package)
-    except metadata.PackageNotFoundError:
-        return None
-
-
-def commit(root: Path) -> str | None:
-    """Commit of the repository in ``root``; None without git, or if it is not one, as for an installed package."""
-    if not (root / ".git").exists() or shutil.which("git") is None:
-        return None
-    result = subprocess.run(["git", "rev-parse", "HEAD"], capture_output=True, text=True, cwd=root, check=False)
-    return result.stdout.strip() or None
-
-
-def environment() -> dict[str, Any]:
-    """Record what is needed to reproduce a run: versions, commit, hardware, command line."""
-    import torch
-
-    return {
-        "raft": __version__,
-        "format": FORMAT,
-        "python": platform.python_version(),
-        "packages": package_versions(),
-        "commit": commit(Path(__file__).parents[2]),
-        "platform": platform.platform(),
-        "cpu_count": os.cpu_count(),
-        "num_threads": torch.get_num_threads(),
-        "gpus": [torch.cuda.get_device_name(i) for i in range(torch.cuda.device_count())],
-        "world_size": int(os.environ.get("WORLD_SIZE", "1")),
-        # The deepspeed launcher adds --local_rank.
-        "arguments": [without_passwords(text) for text in sys.argv[1:] if not text.startswith("--local_rank=")],
-    }
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Lock a run directory for one process; the system releases the lock when the process ends, even if it is killed.
-
-LOCK_FILE = "run.lock"
-_held: dict[Path, int] = {}  # descriptors by path: closing one releases its lock
-_UNSUPPORTED = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def check_unlocked(directory: Path) -> None:
@@ -325,7 +296,7 @@ def acquire_lock(directory: Path) -> None:
     """Lock a directory until :func:`release_lock` or the end of this process. Raise UserError if it is locked."""
     path = directory / LOCK_FILE
     holder = {"host": socket.gethostname(), "pid": os.getpid(), "since": time.strftime("%Y-%m-%d %H:%M:%S")}
-    _held[path] = descriptor = _lock(path)
+    _lock_descriptors[path] = descriptor = _lock(path)
     os.ftruncate(descriptor, 0)
     os.write(descriptor, (json.dumps(holder) + "\n").encode())
 
@@ -334,14 +305,12 @@ def release_lock(directory: Path) -> None:
     """Remove the lock of this process."""
     path = directory / LOCK_FILE
     path.unlink(missing_ok=True)
-    if path in _held:
-        os.close(_held.pop(path))
+    if path in _lock_descriptors:
+        os.close(_lock_descriptors.pop(path))
 
 
 def _lock(path: Path) -> int:
     """Open and lock the file. The lock is re-entrant within a process and released when the process dies."""
-    import fcntl
-
     try:
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o644)
     except IsADirectoryError:
@@ -352,17 +321,18 @@ def _lock(path: Path) -> int:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         holder = _holder(path)
-        if error.errno not in _UNSUPPORTED or _seems_alive(holder):
+        if error.errno not in _NO_LOCKS or _seems_alive(holder):
             os.close(descriptor)
+            hint = f" (if it is gone, remove {path})" if error.errno in _NO_LOCKS else ""
             raise UserError(
                 f"--output_dir: {path.parent} is in use by process {holder.get('pid')} on {holder.get('host')}, since "
-                f"{holder.get('since')}. Choose another directory, or stop that run"
-                + (f" (if it is gone, remove {path})." if error.errno in _UNSUPPORTED else ".")
+                f"{holder.get('since')}. Choose another directory, or stop that run{hint}."
             ) from None
     return descriptor
 
 
 def _holder(path: Path) -> dict[str, object]:
+    """Read the host, process ID and start time from a lock file; {} if it is unreadable."""
     try:
         return text_files.read_json_object(path)
     except UserError:
@@ -375,53 +345,48 @@ def _seems_alive(holder: dict[str, object]) -> bool:
     if holder.get("host") != socket.gethostname() or not isinstance(pid, int):
         return bool(holder)
     try:
-        os.kill(pid, 0)
+        os.kill(pid, 0)  # signal 0 only tests whether the process exists
     except ProcessLookupError, OverflowError:
         return False
-    except PermissionError:
+    except PermissionError:  # it exists, and belongs to another user
         pass
     return pid != os.getpid()
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The backlog: one background thread writes the run's files in order, so that the device does not wait for the disk.
-#
-# The order keeps the files consistent: a checkpoint is complete only after everything that was queued before it.
-
-SWITCH_SECONDS = 1e-4
-"""Python's thread switch interval. Each torch call releases the GIL, and by default would wait 5 ms to regain it."""
-_is_job = ContextVar("is_job", default=False)
-
-
 class Backlog:
-    """A job queue. Jobs run immediately, or in a thread inside :meth:`in_background`. An error cancels later jobs."""
+    """A queue of jobs that write the run's files. An error cancels all later jobs.
+
+    Jobs run immediately. Inside :meth:`in_background` they run in one thread, so that the device does not wait for the
+    disk. Their order keeps the files consistent: a checkpoint is complete only after everything queued before it.
+    """
 
     def __init__(self) -> None:
         self._pool: ThreadPoolExecutor | None = None
-        self._last: Future[None] | None = None
-        self._marked: Future[None] | None = None
+        self._last_job: Future[None] | None = None
+        self._marked_job: Future[None] | None = None
         self._error: BaseException | None = None
 
     @property
     def defers(self) -> bool:
         """Whether a job that is added now runs later, so that the caller must pass copies of mutable data."""
-        return self._pool is not None and not _is_job.get()
+        return self._pool is not None and not _is_inside_job.get()
 
     def add(self, job: Callable[..., object], *arguments: Any) -> None:
         """Run a job after all earlier jobs. Raise the error of an earlier job, if one has failed."""
-        if self._pool is None or _is_job.get():
+        if self._pool is None or _is_inside_job.get():
             job(*arguments)
             return
         self._raise_job_error()
-        self._last = self._pool.submit(copy_context().run, self._run, job, *arguments)
+        self._last_job = self._pool.submit(copy_context().run, self._run, job, *arguments)
 
     def mark(self) -> None:
-        """Make the next checkpoint wait for the jobs so far, because they hold weights or change checkpoint files."""
-        self._marked = self._last
+        """Make ``wait(until_mark=True)``, which the next checkpoint calls, wait for the jobs that were added so far."""
+        self._marked_job = self._last_job
 
     def wait(self, *, until_mark: bool = False) -> None:
-        """Wait for the jobs so far, and raise their error."""
-        if job := self._marked if until_mark else self._last:
+        """Wait for all jobs, or only for those before the last :meth:`mark`. Raise the error of a failed job."""
+        job = self._marked_job if until_mark else self._last_job
+        if job:
             job.result()
         self._raise_job_error()
 
@@ -429,7 +394,7 @@ class Backlog:
     def in_background(self) -> Iterator[None]:
         """Run jobs in a thread inside this block. Leaving the block waits for all jobs, even after an exception."""
         interval = sys.getswitchinterval()
-        sys.setswitchinterval(SWITCH_SECONDS)
+        sys.setswitchinterval(_SWITCH_SECONDS)
         try:
             with ThreadPoolExecutor(1, "raft-backlog") as self._pool:
                 yield
@@ -439,7 +404,7 @@ class Backlog:
             self._raise_job_error()  # also replaces Stopped, which would claim that everything is saved
 
     def _run(self, job: Callable[..., object], *arguments: Any) -> None:
-        _is_job.set(True)
+        _is_inside_job.set(True)
         try:
             if self._error is None:
                 run_job(job, *arguments)

@@ -1,6 +1,11 @@
 """Read a stored run: find its directory, its settings and its inputs, even after they have moved.
 
 All commands read runs through this module, so that they agree on where a run's data and models are now.
+
+An *input* is a file or folder that a setting names, such as a data set, a model or a reward's code. A run records each
+input's path relative to the run directory, and a digest of its contents. To *relocate* an input, look for these
+contents at the stored path and at the relative one. That finds it after the user has moved the whole project, or has
+changed the working directory.
 """
 
 import os
@@ -8,6 +13,7 @@ import re
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, Literal
 
@@ -21,10 +27,35 @@ from raft.core.terminal import warn_once
 from raft.core.text_files import entries
 from raft.runs import config_file, upgrade
 
-# ------------------------------------------------------------------ place
+INPUT_FLAG = re.compile(
+    r"\w+_(path|file|base_model|contract)|(\w+_)?deepspeed|reward|judge|discard_rule|tools|environment|reply|candidates"
+    r"|benchmark|task|sampling_examples|sql_schema|skip_solved"
+)
+"""Matches the names of the flags that can contain paths."""
+Preference = Literal["original", "changed", "as_written"]
+"""The input to use if there are several candidates.
+
+original: the input with the contents that the run used.
+changed: like original, but accept a model that has changed in place instead of searching for the original.
+as_written: whatever is at the stored path, as with any config file. Search only for a missing input.
+"""
+_PATHS_KEY = "paths"  # the key of environment.json that has the result of record_inputs
+_MODEL_FLAG = "model_name_or_path"
+_COPYING_SECONDS = 2  # tolerance for the modification times of a run and inputs that were copied together
+_MAX_BYTES = 1 << 24  # bytes that a digest reads from each end of an input
+
+_SOURCE_FLAGS = ("reward", "judge", "candidates")  # their values are [NAME=]TARGET[,OPTION=VALUE ...]
+_CODE_FLAGS = ("discard_rule", "tools", "environment", "reply")  # their values name Python files or modules
+_NAME_PREFIX = re.compile(r"^\w[\w.-]*=")  # "helpful=" in helpful=models/rm
+# In each of these patterns, the group is a possible path.
+_TARGET = r"^([^,]+)"  # models/rm,base=...
+_OPTION_PATH = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"  # ...,rubric=rubric.txt
+_CODE_FILE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"  # rewards.py:function
+_LISTED_CODE_FILE = r"(?:^|,)([^,]+\.py)(?=(?::\w+)?(?:,|$))"  # search.py,calculator.py:add
+_LISTED_PATH = r"(?:^|,) *([^,]+?) *(?=::|,|$)"  # a.jsonl, b.jsonl::train
 
 
-def run_around(model: Path) -> Path:
+def parent_run(model: Path) -> Path:
     """Map ``RUN/final``, ``RUN/best`` or ``RUN/exports/N`` to ``RUN``. Return any other path unchanged."""
     if model.parent.name == "exports":
         return model.parent.parent
@@ -33,7 +64,7 @@ def run_around(model: Path) -> Path:
 
 def run_of(model: str) -> Path | None:
     """Find the run directory of a model: the path itself, or the run of a ``final``, ``best`` or export."""
-    return next(filter(_is_run, (Path(model), run_around(Path(model)))), None)
+    return next(filter(_is_run, (Path(model), parent_run(Path(model)))), None)
 
 
 def _is_run(path: Path) -> bool:
@@ -42,7 +73,7 @@ def _is_run(path: Path) -> bool:
 
 def run_of_config(file: Path) -> Path | None:
     """Return the run directory if ``file`` is its config.yaml, or an edited copy in the same folder; else None."""
-    if not (file.is_file() and "raft" in environment_of(file.parent)):
+    if not (file.is_file() and "raft" in _environment_of(file.parent)):
         return None
     return file.parent if file.name == "config.yaml" or config_file.ORIGINS_KEY in flattened(load_yaml(file)) else None
 
@@ -51,22 +82,26 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
     """Choose the directory to resume when ``output_dir`` comes from the config ``file``.
 
     If the file is a run's own config, resume that run, even if it has moved. Keep ``output_dir`` instead if the user
-    has edited it, if it also holds a run, or if the config serves as a template for a new run.
+    has edited it, if it also holds a run, or if the config serves as a template for a new run. It is a template if the
+    user changes its settings, or uses it in another project.
 
     Args:
         may_start: whether the command starts a new run if it finds none.
         changes: the user's new values of settings that a resumed run must keep.
     """
-    if not (run := run_of_config(file)) or run.resolve() == Path(output_dir).resolve():
+    run = run_of_config(file)
+    if not run or run.resolve() == Path(output_dir).resolve():
         return output_dir
     settings = flattened(upgrade.settings(load_yaml(file)))
     if settings.get("output_dir") != settings_of(run).get("output_dir"):
         return output_dir
     is_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
-    is_varied = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
-    is_template = is_edited or is_varied or is_other_project(settings, run)
-    if (is_template if may_start else is_edited) or _is_run(Path(output_dir)):
-        action = "continuing" if _is_run(Path(output_dir)) else "starting a new run in" if may_start else "looking in"
+    has_changes = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
+    is_template = has_changes or _has_callers_copies(settings, run)
+    action = "starting a new run in" if may_start else "looking in"
+    if has_run := _is_run(Path(output_dir)):
+        action = "continuing"
+    if is_edited or has_run or (is_template and may_start):
         warn_once(f"--resume: {action} {output_dir}, as {file} says. To continue {run}, pass it as --output_dir")
         return output_dir
     warn_once(f"--resume: {output_dir} has no run, so this continues {run}. For a new run, pass --output_dir")
@@ -75,97 +110,76 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
 
 def _was_started_in(output_dir: Path, run: Path) -> bool:
     """Whether a run was started with this ``--output_dir``. If an old run has no record, compare folder names."""
-    recorded = environment_of(run).get("output_dir")
+    recorded = _environment_of(run).get("output_dir")
     return Path(recorded) == output_dir if recorded else run.resolve().name == output_dir.name
 
 
-# ------------------------------------------------------------------ settings
+def _has_callers_copies(settings: Mapping[str, Any], run: Path) -> bool:
+    """Whether a relative path of the settings exists both in the run's project and, separately, in the caller's."""
+    for _, path in paths_in(settings):
+        recorded = None if os.path.isabs(path) else _Input.of(path, run)
+        if recorded:
+            places = (with_callers_paths(path), recorded.moved_path)
+            if all(map(os.path.exists, places)) and not _is_same_path(*places):
+                return True
+    return False
 
 
-def as_written(run: Path) -> tuple[dict[str, Any], dict[KeyPath, int]]:
+def stored_config(run: Path) -> tuple[dict[str, Any], dict[KeyPath, int]]:
     """Read a run's settings by group, upgraded to the current format, and their line numbers for error messages."""
     groups, lines = load_yaml_with_lines(run / "config.yaml")
     return upgrade.settings_of_run(groups), lines
 
 
-def groups_of(run: Path) -> dict[str, Any]:
+def relocated_config(run: Path) -> dict[str, Any]:
     """Read a run's settings by group, with each input path updated to where that input is now."""
-    return relocated(as_written(run)[0], run)
+    return relocated(stored_config(run)[0], run)
 
 
 def settings_of(run: Path) -> dict[str, Any]:
     """Read a run's settings by flag, with the paths as stored. Return {} if it has no config.yaml."""
-    return flattened(as_written(run)[0]) if (run / "config.yaml").is_file() else {}
+    return flattened(stored_config(run)[0]) if (run / "config.yaml").is_file() else {}
 
 
 def settings_and_sources(run: Path) -> dict[str, Any]:
     """Return :func:`settings_of` plus ``learned``, the recorded descriptions of the run's rewards and judges."""
-    return settings_of(run) | {"learned": environment_of(run).get("learned")}
-
-
-# ------------------------------------------------------------------ data, model and samples
+    return settings_of(run) | {"learned": _environment_of(run).get("learned")}
 
 
 def percentage_held_out(run: Path, dataset_path: str) -> float:
     """Return the percentage of ``dataset_path`` that a run held out, or 0 if the run used other data."""
-    settings, flag = settings_of(run), "dataset_path"
-    if settings.get("eval_dataset_path") or not (stored := settings.get(flag)):
+    settings = settings_of(run)
+    if settings.get("eval_dataset_path") or not settings.get("dataset_path"):
         return 0.0
-    run_data = located(relocated({flag: stored}, run)[flag])
-    run_files, given_files = (
-        [os.path.realpath(path.strip()) for path in str(text).split(",")] for text in (run_data, dataset_path)
-    )
-    return settings.get("validation_split_percentage", 0.0) if run_files == given_files else 0.0
+    run_data = located(relocated({"dataset_path": settings["dataset_path"]}, run)["dataset_path"])
+    is_same_data = _real_paths(str(run_data)) == _real_paths(dataset_path)
+    return settings.get("validation_split_percentage", 0.0) if is_same_data else 0.0
+
+
+def _real_paths(dataset_path: str) -> list[str]:
+    return [os.path.realpath(path.strip()) for path in dataset_path.split(",")]
 
 
 def initial_model_of(run: Path, *, restores: bool = False) -> str:
     """Locate the model that a run started from. With ``restores``, recreate its merged copy if that was deleted."""
-    flag = "model_name_or_path"
-    return str(relocated({flag: settings_of(run).get(flag) or ""}, run, restores=restores)[flag])
+    stored = {_MODEL_FLAG: settings_of(run).get(_MODEL_FLAG) or ""}
+    return str(relocated(stored, run, restores=restores)[_MODEL_FLAG])
 
 
 def sampler_of(name: str, file: Path) -> str:
     """Locate the model ``name`` that generated a samples file. For a run's iteration, that is the initial model."""
-    run = file.absolute().parent.parent.parent
-    if file.absolute().parent.parent.name == "iterations" and _is_run(run):
-        return initial_model_of(run)
+    folder = file.absolute().parent.parent  # of RUN/iterations/0001/samples.jsonl
+    if folder.name == "iterations" and _is_run(folder.parent):
+        return initial_model_of(folder.parent)
     return str(next(filter(os.path.isdir, places_of(name, file, shortened=False)), name))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Find the inputs that a run's settings name, after the run has moved or from another working directory.
-#
-# Look for an input at its stored path and at its path relative to the run directory, and recognise it by its contents.
-
-PLACES_KEY = "paths"  # in environment.json
-INPUTS = re.compile(
-    r"\w+_(path|file|base_model|contract)|(\w+_)?deepspeed|reward|judge|discard_rule|tools|environment|reply|candidates"
-    r"|benchmark|task|sampling_examples|sql_schema|skip_solved"
-)
-"""The flags that can name files."""
-Preference = Literal["original", "changed", "as_written"]
-"""The input to use if there are several candidates.
-
-original: the input with the contents that the run used.
-changed: like original, but accept a model that has changed in place instead of searching for the original.
-as_written: whatever is at the stored path, as with any config file. Search only for a missing input.
-"""
-_SOURCE_FLAGS = ("reward", "judge", "candidates")
-_CODE_FLAGS = ("discard_rule", "tools", "environment", "reply")
-_NAME = re.compile(r"^\w[\w.-]*=")
-_OPTION = r",(?:prompt|schema|database|rubric|base|contract|tokenizer)=([^,]+)"
-_CODE = r"^([^,]+\.py)(?=:\w+(?:,|$)|$)"
-_TOOLS = r"(?:^|,)([^,]+\.py)(?=(?::\w+)?(?:,|$))"
-_MODEL = "model_name_or_path"
-_COPYING_SECONDS = 2  # tolerance for the modification times of a run and inputs that were copied together
-_MAX_BYTES = 1 << 24  # bytes that a digest reads from each end of an input
-
-
-def record_of(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
+def record_inputs(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
     """Record each path in a run's settings: its location relative to the run, and the identity of its contents."""
     record = {}
-    for before, path in paths_in(settings):
-        if os.path.isfile(path) or (os.path.isdir(path) and not before.endswith(",rubric=")):  # may name a column
+    for prefix, path in paths_in(settings):
+        may_be_column = prefix.endswith(",rubric=")  # so a folder of that name is a coincidence
+        if os.path.isfile(path) or (os.path.isdir(path) and not may_be_column):
             model = Reference.to(path)
             contents = {"model": asdict(model)} if model else {"digest": _digest(path)}
             record[path] = {"from_run": os.path.relpath(path, run), **contents}
@@ -175,39 +189,36 @@ def record_of(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
 def paths_in(settings: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield (preceding text, path) for each possible path in the settings, such as (",rubric=", "a.txt")."""
     for name, value in flattened(settings).items():
-        for text in _texts(value) if INPUTS.fullmatch(name) else ():
+        for text in _as_texts(value) if INPUT_FLAG.fullmatch(name) else ():
             pieces = _split_paths(name, text)
             yield from zip(pieces[::2], pieces[1::2], strict=False)
 
 
-def is_other_project(settings: Mapping[str, Any], run: Path) -> bool:
-    """Whether the user's working directory has its own copy of an input that the run has next to it."""
-    inputs = filter(None, (_Input.of(path, run) for _, path in paths_in(settings) if not os.path.isabs(path)))
-    places = ((with_callers_paths(entry.path), entry.nearby) for entry in inputs)
-    return any(all(map(os.path.exists, pair)) and not _is_same(*pair) for pair in places)
+def _paths_of(flag: str, value: Any) -> list[str]:
+    return [path for _, path in paths_in({flag: value})]
 
 
 def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
     """Whether a flag's new ``value`` points to the same contents as its ``stored`` value did, at any paths."""
-    old, new = ([path for _, path in paths_in({name: text})] for text in (stored, value))
-    inputs = (_Input.of(path, run) for path in old)
-    return 0 < len(old) == len(new) and all(
-        entry and entry.is_at(path) for entry, path in zip(inputs, new, strict=True)
-    )
+    old_paths, new_paths = _paths_of(name, stored), _paths_of(name, value)
+    if not old_paths or len(old_paths) != len(new_paths):
+        return False
+    inputs = (_Input.of(path, run) for path in old_paths)
+    return all(recorded and recorded.is_at(path) for recorded, path in zip(inputs, new_paths, strict=True))
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
     """Whether a flag's new ``value`` is known to point to different contents than its ``stored`` value did."""
-    old, new = ([path for _, path in paths_in({name: text})] for text in (stored, value))
-    inputs = zip((_Input.of(path, run) for path in old), new, strict=False)
-    return len(old) != len(new) or any(
-        entry and (entry.digest or entry.model) and not entry.is_at(path) for entry, path in inputs
-    )
+    old_paths, new_paths = _paths_of(name, stored), _paths_of(name, value)
+    if len(old_paths) != len(new_paths):
+        return True
+    pairs = zip((_Input.of(path, run) for path in old_paths), new_paths, strict=True)
+    return any(recorded and recorded.has_identity and not recorded.is_at(path) for recorded, path in pairs)
 
 
 def is_untouched(name: str, value: Any, run: Path) -> bool:
     """Whether a flag's files are older than the run's last start. False for in-memory and Hub data sets."""
-    paths = [Path(path) for _, path in paths_in({name: value})]
+    paths = [Path(path) for path in _paths_of(name, value)]
     if name.endswith("dataset_path") and not all(map(os.path.exists, paths)):
         return False
     last_start = (run / upgrade.ENVIRONMENT).stat().st_mtime + _COPYING_SECONDS
@@ -231,56 +242,71 @@ def relocated(
     """
 
     def locate(path: str) -> str:
-        stored = _Input.of(path, run)
-        is_in_use = stored and os.path.realpath(stored.nearby) in in_use
-        place = stored and stored.find(restores=restores, prefers="changed" if is_in_use else prefers)
-        return _shortened(place) if place and not _is_same(place, path) else path
+        recorded = _Input.of(path, run)
+        if not recorded:
+            return path
+        is_in_use = os.path.realpath(recorded.moved_path) in in_use
+        place = recorded.find(restores=restores, prefers="changed" if is_in_use else prefers)
+        return _path_for_flag(place) if place and not _is_same_path(place, path) else path
 
-    def follow(name: str, value: Any) -> Any:
+    def relocate(name: str, value: Any) -> Any:
         if isinstance(value, Mapping):
-            return {key: follow(str(key), item) for key, item in value.items()}
+            return {key: relocate(str(key), item) for key, item in value.items()}
         if isinstance(value, list):
-            return [follow(name, item) for item in value]
-        if not (isinstance(value, str) and INPUTS.fullmatch(name)):
+            return [relocate(name, item) for item in value]
+        if not (isinstance(value, str) and INPUT_FLAG.fullmatch(name)):
             return value
         pieces = _split_paths(name, value, run)
         pieces[1::2] = map(locate, pieces[1::2])
         text = "".join(pieces)
-        is_renamed = name in _SOURCE_FLAGS and _name_of(text) != _name_of(value)
-        return f"{_name_of(value)}={text}" if is_renamed else text  # keep the name that the run's records use
+        is_renamed = name in _SOURCE_FLAGS and _source_name(text) != _source_name(value)
+        return f"{_source_name(value)}={text}" if is_renamed else text  # keep the name that the run's records use
 
-    return dict(follow("", settings))
+    return dict(relocate("", settings))
 
 
-def followed(
-    settings: Mapping[str, Any], run: Path, given: Mapping[str, Any], *, subject: Path | None
+def relocated_for_command(
+    settings: Mapping[str, Any], run: Path, given: Mapping[str, Any], *, target_run: Path | None
 ) -> dict[str, Any]:
-    """Relocate the settings that a command takes from a run.
+    """Relocate the settings that a command takes from the config.yaml of ``run``.
+
+    A command that resumes or evaluates this run needs its original inputs. Any other command uses the file like an
+    ordinary config, and so prefers the paths as they are written.
 
     Args:
-        given: the values that override those of the run.
-        subject: the run that the command resumes or evaluates, if any.
+        given: the values that override those of the run. These flags are omitted from the result.
+        target_run: the run that the command resumes or evaluates, if any.
     """
-    is_subject = subject is not None and subject.resolve() == run.resolve()
-    start = {} if is_subject or _MODEL in given else _adapter_as_start(settings, run)
-    used = {name: value for name, value in settings.items() if name not in given and name not in start}
-    if is_subject:
-        accepts = given.get("changed_inputs") == "accept"
-        return relocated(used, run, restores=True, prefers="changed" if accepts else "original")
-    in_use = {*map(os.path.realpath, environment_of(subject).get(PLACES_KEY) or ())} if subject else ()
-    return relocated(used, run, restores=True, prefers="as_written", in_use=in_use) | start
+    used = {name: value for name, value in settings.items() if name not in given}
+    if target_run and target_run.resolve() == run.resolve():
+        accepts_changes = given.get("changed_inputs") == "accept"
+        return relocated(used, run, restores=True, prefers="changed" if accepts_changes else "original")
+    adapter = None if _MODEL_FLAG in given else _adapter_of_initial_model(settings, run)
+    if adapter:
+        used.pop(_MODEL_FLAG, None)
+    in_use = {*map(os.path.realpath, _environment_of(target_run).get(_PATHS_KEY) or ())} if target_run else ()
+    used = relocated(used, run, restores=True, prefers="as_written", in_use=in_use)
+    return used | {_MODEL_FLAG: adapter} if adapter else used
 
 
-def _adapter_as_start(settings: Mapping[str, Any], run: Path) -> dict[str, str]:
-    """Start a LoRA run from the adapter, if unchanged, since its merged copy has the old machine's dtype."""
-    stored = _Input.of(str(settings.get(_MODEL)), run)
-    places = [*filter(os.path.isdir, (stored.nearby, stored.path))] if stored else []
-    if stored and places and not any(map(stored.is_at, places)):
-        return {}  # the user has edited the copy
-    copy = stored.model if stored and settings.get("use_lora") else None
-    if not (copy and copy.adapter and copy.dtype == settings.get("dtype") and (adapter := copy.adapter.find(run))):
-        return {}
-    return {} if copy.base and not copy.base.find(Path(adapter)) else {_MODEL: _shortened(adapter)}
+def _adapter_of_initial_model(settings: Mapping[str, Any], run: Path) -> str | None:
+    """If a LoRA run started from the merged copy of an adapter, locate that adapter.
+
+    A new run merges the adapter again, because the existing copy has the dtype of the earlier run's machine.
+    """
+    recorded = _Input.of(str(settings.get(_MODEL_FLAG)), run)
+    if not recorded:
+        return None
+    places = [*filter(os.path.isdir, (recorded.moved_path, recorded.path))]
+    if places and not any(map(recorded.is_at, places)):
+        return None  # the user has edited the copy
+    copy = recorded.model
+    if not (settings.get("use_lora") and copy and copy.adapter and copy.dtype == settings.get("dtype")):
+        return None
+    adapter = copy.adapter.find(run)
+    if not adapter or (copy.base and not copy.base.find(Path(adapter))):
+        return None
+    return _path_for_flag(adapter)
 
 
 def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
@@ -288,28 +314,36 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
     Data and code may have any new path if the run has a digest for that flag, because the digests are compared later.
     """
-    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in environment_of(run).get("inputs") or ())
+    has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in _environment_of(run).get("inputs") or ())
 
-    def may_replace(before: str, old: str, new: str) -> bool:
-        if _is_same(old, new) or not (recorded := _Input.of(old, run)):
-            return _is_same(old, new)
-        is_compared = has_digest and bool(recorded.digest or recorded.model) and not re.search(r",\w+=$", before)
-        return is_compared or _is_same(recorded.nearby, new) or recorded.is_at(new)
+    def may_replace(prefix: str, old_path: str, new_path: str) -> bool:
+        if _is_same_path(old_path, new_path):
+            return True
+        recorded = _Input.of(old_path, run)
+        if not recorded:
+            return False
+        is_option = re.search(r",\w+=$", prefix)  # such as ",rubric="; the flag's digest may not cover that file
+        is_compared_later = has_digest and recorded.has_identity and not is_option
+        return is_compared_later or _is_same_path(recorded.moved_path, new_path) or recorded.is_at(new_path)
 
     def has_moved(old: str, new: str) -> bool:
-        if name in _SOURCE_FLAGS:
-            if name == "candidates" and _name_of(old) != _name_of(new):  # the caller compares the names of rewards
-                return False
-            old, new = (f"name={_NAME.sub('', text)}" for text in (old, new))
-        before, now = _split_paths(name, old, run), _split_paths(name, new)
-        return before[::2] == now[::2] and all(map(may_replace, before[::2], before[1::2], now[1::2], strict=False))
+        if name == "candidates" and _source_name(old) != _source_name(new):
+            return False
+        if name in _SOURCE_FLAGS:  # ignore the names; the caller compares those of rewards and judges
+            old, new = (f"name={_NAME_PREFIX.sub('', text)}" for text in (old, new))
+        old_pieces, new_pieces = _split_paths(name, old, run), _split_paths(name, new)
+        prefixes = old_pieces[::2]
+        if prefixes != new_pieces[::2]:
+            return False
+        return all(map(may_replace, prefixes, old_pieces[1::2], new_pieces[1::2], strict=False))
 
-    return len(_texts(stored)) == len(_texts(value)) and all(map(has_moved, _texts(stored), _texts(value), strict=True))
+    old_texts, new_texts = _as_texts(stored), _as_texts(value)
+    return len(old_texts) == len(new_texts) and all(map(has_moved, old_texts, new_texts, strict=True))
 
 
-def first_value(name: str, run: Path) -> str:
+def first_data_path(name: str, run: Path) -> str:
     """Return a data flag as it was at a run's first start."""
-    first = environment_of(run).get("first_paths")
+    first = _environment_of(run).get("first_paths")
     return str(first.get(name) or "") if isinstance(first, dict) else ""
 
 
@@ -318,54 +352,66 @@ class _Input:
     """A path in a run's settings, with the contents that it had, if the run has recorded them.
 
     Attributes:
-        nearby: the input's path if it has moved together with the run directory.
+        path: the path as the settings have it.
+        moved_path: where the input is now if it has moved together with the run directory.
+        digest: identifies the contents of an input that is not a model.
+        model: identifies the contents of a model.
     """
 
     run: Path
     path: str
-    nearby: str
+    moved_path: str
     digest: str | None
     model: Reference | None
 
     @classmethod
     def of(cls, path: str, run: Path) -> _Input | None:
-        record = environment_of(run).get(PLACES_KEY)
+        """Look up a path in the run's record. Return None if it is not an input, like the name of a hub model."""
+        record = _environment_of(run).get(_PATHS_KEY)
         entry = record.get(path) if isinstance(record, dict) else upgrade.path_entry(path, run)
         if not isinstance(entry, dict):
             return None
         # The run directory may be a symlink.
         places = [os.path.abspath(root / str(entry.get("from_run"))) for root in (run, run.resolve())]
-        nearby = next(filter(os.path.exists, places), places[0])
+        moved_path = next(filter(os.path.exists, places), places[0])
         model = Reference.read(entry.get("model"), run / upgrade.ENVIRONMENT)
-        return cls(run, path, nearby, entry.get("digest"), model)
+        return cls(run, path, moved_path, entry.get("digest"), model)
+
+    @property
+    def has_identity(self) -> bool:
+        """Whether the run has recorded the contents. Early versions recorded only the path."""
+        return bool(self.digest or self.model)
 
     def is_at(self, place: str) -> bool:
+        """Whether the file or folder at ``place`` has the recorded contents."""
         return self.model.is_at(Path(place)) if self.model else bool(self.digest) and self.digest == _digest(place)
 
     def find(self, *, restores: bool, prefers: Preference) -> str | None:
         """Choose the input's current path. Warn if its contents have changed, or if another candidate differs."""
-        order = (self.nearby, self.path) if self.model or self.digest else (self.path, self.nearby)
-        places = [*filter(os.path.exists, order)]
-        is_as_written = prefers == "as_written" and self.path in places
-        allowed = [self.path] if is_as_written else places
-        keeps_place = is_as_written or (prefers != "original" and self.nearby in places)
-        original = next(filter(self.is_at, allowed), None)
-        if self.model and not (original or keeps_place):
+        order = (self.moved_path, self.path) if self.has_identity else (self.path, self.moved_path)
+        existing = [*filter(os.path.exists, order)]
+        uses_stored_path = prefers == "as_written" and self.path in existing
+        candidates = [self.path] if uses_stored_path else existing
+        original = next(filter(self.is_at, candidates), None)
+        accepts_changed = uses_stored_path or (prefers != "original" and self.moved_path in existing)
+        if self.model and not original and not accepts_changed:
             original = self.model.find(self.run, restores=restores)
-        if not (place := original or next(iter(allowed), None)):
+        place = original or next(iter(candidates), None)
+        if not place:
             return None
-        others = [other for other in places if not _is_same(other, place)]
-        others = [
-            other for other in others if not (self.is_at(other) if original else _digest(other) == _digest(place))
-        ]
-        for other in others:
-            subject = "this command" if prefers == "as_written" else self.run
-            warn_once(f"{subject} uses {place}, which differs from {other}. To use the latter, pass its path")
-        has_changed = not original and not any(map(self.is_at, others))
+
+        def differs(other: str) -> bool:
+            return not self.is_at(other) if original else _digest(other) != _digest(place)
+
+        alternatives = [other for other in existing if not _is_same_path(other, place) and differs(other)]
+        reader = "this command" if prefers == "as_written" else self.run
+        for other in alternatives:
+            warn_once(f"{reader} uses {place}, which differs from {other}. To use the latter, pass its path")
+        has_changed = not original and not any(map(self.is_at, alternatives))
         if has_changed and self.model:
-            warn_of_change(_shortened(place), self.run)
+            warn_of_change(_path_for_flag(place), self.run)
         elif has_changed and self.digest:
-            warn_once(f"{_shortened(place)} has changed since {self.run} used it")
+            warn_once(f"{_path_for_flag(place)} has changed since {self.run} used it")
         return place
 
 
@@ -382,45 +428,54 @@ def _digest(path: str) -> str:
     return result.hexdigest()
 
 
-def _is_same(path: str, other: str) -> bool:
+def _is_same_path(path: str, other: str) -> bool:
     return os.path.realpath(path) == os.path.realpath(other)
 
 
-def _shortened(place: str) -> str:
-    """Make a path in the working directory relative, unless its start could then mean ``NAME=`` or ``KIND:``."""
-    if re.search("[=:]", place):
+def _path_for_flag(place: str) -> str:
+    """Format a path as a flag's value: relative to the working directory if it is inside, and otherwise unchanged."""
+    if re.search("[=:]", place):  # a relative path could be mistaken for NAME=... or KIND:...
         return os.path.abspath(place)
     return os.path.relpath(place) if Path(place).is_relative_to(Path.cwd()) else place
 
 
-def _texts(value: Any) -> list[str]:
+def _as_texts(value: Any) -> list[str]:
     return [str(item) for item in (value if isinstance(value, list) else [value]) if item]
 
 
 def _split_paths(flag: str, text: str, run: Path | None = None) -> list[str]:
-    """Split a flag's value into pieces, with the possible paths at odd indices and other text between them."""
-    name = ""
-    if flag in (*_SOURCE_FLAGS, *_CODE_FLAGS):
-        name = named[0] if (named := _NAME.match(text)) else ""
-        pattern = f"{_TOOLS if flag == 'tools' else _CODE}|{_OPTION}" + "|^([^,]+)" * (flag in _SOURCE_FLAGS)
-    elif os.path.exists(text) or (run and text in (environment_of(run).get(PLACES_KEY) or ())):
-        pattern = "(.+)"  # a file's name may have commas
-    else:
-        pattern = r"(?:^|,) *([^,]+?) *(?=::|,|$)"
-    matches = re.finditer(pattern, text.removeprefix(name))
-    cuts = [len(name) + offset for match in matches for offset in match.span(match.lastindex or 0)]
-    return [text[start:end] for start, end in zip([0, *cuts], [*cuts, len(text)], strict=True)]
+    """Split a flag's value into pieces, with the possible paths at odd indices and other text between them.
+
+    For example, ``rm=models/rm,base=llama`` becomes ``["rm=", "models/rm", ",base=", "llama", ""]``.
+    """
+    named = _NAME_PREFIX.match(text) if flag in (*_SOURCE_FLAGS, *_CODE_FLAGS) else None
+    start = named.end() if named else 0
+    matches = re.finditer(_path_pattern(flag, text, run), text[start:])
+    cuts = [start + offset for match in matches for offset in match.span(match.lastindex or 0)]
+    return [text[begin:end] for begin, end in pairwise([0, *cuts, len(text)])]
 
 
-def _name_of(source: str) -> str:
+def _path_pattern(flag: str, text: str, run: Path | None) -> str:
+    """Choose the regular expression that finds the possible paths in a flag's value."""
+    if flag in _SOURCE_FLAGS:
+        return f"{_CODE_FILE}|{_OPTION_PATH}|{_TARGET}"
+    if flag == "tools":
+        return f"{_LISTED_CODE_FILE}|{_OPTION_PATH}"
+    if flag in _CODE_FLAGS:
+        return f"{_CODE_FILE}|{_OPTION_PATH}"
+    is_one_path = os.path.exists(text) or (run and text in (_environment_of(run).get(_PATHS_KEY) or ()))
+    return "(.+)" if is_one_path else _LISTED_PATH  # a file's name may contain commas
+
+
+def _source_name(source: str) -> str:
     """Return the name of a reward, judge or candidate model: the given one, or that of its model's folder."""
-    if named := _NAME.match(source):
+    if named := _NAME_PREFIX.match(source):
         return named[0].removesuffix("=")
     parts = [part for part in Path(source.partition(",")[0]).parts if part not in ("final", "best")]
     return re.sub(r"[^\w.-]", "_", parts[-1]) if parts else ""
 
 
-def environment_of(run: Path) -> dict[str, Any]:
+def _environment_of(run: Path) -> dict[str, Any]:
     """Read a run's environment.json; {} if it is missing or corrupt."""
     try:
         return upgrade.environment(run)

@@ -1,10 +1,11 @@
-"""Metric trackers in addition to metrics.jsonl: TensorBoard always, W&B and trackio on request.
+"""Send a run's metrics to trackers, in addition to metrics.jsonl: TensorBoard always, W&B and trackio on request.
 
-Each line of metrics.jsonl belongs to an optimizer step or to an iteration. An iteration's ``train/`` keys are skipped:
-they are means over steps that are already logged, and a chart can have only one x axis.
+Each line of metrics.jsonl, a *record*, belongs to an optimizer step or to an iteration. An iteration's ``train/`` keys
+are skipped: they are means over steps that are already logged, and a chart can have only one x axis.
 """
 
 import importlib
+import secrets
 import shutil
 import sys
 import threading
@@ -17,6 +18,8 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.requirements import install_libraries
+from raft.core.settings import flags_in
+from raft.runs.card_file import PUBLIC_SETTINGS
 from raft.runs.files import read_jsonl, write_text
 from raft.runs.run_directory import Tracker
 
@@ -40,6 +43,16 @@ def open_trackers(run: Path, names: Sequence[str], config: Mapping[str, Any]) ->
     return [TensorBoard(run), *hosted]
 
 
+def tracked_settings(config: Any) -> dict[str, dict[str, Any]]:
+    """Select the settings that trackers may show, by group. Free text is excluded, as it may reveal private data."""
+    tracked: dict[str, dict[str, Any]] = {}
+    for group, flag, value in flags_in(config):
+        is_fixed_word = value in flag.choices.values()
+        if flag.name in PUBLIC_SETTINGS or isinstance(value, int | float) or is_fixed_word:
+            tracked.setdefault(group, {})[flag.name] = value
+    return tracked
+
+
 def point_of(record: Mapping[str, Any]) -> Point | None:
     """Extract the numeric metrics of a metrics.jsonl line, or None. An interval becomes ``_low`` and ``_high``."""
     axis = next((axis for axis in ("step", "iteration") if axis in record), None)
@@ -47,18 +60,19 @@ def point_of(record: Mapping[str, Any]) -> Point | None:
         return None
     metrics: dict[str, float] = {}
     for key, value in record.items():
-        if "/" not in key or (axis == "iteration" and key.startswith("train/")):
+        is_metric = "/" in key  # such as reward/all_mean, unlike time or step
+        if not is_metric or (axis == "iteration" and key.startswith("train/")):
             continue
         if isinstance(value, list) and len(value) == 2:
             metrics |= {f"{key}_{end}": bound for end, bound in zip(("low", "high"), value, strict=True)}
         else:
             metrics[key] = value
-    finite = {key: float(value) for key, value in metrics.items() if isinstance(value, int | float)}
-    return (axis, int(record[axis]), finite) if finite else None
+    numbers = {key: float(value) for key, value in metrics.items() if isinstance(value, int | float)}
+    return (axis, int(record[axis]), numbers) if numbers else None
 
 
 @cache
-def _report_once() -> None:
+def _silence_writer_thread() -> None:
     """Silence tracebacks of TensorBoard's thread, as on a full disk: the next flush raises the same error anyway."""
     original = threading.excepthook
 
@@ -75,7 +89,7 @@ class TensorBoard:
     def __init__(self, run: Path) -> None:
         from tensorboard.summary.writer.event_file_writer import EventFileWriter
 
-        _report_once()
+        _silence_writer_thread()
         shutil.rmtree(run / "tensorboard", ignore_errors=True)
         self._writer = EventFileWriter(str(run / "tensorboard"))
         if (run / "metrics.jsonl").exists():
@@ -117,7 +131,7 @@ class HostedTracker:
             self._module.init(**options)
         except Exception as error:  # no account, no network, ...: each has its own class
             raise UserError(f"--report_to {name}: {' '.join(str(error).split())[:300]}") from error
-        self._is_enabled, self._defined = True, set[str]()
+        self._is_enabled, self._defined_keys = True, set[str]()
 
     def log(self, record: Mapping[str, Any]) -> None:
         """Send the metrics of a line, including its step or iteration."""
@@ -128,16 +142,18 @@ class HostedTracker:
         if self.name == "trackio":  # "step" is among trackio.utils.RESERVED_KEYS
             self._attempt("log", metrics, step=number)
             return
-        # W&B's own step must rise with every call. Among overlapping patterns of define_metric, any one may win.
-        for key in sorted(metrics.keys() - self._defined):
+        # W&B's built-in step must rise with every call, so each metric gets our step or iteration as its x axis.
+        # The keys are declared one by one, because W&B picks any of several wildcard patterns that match a key.
+        for key in sorted(metrics.keys() - self._defined_keys):
             self._attempt("define_metric", key, step_metric=axis)
-        self._defined |= metrics.keys()
+        self._defined_keys |= metrics.keys()
         self._attempt("log", {axis: number, **metrics})
 
     def close(self) -> None:
         self._attempt("finish")
 
     def _attempt(self, action: str, *arguments: Any, **options: Any) -> None:
+        """Call a function of the tracker's library. An error disables the tracker, but does not end the run."""
         if not self._is_enabled:
             return
         try:
@@ -150,7 +166,5 @@ class HostedTracker:
 def _run_id(file: Path) -> str:
     """Return the run's ID at a tracker. It is stored in the run directory, so a resumed run keeps its charts."""
     if not file.exists():
-        import secrets
-
         write_text(file, secrets.token_hex(8))
     return file.read_text(encoding="utf-8")

@@ -8,6 +8,8 @@ atomic, and each file is recognised by its own contents, so a kill between them 
     format   1      2      3, 4        5      6      7      8      9      10     11     12
     release  0.1.0  0.2.0  0.3.0.dev0  0.3.0  1.0.0  1.1.0  1.2.0  1.3.0  1.4.0  1.5.0  2.0.0
 
+Below, ``version`` is such a format number, and ``flat`` is a config.yaml without its groups. *Data rules* are the way
+in which a format read, split and rendered data. Up to format 11, the flag ``data_rules`` could select earlier ones.
 The layers of an adapter need no entry here, because its weights name them: see ``raft.models.adapter_settings``.
 """
 
@@ -25,15 +27,19 @@ from raft.core.config_files import flattened, load_yaml
 from raft.core.errors import UserError
 from raft.core.resources import FILES, PREFIX, ROOT, located
 from raft.core.text_files import entries
-from raft.runs.card_file import has_checksum, without_names
-from raft.runs.config_file import ORIGINS_KEY, is_written_by_run, recorded_names, restamped
+from raft.runs.card_file import has_checksum, without_reward_names
+from raft.runs.config_file import ORIGINS_KEY, is_written_by_run, recorded_names, with_updated_checksums
 from raft.runs.files import write_json, write_jsonl
 
 FORMAT = 12
 ENVIRONMENT = "environment.json"
 
 Split = Literal["end", "rows"]
-"""An old way to hold out rows. end: the last rows. rows: from the whole file, even a prefix of a longer dialogue."""
+"""An old way to choose the held-out rows.
+
+end: the last rows of the file.
+rows: rows from the whole file, even if one is the beginning of a longer dialogue that is trained on.
+"""
 
 
 # ------------------------------------------------------------------ settings
@@ -42,7 +48,7 @@ _MOVED_MODULES = {
     "raft.rollout.calculator": "raft.examples.calculator",
     "raft.rewards.summary": "raft.examples.summary",
 }
-_MARKED_COLUMNS = ("query?", "text?")  # the current version keeps these columns out of the prompt without a flag
+_MARKED_COLUMNS = ("query?", "text?")  # format 5 listed these in reference_columns if a reward function read them
 _CODE_FLAGS = ("reward", "judge", "discard_rule", "tools", "environment", "reply")
 
 _LATER_FLAGS: dict[tuple[str, str], tuple[str, Any]] = {  # (group, flag) -> (its commands, value in older runs)
@@ -80,34 +86,38 @@ def _with_origins(flat: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
     """Return ``changes`` with an updated record of origins, so that they do not count as the user's edits."""
     if not isinstance(record := flat.get(ORIGINS_KEY), str):
         return dict(changes)
-    return {**changes, ORIGINS_KEY: restamped(record.replace("searched ", "derived "), flat, changes)}
+    record = record.replace("searched ", "derived ")  # a kind of entry that no longer exists
+    return {**changes, ORIGINS_KEY: with_updated_checksums(record, flat, changes)}
 
 
 def _format_of_settings(flat: Mapping[str, Any]) -> int:
     """Detect the format whose data rules these settings follow. Formats 3 to 11 state it as ``data_rules``."""
     if "data_rules" in flat:
         return flat["data_rules"] if flat["data_rules"] in range(1, FORMAT) else FORMAT - 1
-    if "export_rounding" in flat or not is_written_by_run(flat):
+    if "export_rounding" in flat or not is_written_by_run(flat):  # a flag that formats 1 and 2 lacked
         return FORMAT
-    return 2 if "invalid_rows" in flat else 1
+    return 2 if "invalid_rows" in flat else 1  # a flag that format 1 lacked
 
 
 def _upgraded_values(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
+    """Return the current equivalents of the stored values whose form or meaning has changed."""
     values = {name: _with_moved_modules(flat[name]) for name in _CODE_FLAGS if name in flat}
     if flat.get("sampling_strategy") == "auto":
         values["sampling_strategy"] = "fixed"
-    if isinstance(columns := flat.get("reference_columns"), list):  # format 5 marked those that a function read
+    if isinstance(columns := flat.get("reference_columns"), list):
         values["reference_columns"] = [name for name in columns if name not in _MARKED_COLUMNS]
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_written_by_run(flat):
         recorded = recorded_names(flat)  # up to format 10, 0 was the default, and did not mean never
-        if ("save_every_minutes" not in recorded) if recorded else version <= 10:
+        was_default = "save_every_minutes" not in recorded if recorded else version <= 10
+        if was_default:
             values["save_every_minutes"] = None
     return values
 
 
 def _with_moved_modules(value: Any) -> Any:
+    """Rename the modules of raft that a value names, as in ``raft.rewards.summary:reward``."""
     if isinstance(value, list):
         return [*map(_with_moved_modules, value)]
     if not isinstance(value, str):
@@ -125,22 +135,27 @@ def _with_values(stored: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[
 
 
 def settings_of_run(stored: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply :func:`settings`, and add the run's implicit values for newer flags and its original bundled prompts."""
+    """Upgrade a config.yaml to describe its own run, unlike :func:`settings`, which prepares it for a new run.
+
+    A flag that did not exist yet gets the value that gives the old behaviour, and bundled prompts get their old rows.
+    """
     flat = flattened(stored)
     if (version := _format_of_settings(flat)) == FORMAT:
         return dict(stored)
-    paths = {name: flat[name] for name in ("dataset_path", "eval_dataset_path") if isinstance(flat.get(name), str)}
-    first_prompts = {name: ",".join(map(_format_1_prompts, path.split(","))) for name, path in paths.items()}
-    changes, groups = _upgraded_values(flat, version) | (first_prompts if version == 1 else {}), dict(stored)
+    changes, groups = _upgraded_values(flat, version), dict(stored)
+    for name in ("dataset_path", "eval_dataset_path"):
+        if version == 1 and isinstance(flat.get(name), str):
+            changes[name] = ",".join(map(_format_1_prompts, flat[name].split(",")))
     for (group, flag), (commands, value) in _LATER_FLAGS.items():
         if _command_of(flat) in commands.split() and flag not in flat and isinstance(groups.get(group, {}), dict):
-            groups[group], changes[flag] = groups.get(group, {}) | {flag: value}, value
+            groups[group] = groups.get(group, {}) | {flag: value}
+            changes[flag] = value
     return _with_values(groups, _with_origins(flat, changes))
 
 
 def as_lenient_as_before(reward: str) -> str | None:
     """Add options so that a reward rule accepts the prompts it did up to format 11. None if the rule is unchanged."""
-    if re.match(r"([\w.-]+=)?rule:calls(,(?!.*column=)|$)", reward):
+    if re.match(r"([\w.-]+=)?rule:calls(,(?!.*column=)|$)", reward):  # [NAME=]rule:calls without a column
         return re.sub(r",match_case=\w+", "", reward) + ",form_only=true"
     return f"{reward},may_copy=true" if re.match(r"([\w.-]+=)?rule:sql(,|$)", reward) else None
 
@@ -155,6 +170,7 @@ def _format_1_prompts(path: str) -> str:
 
 
 def _command_of(flat: Mapping[str, Any]) -> str:
+    """Infer the command that wrote a config.yaml from a flag that is typical of it."""
     by_flag = {"critic_learning_rate": "ppo", "num_raft_iteration": "align", "margin_weight": "reward", "beta": "dpo"}
     return next((command for flag, command in by_flag.items() if flag in flat), "sft")
 
@@ -163,16 +179,17 @@ def _command_of(flat: Mapping[str, Any]) -> str:
 
 
 @dataclass(frozen=True)
-class Kept:
+class LegacyBehaviour:
     """Behaviour inherited from the version that started a run. A resume stores it in ``environment.json``.
 
     Attributes:
         split: how the run holds out rows. With ``end``, it evaluates the first held-out rows instead of a sample.
-        calls_as_tags: whether a template without tools writes its calls as tags, such as ``<calc>2 * 3</calc>``.
-        rendering: chat rendering options for the contract of the reward model that the run trains.
-        reads_by_flags: whether only the flags decide that contract, even if the run started from a reward model.
+        calls_as_tags: whether tool calls are tags, such as ``<calc>2 * 3</calc>``, if the chat template has no tools.
+        rendering: how the reward model that the run trains renders conversations: see ``_RENDERING``.
+        reads_by_flags: whether the flags alone decide that model's input format, even if the run started from a reward
+            model that has its own.
         sampler_names: the samplers' names in the run's records and journal, by their value in ``--candidates``.
-        evaluates_trained: whether the losses of SFT, DPO or a reward model include held-out rows that are trained on.
+        evaluates_trained: whether the held-out loss of SFT, DPO or a reward model includes rows that are trained on.
     """
 
     split: Split | None = None
@@ -184,7 +201,7 @@ class Kept:
 
 
 def environment(run: Path, flag: str = "") -> dict[str, Any]:
-    """Read a run's environment.json in today's form; {} if there is none. Raises UserError if it is corrupt."""
+    """Read a run's environment.json in the current format; {} if there is none. Raises UserError if it is corrupt."""
     if not (run / ENVIRONMENT).exists():
         return {}
     stored = text_files.read_json_object(run / ENVIRONMENT, flag)
@@ -192,7 +209,7 @@ def environment(run: Path, flag: str = "") -> dict[str, Any]:
         return stored
     flat = flattened(settings_of_run(_config_of(run)))
     arguments = stored["arguments"] if isinstance(stored.get("arguments"), list) else []
-    words = [part for word in arguments for part in str(word).split("=", 1)]
+    words = [part for word in arguments for part in str(word).split("=", 1)]  # --flag=value is --flag value
     batch = {name: flat.get(name) for name in ("per_device_train_batch_size", "gradient_accumulation_steps")}
     implied = {
         "output_dir": dict(pairwise(words)).get("--output_dir"),
@@ -215,7 +232,7 @@ def _stored_environment(run: Path) -> dict[str, Any]:
     return {}
 
 
-def _group_of(run: Path, key: str) -> dict[str, Any]:
+def _environment_section(run: Path, key: str) -> dict[str, Any]:
     group = _stored_environment(run).get(key)
     return group if isinstance(group, dict) else {}
 
@@ -243,27 +260,30 @@ def check_readable(run: Path) -> None:
 
 
 def announcement(run: Path) -> str | None:
-    """Say that a resumed run is from an earlier version; None if it is not."""
+    """Return the message that a resumed run prints if an earlier version started it; else None."""
     if _format_of_run(run) == FORMAT:
         return None
     release = _stored_environment(run).get("raft", "an earlier version")
     return f"upgrading this run from raft {release}: it keeps its settings and results, and follows today's rules"
 
 
-def kept(run: Path) -> Kept:
-    """Return what a run keeps from the version that started it; nothing for a run of this version."""
+def legacy_behaviour(run: Path) -> LegacyBehaviour:
+    """Return what a run keeps from the version that started it. A run of this version has the defaults."""
     if (version := _format_of_run(run)) == FORMAT:
-        record = _group_of(run, "kept")
-        return Kept(**{item.name: record[item.name] for item in fields(Kept) if item.name in record})
+        record = _environment_section(run, "kept")
+        names = {item.name for item in fields(LegacyBehaviour)}
+        return LegacyBehaviour(**{name: value for name, value in record.items() if name in names})
     flat = flattened(_config_of(run))
+    command = _command_of(flat)
     samplers = [str(text) for text in flat.get("candidates") or ()] if version <= 10 else []
-    return Kept(
+    return LegacyBehaviour(
         split=_split_of(_format_of_data(run)),
         calls_as_tags=version <= 10,
-        rendering=_rendering_of(version) if _command_of(flat) == "reward" else {},
-        reads_by_flags=version <= 5 and _command_of(flat) == "reward",
+        rendering=_rendering_of(version) if command == "reward" else {},
+        reads_by_flags=version <= 5 and command == "reward",
+        # An endpoint was named after the last part of its whole value.
         sampler_names={text: re.split("[/:=]", text.rstrip("/"))[-1] for text in samplers if text.startswith("llm:")},
-        evaluates_trained=_command_of(flat) in ("sft", "dpo", "reward"),
+        evaluates_trained=command in ("sft", "dpo", "reward"),
     )
 
 
@@ -273,6 +293,7 @@ def _split_of(version: int) -> Split | None:
     return "rows" if version == 5 else None
 
 
+# The keys of input digests. In "--reward [NAME=]TARGET,...", the group is "llm:" or the path of a model.
 _DATA_FLAG = re.compile(r"--(\w*dataset_path|benchmark|sampling_examples|candidates)")
 _SOURCE_FLAG = re.compile(r"--(?:reward|judge) (?:\w[\w.-]*=)?(llm:|[^,:]+(?=,|$)).*")
 
@@ -292,7 +313,7 @@ def stale_digests(run: Path) -> list[str]:
             return version <= 10 and not Path(located(source[1]), "reward_model.json").is_file()
         return bool(_DATA_FLAG.fullmatch(flag))
 
-    return [*filter(is_stale, _group_of(run, "inputs"))]
+    return [*filter(is_stale, _environment_section(run, "inputs"))]
 
 
 def path_entry(path: str, run: Path) -> dict[str, str] | None:
@@ -310,7 +331,7 @@ def path_entry(path: str, run: Path) -> dict[str, str] | None:
 # ------------------------------------------------------------------ checkpoints
 
 _MANIFEST, _STATE = "manifest.json", "state.json"
-_IS_FREE = "is_free_of_journal"
+_DETACHED_KEY = "is_free_of_journal"  # set in a manifest by detach_checkpoints
 
 
 def detach_checkpoints(run: Path) -> None:
@@ -322,15 +343,16 @@ def detach_checkpoints(run: Path) -> None:
     if _format_of_data(run) >= 11:
         return
     if _format_of_run(run) <= 3:
-        names = [path.name.partition("-")[0] for path in entries(run / "checkpoints", "*[0-9]")]
-        num_saved = max(map(int, filter(str.isdecimal, names)), default=0)
-        for iteration in range(num_saved + 1, len(entries(run / "iterations", "*[0-9]")) + 1):
-            _keep_samples(run, iteration)
-    for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):
+        numbers = [path.name.partition("-")[0] for path in entries(run / "checkpoints", "*[0-9]")]
+        last_saved = max(map(int, filter(str.isdecimal, numbers)), default=0)
+        last_started = len(entries(run / "iterations", "*[0-9]"))
+        for iteration in range(last_saved + 1, last_started + 1):
+            _copy_samples_to_journal(run, iteration)
+    for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):  # a dash means inside an iteration
         with suppress(UserError):  # loading reports a corrupt checkpoint
             if isinstance(files := text_files.read_json_object(file).get("files"), dict):
                 local_files = {name: entry for name, entry in files.items() if not name.startswith("../")}
-                write_json(file, {"files": local_files, _IS_FREE: True})
+                write_json(file, {"files": local_files, _DETACHED_KEY: True})
 
 
 def collected_file(run: Path, iteration: int) -> Path:
@@ -338,7 +360,7 @@ def collected_file(run: Path, iteration: int) -> Path:
     return run / "journal" / f"collected_{iteration}.jsonl"
 
 
-def _keep_samples(run: Path, iteration: int) -> None:
+def _copy_samples_to_journal(run: Path, iteration: int) -> None:
     """Copy the samples of an iteration without a checkpoint to the journal.
 
     The work units of formats 1 to 3 cannot be reused.
@@ -347,34 +369,38 @@ def _keep_samples(run: Path, iteration: int) -> None:
     if not stored.is_file():
         return
     fraction = flat.get("top_reward_percentage")
-    k = round(1 / fraction) if fraction else flat.get("num_samples_per_prompt") or 8
-    per_prompt = 1 if flat.get("collection_strategy") == "top" else k
-    rows, ids = [row for _, row in text_files.read_json_lines(stored)], list[Any]()
-    num_first = k * flat["raft_batch_size"]
-    if len(rows) < num_first or not all("prompt_id" in row for row in rows):
-        return  # the file is damaged, so the iteration samples again
-    for number, row in enumerate(rows):  # later rounds and candidates follow the first b * k responses
-        is_in_first_round = number < num_first
-        is_new_prompt = number % per_prompt == 0 if is_in_first_round else row["prompt_id"] not in ids
-        if is_new_prompt:
-            ids.append(row["prompt_id"])
-        index = number // per_prompt if is_in_first_round else ids.index(row["prompt_id"])
+    num_samples = round(1 / fraction) if fraction else flat.get("num_samples_per_prompt") or 8
+    rows_per_prompt = 1 if flat.get("collection_strategy") == "top" else num_samples
+    rows = [row for _, row in text_files.read_json_lines(stored)]
+    first_round_size = num_samples * flat["raft_batch_size"]
+    if len(rows) < first_round_size or not all("prompt_id" in row for row in rows):
+        return  # the file is corrupt, so the iteration samples again
+    # The first round is sorted by prompt, and may repeat an ID. Later rounds and candidates follow it in any order.
+    prompt_ids = [row["prompt_id"] for row in rows[:first_round_size:rows_per_prompt]]
+    for number, row in enumerate(rows):
+        if number < first_round_size:
+            index = number // rows_per_prompt
+        else:
+            if row["prompt_id"] not in prompt_ids:
+                prompt_ids.append(row["prompt_id"])
+            index = prompt_ids.index(row["prompt_id"])
         row |= {"prompt_index": index, "selected": False}
     collected_file(run, iteration).parent.mkdir(exist_ok=True)
     write_jsonl(collected_file(run, iteration), rows)
 
 
 def state(checkpoint: Path) -> dict[str, Any]:
-    """Read the state.json of a checkpoint in today's form. Raises UserError if it is corrupt."""
+    """Read the state.json of a checkpoint in the current format. Raises UserError if it is corrupt."""
     stored = text_files.read_json_object(checkpoint / _STATE)
-    if "held_out" in stored:
+    if "held_out" in stored:  # SFT, DPO or a reward model
         return _with_evaluations(stored)
     if "iteration" not in stored:
         return stored
+    # The keys are fields of raft.algorithms.loop.progress.Progress.
     values = {"seconds_told": stored.get("seconds", {}), "asked": stored["iteration"]} | stored
     step_size = values.get("memory", {}).get("step_size", {})
     step_size.pop("sampling_kl", None)
-    if (checkpoint / _MANIFEST).is_file() and text_files.read_json_object(checkpoint / _MANIFEST).get(_IS_FREE):
+    if (checkpoint / _MANIFEST).is_file() and text_files.read_json_object(checkpoint / _MANIFEST).get(_DETACHED_KEY):
         values["needs_journal"] = False
         step_size["record"] = None  # today's rules may measure the step on other rows
     return values
@@ -413,7 +439,7 @@ def _rendering_of(version: int) -> dict[str, Any]:
 
 
 def contract(stored: Mapping[str, Any], *, is_partial: bool = False) -> dict[str, Any]:
-    """Return the fields of a reward_model.json in today's form.
+    """Upgrade the fields of a reward_model.json, the *contract* that says how to format a reward model's input.
 
     Args:
         is_partial: the user has written these fields for a model without a contract. Any other file that does not
@@ -433,32 +459,41 @@ def contract(stored: Mapping[str, Any], *, is_partial: bool = False) -> dict[str
 def as_digested(values: Mapping[str, Any]) -> dict[str, Any]:
     """Reduce a contract to the fields that its digest covers, so that the digests in stored runs stay valid."""
     version = values["format"]
-    is_absent = {"time": values["time"] is None, "bias": not values["bias"], "format": version < 3}
-    is_absent["rendering"] = version < FORMAT or not values["rendering"]
+    is_omitted = {
+        "time": values["time"] is None,
+        "bias": not values["bias"],
+        "format": version < 3,
+        "rendering": version < FORMAT or not values["rendering"],
+    }
     as_stored = {**values, "format": min(version, 11)}  # so that inferred contracts keep their old digests
-    return {name: value for name, value in as_stored.items() if not is_absent.get(name)}
+    return {name: value for name, value in as_stored.items() if not is_omitted.get(name)}
 
 
 # ------------------------------------------------------------------ language models
 
 _CARD_WITH_TOOLS = b"The results were measured with tools, an environment or replies"
-_KEYS_OF_TOOLS = re.compile(rb'"(tools|functions|tool_calls)"\s*:\s*("?\[)\s*[^\s\]]')
+_NON_EMPTY_TOOL_LIST = re.compile(rb'"(tools|functions|tool_calls)"\s*:\s*("?\[)\s*[^\s\]]')  # in a row of JSON
 _HEAD_BYTES = 1 << 18  # read only this much of a file
 _METHODS = r"\w+ \(arXiv [\d.]+\)|supervised fine-tuning|raft\+\+|reinforce(?:-rej)?|rloo|(?:dr-)?grpo|online-dpo"
+# (pattern, replacement) for the passages of old model cards that could contain paths, names or samples.
 _PRIVATE_IN_CARDS: tuple[tuple[str, str | Callable[[re.Match[str]], str]], ...] = (
+    # The run's command line, and its settings.
     (r"^[ \t$`]*raft (sft|dpo|align|ppo) --(?!help)(.*\\\n)*.*\n?(\n*    .*\n)*\n?", ""),
     (r"^```yaml\nmodel:\n  model_name_or_path: (.*\n)+?```\n", ""),
+    # Opening sentences, which name the data and the base model.
     (rf"^.*, trained by ({_METHODS}) on .*", r"Trained with \1."),
     (r"^Bradley-Terry reward model on .*, trained by `raft reward` on\s`.*?`", "Trained by `raft reward`"),
     (r"^.* aligned by (RAFT \(arXiv 2304\.06767\), iteration \d+ of \d+).*", r"Aligned by \1."),
     (r"^.*fine-tuned by `raft sft` on.*", "Fine-tuned by `raft sft`."),
     (r"^LoRA adapter `.*` merged into `.*` (in fp32 by `raft merge`)", r"A LoRA adapter, merged \1"),
+    # Error messages, names of rewards, and quotes from samples.
     (r"(?<=\. )This verdict lacks .*?(?= The run recommends | This is the model to use|$)", "Some checks failed."),
     (r"If \S+ gets its scores from a model", "If the reward gets its scores from a model"),
     (r"^    (reward|judge) [\w.-]+(?=.*  [+-]\d)", lambda row: f"    {row[1]}".ljust(len(row[0]))),
     (r"^    (drift|stopped early)\b.*\n(      .*\n)*", ""),
 )
-_RAFT_CARD = re.compile(  # other people's cards also have the tag "raft", for retrieval-augmented fine-tuning
+# Sentences that identify an old card of this toolkit. The tag "raft" would also match retrieval-augmented fine-tuning.
+_RAFT_CARD = re.compile(
     r"The figures hold for data like .*, and for one run with one seed\."  # a result
     r"|aligned by RAFT \(arXiv 2304\.06767\), iteration \d|fine-tuned by `raft sft` on"  # a result of format 1
     r"|in fp32 by `raft merge`"
@@ -467,13 +502,13 @@ _RAFT_CARD = re.compile(  # other people's cards also have the tag "raft", for r
 
 
 def has_learned_tags(model: Path, run: Path | None) -> bool:
-    """Whether a model that records no tool call format was trained with tools by format 10 or earlier, which used tags.
+    """Whether an old model was trained to call tools with tags such as ``<calc>``, as formats up to 10 did.
 
-    Look at its run's flags, first samples and the start of its data. Without a run, look at the model card.
+    Such a model does not record this. Look for tools in its run's flags, first samples and data, or else in its card.
     """
     if run is None:
         return _CARD_WITH_TOOLS in _start_of(model / "README.md")
-    if not kept(run).calls_as_tags:
+    if not legacy_behaviour(run).calls_as_tags:
         return False
     flat = flattened(_config_of(run))
     if flat.get("tools") or flat.get("environment"):
@@ -481,10 +516,10 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
     files = entries(run, "iterations/*/samples.jsonl")[:1]
     for path in map(str.strip, str(flat.get("dataset_path")).split(",")):
         with suppress(UserError):
-            entry = _group_of(run, "paths").get(path) or path_entry(path, run) or {}
+            entry = _environment_section(run, "paths").get(path) or path_entry(path, run) or {}
             nearby = run / str(entry.get("from_run", "") if isinstance(entry, dict) else "")
             files.append(nearby if nearby.is_file() else Path(located(path)))
-    return any(_KEYS_OF_TOOLS.search(_start_of(file)) for file in files)
+    return any(_NON_EMPTY_TOOL_LIST.search(_start_of(file)) for file in files)
 
 
 def _start_of(file: Path) -> bytes:
@@ -511,8 +546,9 @@ def without_private_settings(card: str) -> str:
     """Remove from a card what format 11 and earlier copied from a run's flags and notes, and keep all other text."""
     for pattern, replacement in _PRIVATE_IN_CARDS:
         card = re.sub(pattern, replacement, card, flags=re.MULTILINE)
-    verdicts = r"(?m)^.*(\*\*Verdict|\*\*Warning:\*\* Training made).*"  # they quote samples and name local models
-    return re.sub(verdicts, lambda line: without_names(re.sub(r"(?<!\w)'.*?'(?!\w)", "'...'", line[0])), card)
+    verdict_line = r"(?m)^.*(\*\*Verdict|\*\*Warning:\*\* Training made).*"  # it quotes samples and names local models
+    quotation = r"(?<!\w)'.*?'(?!\w)"
+    return re.sub(verdict_line, lambda line: without_reward_names(re.sub(quotation, "'...'", line[0])), card)
 
 
 def mend_generation_config(generation: Any) -> None:

@@ -51,8 +51,8 @@ from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.rollout.decoding.native_backend import generate
 from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.saved_model import check_tokenizer_matches_model
-from raft.runs import resume_policy
-from raft.runs.files import naming
+from raft.runs import provenance
+from raft.runs.files import add_path_to_disk_errors
 from raft.runs.journal import Journal, use_journal
 from raft.stages.fitting import fit_into_memory, with_length_of_data
 from raft.stages.offline.checks import TOO_LARGE, Checks, WritingCheck, fits_whole
@@ -122,7 +122,7 @@ def main(config: DPOConfig) -> Path:
     trainer.claim(run, config, engine, tokenizer)
     new_tokens.save(run)
     journal = Journal(run.path / "journal")
-    with use_journal(journal), naming(journal.directory):
+    with use_journal(journal), add_path_to_disk_errors(journal.directory):
         trainer = _with_reference_logprobs(trainer, config, engine, run.inputs)
     check = _start_writing_check(config, checks, template, train, held_out)  # before a checkpoint is loaded
 
@@ -207,7 +207,7 @@ def _with_reference_logprobs(
         inputs: digests of the data and the model. A resumed run finds its log-probabilities in the journal by them.
     """
     pairs, num_train = [*trainer.rows, *trainer.held_out], len(trainer.rows)
-    name, policy = f"reference/{resume_policy.digest(inputs.items())}", engine.generating(by_layer=True)
+    name, policy = f"reference/{provenance.digest(inputs.items())}", engine.generating(by_layer=True)
     pairs = add_reference(pairs, config.loss, policy, trainer.batching, name=name)
     return replace(trainer, rows=pairs[:num_train], held_out=pairs[num_train:])
 

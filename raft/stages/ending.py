@@ -26,8 +26,8 @@ from raft.evaluation.verdict.finished_run import run_document
 from raft.models.export_check import recorded_faults
 from raft.models.pretrained import MODEL_FLAG
 from raft.models.saved_task import record_task
-from raft.runs.files import disk_full_as_oserror, existing_part, write_json
-from raft.runs.run_directory import TRIAL, RunDirectory
+from raft.runs.files import disk_full_as_oserror, nearest_existing_path, write_json
+from raft.runs.run_directory import TRIAL_PREFIX, RunDirectory
 from raft.stages.planning.machine import format_bytes, free_disk
 
 
@@ -71,10 +71,10 @@ def _check_disk_space(run: RunDirectory, needed: int) -> None:
 
 def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageConfig) -> list[str]:
     """Save the model and the plots in a temporary directory on the run's file system. Return warnings."""
-    parent = existing_part(run.path)
+    parent = nearest_existing_path(run.path)
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
     try:
-        with tempfile.TemporaryDirectory(prefix=TRIAL, dir=parent) as directory, disk_full_as_oserror(parent):
+        with tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=parent) as directory, disk_full_as_oserror(parent):
             remarks = try_saving(engine.module, tokenizer, Path(directory), where=where)
             with _advising_repair("TensorBoard's files"):
                 importlib.import_module("tensorboard.summary.writer.event_file_writer")

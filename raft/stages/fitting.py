@@ -45,7 +45,8 @@ from raft.models.adapter_loading import load_merged_config
 from raft.models.pretrained import is_encoder
 from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract_resolution import context_length
-from raft.runs.run_directory import RunDirectory, environment
+from raft.runs.provenance import environment
+from raft.runs.run_directory import RunDirectory
 from raft.runs.upgrade import ENVIRONMENT
 from raft.stages.offline_config import RewardModelingConfig
 from raft.stages.planning.advice import KL_FLAG, remedies_on_cpus, remedies_on_gpus

@@ -41,7 +41,7 @@ from raft.rewards.references import learned_sources
 from raft.rollout.decoding.backend_config import refuse_for_vllm
 from raft.rollout.decoding.vllm_process import NATIVE, check_vllm, shut_down_vllm
 from raft.rollout.samples import Sample, read_samples
-from raft.runs.files import naming
+from raft.runs.files import add_path_to_disk_errors
 from raft.runs.journal import use_journal
 from raft.runs.run_directory import RunDirectory
 from raft.stages.ending import last_lines, try_ending, write_reports
@@ -106,7 +106,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     warn = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
     run.evaluator.on_recorded = partial(_try_comparing, warn)
     run.evaluator.why_worse = partial(_try_comparing, WhyWorse(directory.path))
-    with use_journal(run.checkpoints.journal), naming(directory.path):
+    with use_journal(run.checkpoints.journal), add_path_to_disk_errors(directory.path):
         try:
             yield run
         except UnusableCheckpoint:

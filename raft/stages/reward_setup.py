@@ -49,11 +49,13 @@ from raft.rewards.models.contract_resolution import check_tokenizer_matches_clas
 from raft.rewards.models.pair_reader import PairReader
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.models.self_test import choose_examples, measure_head
-from raft.runs.upgrade import Kept, Split
+from raft.runs.upgrade import LegacyBehaviour, Split
 from raft.stages.offline_config import RewardModelingConfig
 
 
-def pair_reader(config: RewardModelingConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> PairReader:
+def pair_reader(
+    config: RewardModelingConfig, *, needs_weights: bool = True, kept: LegacyBehaviour | None = None
+) -> PairReader:
     """Load the tokenizer and the input format of the initial model. ``PairReader`` describes the arguments.
 
     Raises:

@@ -59,7 +59,8 @@ from raft.models.pretrained import model_in
 from raft.models.saved_task import keep_tags_of_run
 from raft.models.tokenizer import load_tokenizer, with_ordinary_tokens
 from raft.runs.files import write_jsonl
-from raft.runs.resume_policy import batch_size_flags, digest
+from raft.runs.provenance import digest
+from raft.runs.resume_policy import batch_size_flags
 from raft.runs.run_directory import RunDirectory
 from raft.runs.stored_run import sampler_of
 from raft.stages.fitting import fit_into_memory, with_length_of_data

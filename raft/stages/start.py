@@ -52,13 +52,12 @@ from raft.models.pretrained import check_not_adapter, silence_libraries
 from raft.models.weight_size import weight_size
 from raft.rewards.references import all_reference_columns
 from raft.rewards.spec import RewardSpec, parse_specs
-from raft.runs import resume_policy, stored_run, upgrade
+from raft.runs import provenance, resume_policy, stored_run, upgrade
 from raft.runs.config_file import to_yaml
-from raft.runs.nodes import other_input, refuse_difference
-from raft.runs.public_settings import tracked_settings
+from raft.runs.nodes import input_mismatch_error, refuse_difference
 from raft.runs.run_directory import RunDirectory, new_run_path
-from raft.runs.stored_run import as_written, paths_in
-from raft.runs.trackers import check_trackers_installed, open_trackers
+from raft.runs.stored_run import paths_in, stored_config
+from raft.runs.trackers import check_trackers_installed, open_trackers, tracked_settings
 from raft.runs.upgrade import ENVIRONMENT
 from raft.stages.planning.advice import warn_of_unquantised_experts
 
@@ -95,7 +94,7 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
     _resolve_time(run)
     if run.resumes:
         _refuse_other_command(run.path, command)
-        run.kept = from_rank_0(lambda: upgrade.kept(run.path))
+        run.kept = from_rank_0(lambda: upgrade.legacy_behaviour(run.path))
     elif flags.overwrite_output_dir:
         check_inputs_outside_output_dir(config, run.path)
     run.command = command
@@ -125,7 +124,7 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     """Replace ``auto`` in the dtypes. On resume, also reconcile the flags with the settings that the run recorded."""
     recorded = {}
     if run.resumes:
-        recorded = distributed.broadcast(as_written(run.path)[0])
+        recorded = distributed.broadcast(stored_config(run.path)[0])
     elif "learning_rate" not in config.training.model_fields_set:
         # A script has passed a config object to main(), and expects the rate that this object shows.
         config = with_given(config, Given({"learning_rate": config.training.learning_rate}, "inherited"))
@@ -190,7 +189,7 @@ def _resolve_time(run: RunDirectory) -> None:
     """
     recorded_time = None
     if run.resumes and distributed.is_main():
-        recorded_time = resume_policy.recorded_time(run.path)
+        recorded_time = provenance.recorded_time(run.path)
     jinja_template.fix_run_time(None)  # forget the time of an earlier run in this process
     run.time = distributed.broadcast(recorded_time or jinja_template.run_time().isoformat())
     jinja_template.fix_run_time(run.time)
@@ -297,7 +296,7 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping
     digests = _digests_of_rank_0(config, digests)
     recorded = {}
     if run.resumes:
-        recorded = distributed.broadcast(resume_policy.recorded_digests(run.path))
+        recorded = distributed.broadcast(provenance.recorded_digests(run.path))
         recorded = {run.moved_inputs.get(flag, flag): digest for flag, digest in recorded.items()}
         recorded |= from_rank_0(lambda: _renewed_digests(run, config, digests, recorded))
     changed = resume_policy.changed_inputs(digests, recorded, accept=run.accepts_changed_inputs)
@@ -306,7 +305,7 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping
         run.forgets_journal = True
     _print_changed(changed)
     run.inputs = {**recorded, **digests}
-    run.paths = stored_run.record_of(to_dict(config), run.path) if run.writes else {}
+    run.paths = stored_run.record_inputs(to_dict(config), run.path) if run.writes else {}
 
     # config.yaml leaves the automatic memory flags unset, so that a resumed run can choose them for its own hardware.
     as_given = with_flags(config, dict.fromkeys(run.chosen))
@@ -370,7 +369,7 @@ def _digests_of_rank_0(config: StageConfig, digests: Mapping[str, str]) -> dict[
     comparable = {
         key: digests[key] for key in rank_0_digests.keys() & digests if flags.get(key) == rank_0_flags.get(key)
     }
-    refuse_difference(rank_0_digests | comparable, other_input)
+    refuse_difference(rank_0_digests | comparable, input_mismatch_error)
     return rank_0_digests
 
 
@@ -388,7 +387,7 @@ def _follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict
     new_keys: dict[str, str] = {}
     for group, flags in to_dict(config).items():
         for name, value in flags.items():
-            if not stored_run.INPUTS.fullmatch(name):
+            if not stored_run.INPUT_FLAG.fullmatch(name):
                 continue
             old_value = recorded.get(group, {}).get(name)
             if not value or value == old_value:

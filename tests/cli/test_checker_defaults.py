@@ -6,7 +6,7 @@ import pytest
 
 from raft.algorithms.loop.config import AlignConfig, RaftConfig
 from raft.cli import main as cli
-from raft.cli.api import _checked
+from raft.cli.api import _checked_config
 from raft.cli.arguments import parse
 from raft.commands.probe import write_settings
 from raft.commands.steps_config import SampleConfig
@@ -104,12 +104,12 @@ def test_raft_sample_does_not_give_the_recipe_to_a_task_of_ppo():
 
 def test_a_config_object_gets_them_for_the_flags_that_it_was_not_given():
     config = AlignConfig(raft=RaftConfig(raft_batch_size=16), reward=RewardConfig(reward=["rule:math"]))
-    checked = _checked("align", config, {"use_lora": True})
+    checked = _checked_config("align", config, {"use_lora": True})
     assert (checked.raft.raft_batch_size, checked.raft.k, checked.measuring.kl_num_responses) == (16, 4, 4)
     Path("run").mkdir()
     Path("run/config.yaml").write_text("raft: {num_samples_per_prompt: 8}")
-    assert _checked("align", config, {"output_dir": "run", "resume": True}).raft.k == 8
-    assert _checked("align", None, {"reward": "rule:math"}).raft.raft_batch_size == 32
+    assert _checked_config("align", config, {"output_dir": "run", "resume": True}).raft.k == 8
+    assert _checked_config("align", None, {"reward": "rule:math"}).raft.raft_batch_size == 32
 
 
 def test_the_file_of_a_reward_is_imported_once(capsys):

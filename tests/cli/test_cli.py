@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 import raft
+from raft.cli.commands import COMMANDS_BY_HEADING
 from raft.cli.main import ALGORITHMS, COMMANDS, Command, main
 from raft.core.errors import UserError
 from raft.core.flags import Group, argument
@@ -51,6 +52,7 @@ def demo(monkeypatch: pytest.MonkeyPatch) -> None:
     module.DemoConfig, module.main = DemoConfig, demo_main
     monkeypatch.setitem(sys.modules, "demo_command", module)
     monkeypatch.setitem(COMMANDS, "demo", Command("demo", "demo_command", "DemoConfig", "a demonstration"))
+    monkeypatch.setitem(COMMANDS_BY_HEADING, "Tests", (COMMANDS["demo"],))
     monkeypatch.delenv("RANK", raising=False)
     SEEN.clear()
 

@@ -29,7 +29,7 @@ from raft.rewards.spec import parse_specs
 from raft.runs import manifest
 from raft.runs.files import write_json, write_jsonl
 from raft.runs.journal import Journal
-from raft.runs.run_directory import environment
+from raft.runs.provenance import environment
 from tests.conftest import ROOT
 
 ESCAPE = "\x1b]0;owned\x07\x1b[2J\x9b31m\u202egnp"

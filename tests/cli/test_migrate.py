@@ -9,7 +9,8 @@ import pytest
 from raft.cli import migration_rules as rules
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, main
-from raft.cli.migrate import Translation, lines_of, translate
+from raft.cli.migrate import lines_of, translate
+from raft.cli.migration_defaults import Translation
 from raft.core.config_files import load_yaml
 from raft.core.errors import UserError
 
@@ -205,7 +206,7 @@ def test_commands_in_shell_scripts(tmp_path: Path, capsys: pytest.CaptureFixture
     assert settings == {
         "dataset_path": "Dahoas/rm-static,Dahoas/full-hh-rlhf", "reward_model_or_path": "out/rm",
         "raft_batch_size": 8, "output_max_length": 256, "learning_rate": 9.65e-6, "gradient_checkpointing": True,
-        "deepspeed": "raft:zero2", "output_dir": "./output", **rules.FIXED,
+        "deepspeed": "raft:zero2", "output_dir": "./output", **rules.DEEPSPEED_CHAT_PPO,
     }  # fmt: skip
     assert errors.endswith("--num_processes N)\nwithout a counterpart: data_split, actor_model_name_or_path\n")
 
@@ -232,7 +233,7 @@ def test_commands_in_shell_scripts(tmp_path: Path, capsys: pytest.CaptureFixture
     title, settings, _ = migrated(TRL_COMMAND)
     assert title == "# train.sh, translated from TRL: raft align --config run.yaml"
     assert (settings["model_name_or_path"], settings["dtype"], settings["algorithm"]) == ("my model", "bf16", "grpo")
-    assert settings["reward"] == ["rule:math,column=solution", rules.FORMAT]
+    assert settings["reward"] == ["rule:math,column=solution", rules.THINK_ANSWER_REWARD]
     (tmp_path / "train.sh").write_text("make all")
     assert main(["migrate", str(tmp_path / "train.sh")]) == 2
     assert "has no command with flags" in capsys.readouterr().err
@@ -264,10 +265,10 @@ def test_values_that_cannot_be_converted_are_listed(tmp_path: Path) -> None:
 
 
 def test_unknown_files_and_stages(tmp_path: Path) -> None:
-    with pytest.raises(UserError, match="not typical of LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat"):
+    with pytest.raises(UserError, match=r"not typical of .*--command"):
         translated(tmp_path, "learning_rate: 1")
     assert translated(tmp_path, "learning_rate: 1", "sft").settings == {"learning_rate": 1}
-    with pytest.raises(UserError, match="stage: got kto, expected one of pt, sft, rm, dpo, ppo"):
+    with pytest.raises(UserError, match="stage: got kto"):
         translated(tmp_path, "stage: kto")
 
 

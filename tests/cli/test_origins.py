@@ -49,7 +49,7 @@ def parsed(line, config_class=AlignConfig):
 
 def called(config, command="align", **flags):
     """Return the config with which a function of the Python API starts its command."""
-    return api._checked(command, config, flags)
+    return api._checked_config(command, config, flags)
 
 
 def after_probe(line, added=""):

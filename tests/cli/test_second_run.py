@@ -197,7 +197,7 @@ def test_an_edit_of_the_config_of_a_resumed_run_is_refused(capsys):
     parsed("--output_dir run --resume")
     assert not capsys.readouterr().err
     Path("run/config.yaml").write_text(text.replace("learning_rate: 0.001", "learning_rate: 0.01"))
-    with pytest.raises(UserError, match="learning_rate was edited, but a resumed run cannot change it"):
+    with pytest.raises(UserError, match=r"config\.yaml: learning_rate was edited"):
         parsed("--output_dir run --resume")
     assert parsed("--config run/config.yaml --output_dir new").training.learning_rate == 0.01
     Path("run/config.yaml").write_text(text.replace("num_raft_iteration: ", "num_raft_iteration: 1"))

@@ -34,7 +34,7 @@ found = {"same": error(nodes.check_nodes, directory / "new/run", {"seed": 1})}
 found["flags"] = error(nodes.check_nodes, directory / "run", {"seed": 1, "learning_rate": 1 + rank})
 (directory / str(rank)).mkdir()
 found["not shared"] = error(nodes.check_nodes, directory / str(rank) / "run", {})
-found["data"] = error(nodes.refuse_difference, {"--dataset_path": f"digest {rank}"}, nodes.other_input)
+found["data"] = error(nodes.refuse_difference, {"--dataset_path": f"digest {rank}"}, nodes.input_mismatch_error)
 time.time = lambda: 1e9 + 300 * rank
 found["clocks"] = error(nodes.check_nodes, directory / "run", {})
 versions, nodes.package_versions = nodes.package_versions, lambda: {"torch": f"2.{rank}"}

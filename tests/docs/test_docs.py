@@ -16,7 +16,7 @@ import pytest
 
 from raft.cli.arguments import help_text, parse
 from raft.cli.main import COMMANDS, rewrite_dry_run
-from raft.cli.migration_defaults import NAMES_ELSEWHERE
+from raft.cli.migration_rules import NAMES_ELSEWHERE
 from raft.data.formats import parse_row
 from raft.rewards.models.contract import RewardContract
 from tests.documented import settings_in

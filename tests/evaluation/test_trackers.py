@@ -169,7 +169,7 @@ def test_an_error_of_tensorboards_thread_is_raised_once(tmp_path: Path, monkeypa
     """On a full disk, its thread would print a traceback after the error of the run."""
     printed: list[object] = []
     monkeypatch.setattr(threading, "excepthook", printed.append)
-    trackers._report_once.cache_clear()
+    trackers._silence_writer_thread.cache_clear()
     board = TensorBoard(tmp_path)
 
     def full(data: bytes) -> None:
@@ -188,7 +188,7 @@ def test_an_error_of_tensorboards_thread_is_raised_once(tmp_path: Path, monkeypa
     other.start()
     other.join()
     assert len(printed) == 1
-    trackers._report_once.cache_clear()
+    trackers._silence_writer_thread.cache_clear()
 
 
 @pytest.mark.parametrize("hosted", ["wandb"], indirect=True)

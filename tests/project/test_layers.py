@@ -133,7 +133,7 @@ def test_nothing_imports_the_examples() -> None:
 def test_only_the_upgrade_interprets_a_format():
     """The others write today's number into a new run and a new contract."""
     knowing = {name for name, file in MODULES.items() if "FORMAT" in {*imported_names(file)}}
-    assert knowing == {"raft.runs.run_directory", "raft.rewards.models.contract"}
+    assert knowing == {"raft.runs.provenance", "raft.rewards.models.contract"}
 
 
 def imported_names(file):
@@ -149,7 +149,7 @@ CHANGE_SETTINGS = {
     "reading flags, files and stored runs": "cli.arguments runs.resume_policy commands.export",
     "what a stored run or model fixes": "algorithms.loop.progress algorithms.loop.unseen_prompts",
     "speed and memory": "stages.start stages.fitting stages.onpolicy algorithms.loop.sampler_setup",
-    "the path of the model": "cli.initial_model cli.model_copies commands.plan",
+    "the path of the model": "cli.commands cli.model_copies commands.plan",
     "PPO's two rates, and the limit of raft evaluate": "algorithms.ppo_config algorithms.loop.task_defaults",
 }
 

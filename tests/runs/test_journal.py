@@ -140,7 +140,7 @@ def test_units_that_were_trained_on_must_be_complete(tmp_path: Path, worker: Wor
         journal.complete = True
         map_units("a", 2, worker, key=lambda number: number)
         assert compute_once("b", lambda: [2.5]) == [1.5]
-        with pytest.raises(UserError, match=r"--resume: .* is missing part of a, which the last checkpoint needs"):
+        with pytest.raises(UserError, match=r"--resume: .* is missing part of a,"):
             map_units("a", 3, worker, key=lambda number: number)
         with pytest.raises(UserError, match="is missing part of c"):
             compute_once("c", lambda: 1)

@@ -97,4 +97,4 @@ def test_a_failed_run_unlocks_its_directory_in_the_python_api(
     with pytest.raises(RuntimeError, match="a bug"):
         raft.sft(model_name_or_path=tiny_model, dataset_path=conversations, max_steps=1, output_dir=tmp_path / "run")
     assert not (tmp_path / "run" / run_directory.LOCK_FILE).exists()
-    assert tmp_path / "run" / run_directory.LOCK_FILE not in run_directory._held, "the descriptor is closed"
+    assert tmp_path / "run" / run_directory.LOCK_FILE not in run_directory._lock_descriptors, "the descriptor is closed"

@@ -17,7 +17,7 @@ import pytest
 
 from raft.cli import main as cli
 from raft.core.errors import UserError
-from raft.runs import files, run_directory
+from raft.runs import files, provenance, run_directory
 from raft.runs.files import (
     atomic_directory,
     disk_full_as_oserror,
@@ -28,7 +28,8 @@ from raft.runs.files import (
     write_jsonl,
     write_text,
 )
-from raft.runs.run_directory import RunDirectory, commit, environment, new_run_path
+from raft.runs.provenance import commit, environment
+from raft.runs.run_directory import RunDirectory, new_run_path
 
 
 @pytest.fixture(autouse=True)
@@ -327,7 +328,7 @@ def test_the_commit_is_that_of_this_repository(tmp_path: Path, monkeypatch: pyte
 def test_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 
-    monkeypatch.setattr(run_directory, "PACKAGES", ("torch", "no-such-package"))
+    monkeypatch.setattr(provenance, "PACKAGES", ("torch", "no-such-package"))
     found = environment()
     assert found["packages"]["torch"].split("+")[0] == torch.__version__.split("+")[0]
     assert found["packages"]["no-such-package"] is None

@@ -32,7 +32,7 @@ def slow_disk(monkeypatch):
         return finish(files, path)
 
     def wait_openly(backlog, *, until_mark=False):
-        job = backlog._marked if until_mark else backlog._last
+        job = backlog._marked_job if until_mark else backlog._last_job
         if job and not job.done():  # a wait for nothing must not speed up the disk
             is_awaited.set()
         try:

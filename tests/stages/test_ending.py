@@ -194,7 +194,7 @@ def test_all_ranks_exit(flags: dict[str, list[str]], tmp_path: Path) -> None:
 
 
 def test_a_killed_trial_does_not_block_the_run_directory(tmp_path: Path) -> None:
-    (tmp_path / "run" / f"{ending.TRIAL}abc").mkdir(parents=True)
+    (tmp_path / "run" / f"{ending.TRIAL_PREFIX}abc").mkdir(parents=True)
     RunDirectory(tmp_path / "run").check(resume=False, overwrite=False)
     (tmp_path / "run/notes.txt").touch()
     with pytest.raises(ValueError, match="is not empty"):

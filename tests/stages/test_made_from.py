@@ -14,7 +14,7 @@ from raft.cli import main as cli
 from raft.rewards.config import RewardConfig
 from raft.rewards.rewards import load_rewards
 from raft.runs.files import read_jsonl
-from raft.runs.resume_policy import digest_of_file
+from raft.runs.provenance import digest_of_file
 from tests.adapters import build_adapter
 from tests.conftest import SENTENCES, skip_reports
 from tests.rewards.sources import server

@@ -17,7 +17,7 @@ from raft.core import text_files
 from raft.core.model_identity import Reference
 from raft.rollout.episodes.config import ActingConfig
 from raft.runs.files import read_jsonl, write_json, write_jsonl
-from raft.runs.stored_run import record_of, relocated, settings_of
+from raft.runs.stored_run import record_inputs, relocated, settings_of
 from tests.conftest import run_raft, skip_reports
 from tests.processes import Forked
 from tests.stages.runs import run_until
@@ -235,7 +235,7 @@ def test_a_model_is_known_by_its_settings_too_but_not_by_unused_shards(project, 
 def test_names_that_equal_a_folder_are_not_paths():
     Path("word").mkdir()
     sources = ["word:length", "word=rule:math", "llm:http://localhost/v1,model=word,rubric=word"]
-    assert record_of({"reward": sources, "tools": ["word"], "environment": "word:Game"}, Path("run")) == {}
+    assert record_inputs({"reward": sources, "tools": ["word"], "environment": "word:Game"}, Path("run")) == {}
 
 
 def test_paths_may_have_the_separators_of_flags(project):
@@ -289,7 +289,7 @@ def test_names_of_environments_and_lists_of_tools():
         Path(file).write_text("class E: pass")
     texts = ("games/wordle=a.py:E", "word game=x=1.py:E")
     assert [*ActingConfig(environment=texts).factories()] == ["games/wordle", "word game"]
-    assert [*record_of({"tools": ["tool:python,a.py"]}, Path("run"))] == ["a.py"]
+    assert [*record_inputs({"tools": ["tool:python,a.py"]}, Path("run"))] == ["a.py"]
 
 
 @pytest.mark.slow

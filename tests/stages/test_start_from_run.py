@@ -11,7 +11,7 @@ from safetensors.torch import load_file, save_file
 
 import raft
 from raft.cli.main import main
-from raft.cli.model_copies import _name_of
+from raft.cli.model_copies import _merged_copy_name
 from raft.data import seen_prompts
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.stored_run import settings_of
@@ -151,17 +151,17 @@ def test_one_of_two_ranks_merges(tmp_path, conversations):
 def test_the_copy_depends_on_the_weights_of_a_local_base_and_not_on_its_files_dates(talkative_model, capsys):
     shutil.copytree(talkative_model, "base")
     edit("sft/final/adapter_config.json", base_model_name_or_path="base")
-    name = _name_of(Path("sft/final"), "fp32")
+    name = _merged_copy_name(Path("sft/final"), "fp32")
     Path("base").rename("old")
     assert main(shlex.split(f"{ALIGN} --model_name_or_path sft")) == 2
     assert "not found: base. Run `raft merge --adapter sft/final --model_name_or_path BASE" in capsys.readouterr().err
     shutil.copytree("old", "base", copy_function=shutil.copyfile)
-    assert _name_of(Path("sft/final"), "fp32") == name
+    assert _merged_copy_name(Path("sft/final"), "fp32") == name
 
     weights = load_file("old/model.safetensors")
     weights["model.norm.weight"] += 1
     save_file(weights, "base/model.safetensors", {"format": "pt"})
-    assert _name_of(Path("sft/final"), "fp32") != name
+    assert _merged_copy_name(Path("sft/final"), "fp32") != name
 
 
 def test_a_reward_model_from_its_lora_run_equals_one_from_a_merge_by_hand(tiny_model, preferences, capsys):

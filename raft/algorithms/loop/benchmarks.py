@@ -34,7 +34,7 @@ from raft.rewards.rewards import NamedSource, Rewards
 from raft.rewards.source import Candidate
 from raft.rollout.prompts import Prompt, encode_prompts, prompt_of
 from raft.rollout.samples import Sample
-from raft.runs.resume_policy import digest_of_file
+from raft.runs.provenance import digest_of_file
 
 FLAG = "--benchmark"
 

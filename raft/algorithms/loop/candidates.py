@@ -41,7 +41,7 @@ from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers.interface import Draw, Sampler, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, short_name
 from raft.rollout.samples import POLICY, Sample, Turn, rewards_of
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 FLAG = "--candidates"
 

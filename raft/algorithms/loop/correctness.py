@@ -13,7 +13,7 @@ from raft.rewards.rewards import NamedSource, Rewards
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.files import json_line
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 # If a checker's scores are one of these pairs, 1 means correct. In other pairs, the higher score may be partial credit.
 PASS_OR_FAIL = ({0.0, 1.0}, {-1.0, 1.0})

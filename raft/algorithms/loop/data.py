@@ -40,7 +40,7 @@ from raft.models.auto import check_fits_context
 from raft.models.config_json import check_context_length
 from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import TOO_LONG, Prompt, encode_prompts
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 
 def load_prompts(config: OnPolicyConfig, template: ConversationTemplate) -> tuple[list[Prompt], list[Prompt]]:

@@ -45,7 +45,7 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.model_sampler import make_samples, with_calls_parsed
 from raft.rollout.samples import Sample, per_prompt, read_samples
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 from raft.runs.run_directory import RunDirectory
 
 

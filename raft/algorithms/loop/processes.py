@@ -48,7 +48,7 @@ from raft.rollout.episodes.config import PYTHON_TOOL, name_and_code
 from raft.rollout.samplers.kinds import KINDS, names_model
 from raft.runs import nodes
 from raft.runs.files import refuse_unwritable
-from raft.runs.resume_policy import digest, digest_of_code, digest_of_file
+from raft.runs.provenance import digest, digest_of_code, digest_of_file
 from raft.runs.run_directory import new_run_path
 
 # ----------------------------------------------------------------------------------------------------------------------
@@ -296,7 +296,7 @@ def check_processes(command: str, config: Any) -> None:
     if inputs.run:
         _check_run_directory(inputs.run, command)
     settings, described = _describe(config, inputs)
-    nodes.refuse_difference(settings, nodes.other_setting)
+    nodes.refuse_difference(settings, nodes.setting_mismatch_error)
     nodes.refuse_difference(described, _contents_mismatch)
     nodes.refuse_difference({name: is_given(config, name) for name in settings}, _origin_mismatch)
     _checked = config
@@ -383,7 +383,7 @@ def _origin_mismatch(flag: str, expected: bool, actual: bool, where: str) -> str
 def _contents_mismatch(key: str, expected: _Input | None, actual: _Input | None, where: str) -> str:
     flag = key.split()[0]
     if expected is None or actual is None:
-        return nodes.other_setting(flag[2:], expected and expected.text, actual and actual.text, where)
+        return nodes.setting_mismatch_error(flag[2:], expected and expected.text, actual and actual.text, where)
     if expected.parts is None or actual.parts is None:
         culprit, problem = ("rank 0", expected.text) if expected.parts is None else (where, actual.text)
         return f"{flag}: {culprit} cannot read it: {problem}. Copy it to all nodes."

@@ -31,7 +31,7 @@ from raft.functional.stopping import (
 from raft.rewards.rewards import Scale
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample, observation_key
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 from raft.runs.run_directory import RunDirectory
 
 OnIteration = Callable[[int, dict[str, Any]], object]

@@ -39,7 +39,7 @@ from raft.rewards.rewards import Rewards
 from raft.rollout.generation import LONG_RESPONSE
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 MAX_EXAMPLE_TOKENS = 1024  # the most tokens that all examples together add to a prompt
 # The keys in the run's progress.

@@ -64,7 +64,7 @@ from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.rollout.samplers.saved_model import refuse_crossing_responses
 from raft.runs.journal import Journal
-from raft.runs.resume_policy import recorded_digests
+from raft.runs.provenance import recorded_digests
 from raft.runs.run_directory import RunDirectory
 
 

@@ -37,7 +37,7 @@ from raft.rollout.episodes.config import ENVIRONMENT_REWARD
 from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import read_samples
 from raft.runs import stored_run
-from raft.runs.resume_policy import digest, digest_of_code
+from raft.runs.provenance import digest, digest_of_code
 from raft.runs.run_directory import RunDirectory
 
 
@@ -195,7 +195,7 @@ def _digests_of_code(texts: Sequence[str]) -> list[str | None]:
 
 def with_first_ids(prompts: list[Prompt], flag: str, paths: str, run: RunDirectory) -> list[Prompt]:
     """Rewrite prompt IDs to use the paths that ``flag`` had when the run first started, and record those paths."""
-    first_paths = located(run.resumes and stored_run.first_value(flag, run.path)) or paths
+    first_paths = located(run.resumes and stored_run.first_data_path(flag, run.path)) or paths
     run.first_paths[flag] = first_paths
     if first_paths == paths:
         return prompts

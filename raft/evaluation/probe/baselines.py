@@ -22,7 +22,7 @@ from raft.functional.selection import Estimate, mean_estimate
 from raft.functional.words import composed, has_phrase
 from raft.rewards.rules.json_fields import leaves_of
 from raft.rollout.samples import Sample
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 MODEL, DATA = "model", "data"  # the sources of worked examples
 _MIN_SFT_FRACTION = 0.8  # recommend SFT if at least this fraction of the prompts has a passing response

@@ -19,7 +19,7 @@ from raft.evaluation.verdict.decision import Verdict, outcome_label
 from raft.evaluation.verdict.onpolicy import verdict_of_run
 from raft.functional.statistics import BETTER, UNKNOWN, WORSE
 from raft.models.pretrained import model_in
-from raft.runs.stored_run import run_around, settings_of
+from raft.runs.stored_run import parent_run, settings_of
 
 _INITIAL = "the model that the run started from"
 _IN_MEMORY = re.compile(r"\b(python|__main__):\w")  # marks data or functions in config.yaml that were Python objects
@@ -226,7 +226,7 @@ def loss_warning(model: Path) -> str | None:
     A model outside its run directory, such as a merged model, has the warning in its card.
     """
     model = model.resolve()
-    run = run_around(model)
+    run = parent_run(model)
     if run != model and (verdict := _read_verdict(run)):
         return _warning_for(verdict, model.name)
     card = model / "README.md"

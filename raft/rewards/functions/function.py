@@ -62,7 +62,7 @@ from raft.rewards.source import (
     score_from_json,
 )
 from raft.rewards.spec import RewardSpec
-from raft.runs.resume_policy import digest_of_code
+from raft.runs.provenance import digest_of_code
 
 OPTIONAL_ARGUMENTS = (*TRAINER_ARGUMENTS, "thoughts", "final_answers", "environments")
 """Arguments that a function gets only if its file mentions them. They could break a loop over ``**columns``."""

@@ -36,7 +36,7 @@ from raft.rewards.judges.judge import (
 )
 from raft.rewards.source import Candidate, Judged, NoScore, Scores, Verdicts
 from raft.rewards.spec import RewardSpec
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 PROMPT = """\
 Check the last response of an AI assistant against a list of criteria.

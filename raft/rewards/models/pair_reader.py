@@ -42,7 +42,7 @@ from raft.rewards.models.contract_resolution import (
     refuse_untrusted_code,
     resolve_contract,
 )
-from raft.runs.upgrade import Kept
+from raft.runs.upgrade import LegacyBehaviour
 
 # Fields of a contract that describe the saved weights, and so become invalid when training continues.
 _STALE_FIELDS = (
@@ -77,8 +77,8 @@ class PairReader:
         num_labels: the number of classifier outputs; None: as in its config.json.
     """
 
-    def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: Kept | None = None) -> None:
-        kept = kept or Kept()
+    def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: LegacyBehaviour | None = None) -> None:
+        kept = kept or LegacyBehaviour()
         self.pools = is_encoder(model)
         self.saved = None if kept.reads_by_flags else SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1

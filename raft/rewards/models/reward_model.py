@@ -66,7 +66,7 @@ from raft.rewards.source import Candidate, RewardSource, Scale
 from raft.rewards.spec import RewardSpec
 from raft.runs import upgrade
 from raft.runs.journal import flatten_units, unit_size
-from raft.runs.resume_policy import digest, digest_of_file
+from raft.runs.provenance import digest, digest_of_file
 
 FLAG = "--reward_model_or_path"
 METADATA_FIELDS = (

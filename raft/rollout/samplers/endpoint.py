@@ -30,8 +30,8 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import AS_SENT, Draw, Sampler, TurnDraw, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions
 from raft.rollout.samples import Sample
-from raft.runs.journal import Ahead, discard_units
-from raft.runs.resume_policy import digest
+from raft.runs.journal import Prefetcher, discard_units
+from raft.runs.provenance import digest
 
 LOST = "lost"  # the finish reason of a request that got no answer
 PROBE_PREFILL = "Number 7391 of 4826 is"  # a prefill that no model would regenerate in one token
@@ -91,7 +91,7 @@ class Endpoint(Sampler):
         self.unsent: set[str] = set()
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{SETTINGS_KEY}")
         self.chat = open_endpoint(spec, options.remote, is_judge=False)
-        self._background: Ahead | None = None  # the requests that asking() has started
+        self._background: Prefetcher | None = None  # the requests that asking() has started
         self._token_counts: dict[str, int] | None = None  # the server's token count per prompt digest
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
@@ -153,7 +153,7 @@ class Endpoint(Sampler):
 
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
         share = requests[distributed.rank() :: distributed.world_size()]
-        self._background = Ahead(_background_journal_name(draw), answer, 1, self.num_threads)
+        self._background = Prefetcher(_background_journal_name(draw), answer, 1, self.num_threads)
         try:
             self._background.add([(request.key, request) for request in share])
             yield

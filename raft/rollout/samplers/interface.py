@@ -17,7 +17,7 @@ from raft.rollout.generation import (
 )
 from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
-from raft.runs.resume_policy import digest
+from raft.runs.provenance import digest
 
 PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}  # each number is part of the seeds
 AS_SENT = "as_sent"

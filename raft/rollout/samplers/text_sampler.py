@@ -17,7 +17,7 @@ from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, Written, te
 from raft.rollout.samplers.kinds import SamplerOptions, short_name
 from raft.rollout.samples import Sample
 from raft.runs.journal import map_units
-from raft.runs.resume_policy import digest_of_code
+from raft.runs.provenance import digest_of_code
 
 
 class TextSampler(Sampler):

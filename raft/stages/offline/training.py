@@ -30,7 +30,7 @@ from raft.engine.sums import LossFn, Sums
 from raft.evaluation.examples import screen_examples
 from raft.evaluation.verdict.decision import decide
 from raft.evaluation.verdict.offline import HeldOutRows, OfflineRun, steps_to_average
-from raft.runs import resume_policy
+from raft.runs import provenance
 from raft.runs.run_directory import RunDirectory
 from raft.stages.ending import finish_run, last_lines, try_ending
 from raft.stages.offline.checks import Checks
@@ -319,7 +319,7 @@ def _recent_loss(losses: Sequence[float]) -> str:
 
 
 def _digest(rows: Sequence[Any]) -> str:
-    return resume_policy.digest(part for row in rows for part in _digested_fields(row))
+    return provenance.digest(part for row in rows for part in _digested_fields(row))
 
 
 def _digested_fields(row: TokenRow | PreferencePair) -> tuple[Any, ...]:

@@ -9,7 +9,7 @@ import torch
 
 from raft.core import distributed
 from raft.core.memory import device_memory, free_memory, has_unified_memory, resident_memory
-from raft.runs.files import existing_part
+from raft.runs.files import nearest_existing_path
 
 SETUP_BYTES = 130 << 20
 """Bytes that a run adds for further libraries, tokenizer and data; measured on a CPU."""
@@ -84,7 +84,7 @@ def _gpus_to_measure(num_processes: int) -> list[torch.device]:
 
 def free_disk(directory: Path) -> int:
     """Return the free bytes on the file system of a directory, which may not exist yet."""
-    return shutil.disk_usage(existing_part(directory)).free
+    return shutil.disk_usage(nearest_existing_path(directory)).free
 
 
 def format_bytes(size: int) -> str:

@@ -57,7 +57,7 @@ from raft.models.shared_base import SharedBase
 from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract_resolution import require_classifier
 from raft.runs.files import write_json
-from raft.runs.run_directory import package_versions
+from raft.runs.provenance import package_versions
 from raft.stages.planning.machine import Machine
 
 MMAP_THRESHOLD = 32 << 20

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 
 from raft.core.errors import UserError
-from raft.runs.resume_policy import changed_inputs, digest, digest_of_code, recorded_digests
+from raft.runs.provenance import digest, digest_of_code, recorded_digests
+from raft.runs.resume_policy import changed_inputs
 
 
 def test_digests_depend_on_order_nesting_and_type() -> None:
