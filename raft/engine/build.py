@@ -1,4 +1,8 @@
-"""Load a language model from a run's settings, build its engine, and choose how to batch its rows."""
+"""Load a language model from a run's settings, build its engine, and choose how to batch its rows.
+
+A batch is *padded*, or *packed*: its rows form one sequence. A *prefix tree* is a packed batch in which a prefix that
+several rows share, such as their prompt, is computed once.
+"""
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -40,14 +44,15 @@ def loading_for(training: TrainingConfig, model: ModelConfig | None = None) -> I
     """Under ZeRO-3, shard the models that are loaded in this block over the ranks while they load.
 
     Args:
-        model: the config of the single model that the block loads, in its compute dtype. None loads in fp32, as merging
-            an adapter requires.
+        model: the config of the only model that the block loads. It lets a model that is stored in 16 bits load in
+            bf16. Without it, models load in fp32.
     """
     if deepspeed_config(training, bf16=False)["zero_optimization"].get("stage") != 3:
         yield
         return
     is_bf16 = False
-    if model is not None and model.dtype == "bf16":  # DeepSpeed would round fp32 weights to nearest
+    if model is not None and model.dtype == "bf16":
+        # Merged and fp32 weights load in fp32, because DeepSpeed's cast to bf16 would erase small updates.
         is_bf16 = not (is_adapter(model.model_name_or_path) or is_stored_in_fp32(model))
     settings = deepspeed_config(training, bf16=is_bf16)
     import_deepspeed()
@@ -84,7 +89,8 @@ def build_policy(
         num_micro_batches=num_micro_batches,
         gradient_checkpointing=bool(model.gradient_checkpointing),
     )
-    # Probe now: during a training step, ZeRO-3 cannot run a forward pass on only some ranks.
+    # The loss must know whether the model changes its head's logits. Test that now, because during a training step
+    # ZeRO-3 cannot run a forward pass on only some ranks.
     if engine.zero_stage == 3:
         with engine.generating(by_layer=True):
             probe_head(module)
@@ -93,7 +99,7 @@ def build_policy(
 
 def load_trainable(model: ModelConfig, lora: LoraConfig, *, seed: int, tokens: TokenChooser = lambda model: ()) -> Any:
     """Load a language model for training, with LoRA adapters if requested. See :func:`build_policy`."""
-    # The engine would round to the same weights; loading in bf16 avoids an fp32 copy.
+    # Avoid an fp32 copy: a bf16 run loads in bf16, and QLoRA keeps the linear layers in 16 bits until it quantises.
     with linear_layers_in(stored_16bit_dtype(model, lora)):
         module: Any = load_causal_lm(model, dtype=torch.bfloat16 if model.dtype == "bf16" else torch.float32)
     torch.manual_seed(seed)
@@ -119,8 +125,8 @@ def stored_16bit_dtype(model: ModelConfig, lora: LoraConfig) -> torch.dtype | No
     folder = folder_of(name)
     if stored_dtype := folder.is_dir() and main_dtype(folder, flag=MODEL_FLAG):
         return {"BF16": torch.bfloat16, "F16": torch.float16}.get(stored_dtype)
-    # The weights are not downloaded yet, so trust the config only for bf16: if the config is wrong, rounding to bf16
-    # still keeps the fingerprint of the weights.
+    # The weights are not downloaded yet, so use the dtype in config.json, which may be wrong. Only bf16 is safe then,
+    # because the fingerprint that identifies an adapter's base is computed from values in bf16.
     return torch.bfloat16 if settings.dtype == torch.bfloat16 else None
 
 
@@ -133,11 +139,12 @@ def load_frozen(model: ModelConfig, training: TrainingConfig) -> Any:
 def supports_prefix_sharing(engine: Engine) -> bool:
     """Whether the engine's model computes a prefix tree (packed rows with shared prefixes) correctly on all ranks."""
     model: Any = getattr(engine.module, "classifier", engine.module)
-    is_classifier = model is not engine.module
-    if (is_classifier and not has_score_head(model)) or not may_pack(model.config):
+    is_classifier = model is not engine.module  # a reward model or a critic wraps its classifier
+    pools_over_text = is_classifier and not has_score_head(model)
+    if pools_over_text or not may_pack(model.config):  # decided by the config
         return False
     with engine.generating(by_layer=True):
-        is_supported = can_pack(model)
+        is_supported = can_pack(model)  # decided by a forward pass
     return _holds_on_all_ranks(is_supported)
 
 
@@ -154,7 +161,8 @@ def text_batching(engines: Sequence[Engine], tokenizer: Any) -> Batching:
     Args:
         engines: the language model's engine, followed by any others that train on the same batches.
     """
-    return split_at_rope_switch(_packed_or_padded(engines, tokenizer), engines[0].module)
+    batching = _packed_or_padded(engines, tokenizer)
+    return split_at_rope_switch(batching, engines[0].module)  # LongRoPE needs separate batches for long rows
 
 
 def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
@@ -189,8 +197,8 @@ def isolates_documents(module: Any, training: TrainingConfig) -> bool:
     was_training = module.training
     module.eval().to(distributed.device())
     with layer_by_layer(module):
-        takes_trees = distributed.device().type == "cpu" and supports_packed_attention(module)
-        isolates = takes_trees or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
+        supports_trees = distributed.device().type == "cpu" and supports_packed_attention(module)
+        isolates = supports_trees or supports_packing(module, num_rows=min(2, training.per_device_train_batch_size))
     module.train(was_training)
     return _holds_on_all_ranks(isolates)
 

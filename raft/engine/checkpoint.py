@@ -46,9 +46,7 @@ from raft.runs.manifest import HashedFile
 from raft.runs.run_directory import RunDirectory
 
 STATE = "state.json"
-
-
-SNAPSHOT = "snapshot.safetensors"
+SNAPSHOT = "snapshot.safetensors"  # holds Engine.snapshot, such as the weights of a reference policy
 
 
 def save_checkpoint(
@@ -72,14 +70,17 @@ def save_checkpoint(
             and it does not count towards ``keep``.
         needs: other files in the run directory that the checkpoint depends on.
     """
-    checkpoints, num_steps = run.path / "checkpoints", next(iter(engines.values())).num_steps
+    checkpoints = run.path / "checkpoints"
+    num_steps = next(iter(engines.values())).num_steps
     final = checkpoints / (f"{number:06d}-{num_steps:06d}" if within else f"{number:06d}")
     temporary = final.with_name(f"{final.name}.part")
-    files, state = StateFiles(defers=run.backlog.defers), deepcopy(state)
+    files = StateFiles(defers=run.backlog.defers)
+    state = deepcopy(state)  # the caller may change it before it is written
     # A background thread needs its own channel between the ranks.
     gather: Any = distributed.make_background_gather() if files.defers else distributed.all_gather
 
     def finish_writing() -> None:
+        """Write this rank's remaining files, collect the checksums of all ranks, and let rank 0 finish."""
         with _deleted_after_error(temporary):
             with failing_together(gather), disk_full_as_oserror(checkpoints):
                 rank_entries = files.finish(temporary)
@@ -89,6 +90,7 @@ def save_checkpoint(
                     move_into_place(all_entries)
 
     def move_into_place(all_entries: Mapping[str, Any]) -> None:
+        """Add state.json and the manifest, rename the temporary directory, and delete old checkpoints."""
         position = {"number": number, "num_steps": num_steps, "log_length": run.log_length()}
         write_json(temporary / STATE, position | state)
         manifest.write_manifest(temporary, needs, all_entries)
@@ -99,18 +101,23 @@ def save_checkpoint(
 
     run.backlog.wait(until_mark=True)  # for the previous checkpoint or export, so that only one copy is in memory
     with _deleted_after_error(temporary):
-        with failing_together():
-            if distributed.is_main():
-                for leftover in entries(checkpoints, "*.part"):
-                    shutil.rmtree(leftover)
-        with failing_together():
-            for name in engines:
-                (temporary / name).mkdir(parents=True, exist_ok=True)
+        _make_temporary_folders(temporary, engines)
         for name, engine in engines.items():
             save_engine(engine, temporary / name, files)
     run.backlog.add(finish_writing)
-    run.backlog.mark()
+    run.backlog.mark()  # the next checkpoint waits until here
     distributed.barrier()
+
+
+def _make_temporary_folders(temporary: Path, engines: Mapping[str, Engine]) -> None:
+    """Delete what interrupted saves have left, and create a folder for each engine; on all ranks together."""
+    with failing_together():
+        if distributed.is_main():
+            for leftover in entries(temporary.parent, "*.part"):
+                shutil.rmtree(leftover)
+    with failing_together():
+        for name in engines:
+            (temporary / name).mkdir(parents=True, exist_ok=True)
 
 
 @contextmanager
@@ -165,10 +172,12 @@ def as_in_checkpoint(run: RunDirectory, name: str) -> AbstractContextManager[Non
 def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
     """Check that a run can be resumed from a checkpoint or, if it is not complete, from its start.
 
+    Args:
+        changed: the flags with new values. They can take effect only at a checkpoint between iterations.
+
     Raises:
         AlreadyComplete: if there is nothing left to do.
-        UserError: if the ``changed`` settings need a checkpoint between iterations and there is none: all checkpoints
-            are inside an iteration, or the run is complete without a checkpoint.
+        UserError: if flags have changed, and the run has no such checkpoint.
     """
     paths = _all_checkpoints(run.path / "checkpoints")
     if run.is_complete and not paths:
@@ -178,7 +187,8 @@ def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
             f"--{changed[0]}: cannot change now: {run.path} is complete, without a checkpoint to continue from. To "
             f"train its model further, pass --model_name_or_path {run.path} with a new --output_dir, without --resume."
         )
-    if not (changed and paths and all(map(_is_inside_iteration, paths))):
+    are_all_inside = bool(paths) and all(map(_is_inside_iteration, paths))
+    if not (changed and are_all_inside):
         return
     number = int(paths[-1].name.partition("-")[0])
     if number > 0:  # the first iteration can start again without a checkpoint
@@ -189,7 +199,7 @@ def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
 
 
 def remove_unfinished(run: RunDirectory) -> None:
-    """Delete checkpoints inside an iteration, on rank 0. They need the journal, a cache that a run's end deletes."""
+    """Delete checkpoints inside an iteration, on rank 0. They need the run's journal, which is deleted at its end."""
     for path in _all_checkpoints(run.path / "checkpoints"):
         if _is_inside_iteration(path):
             shutil.rmtree(path)
@@ -208,7 +218,8 @@ def load_latest(engines: Mapping[str, Engine], run: RunDirectory, *, keep: int =
     while paths and (fault := manifest.find_corruption(paths[-1])):
         corrupt = paths.pop()
         problem = f"{corrupt} is corrupt: {fault}"
-        if not paths and not corrupt.name.startswith(f"{0:06d}-"):  # inside the first iteration: start it again
+        is_in_first_iteration = corrupt.name.startswith("000000-")  # then the run can simply start again
+        if not paths and not is_in_first_iteration:
             raise UnusableCheckpoint(
                 f"--resume: {problem}, and there is no other checkpoint. Start again with the run's first command and "
                 "--overwrite_output_dir true, without --resume."
@@ -362,7 +373,7 @@ def load_engine(engine: Engine, directory: Path) -> None:
 
 def _load_deepspeed_state(engine: Engine, directory: Path, has_other_world_size: bool) -> Mapping[str, Any]:
     """Restore the weights, the optimizer and the schedule. Return the counters that were stored with them."""
-    if has_other_stage(directory / "engine", engine.zero_stage):
+    if has_other_stage(directory / "engine", engine.zero_stage):  # saved at another ZeRO stage
         return load_other_stage(engine.deepspeed, engine.trained, directory / "engine")
     files = entries(directory / "engine", "*.pt")
     with ignore_warnings(), loading_only_data(files, loss_scalers()), ExitStack() as stack:

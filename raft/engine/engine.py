@@ -120,19 +120,22 @@ class Engine:
         self.skipped_in_a_row = 0
         self.snapshot: dict[str, torch.Tensor] = {}
 
+        # Build DeepSpeed's config.
         needs_fp32_sums = bf16 and sums_in_fp32(training, num_micro_batches)
         config = deepspeed_config(training, bf16=bf16, fp32_sums=needs_fp32_sums)
         self.zero_stage = int(config["zero_optimization"].get("stage", 0))
         self._sums_gradients = needs_fp32_sums and self.zero_stage < 2  # from ZeRO-2 on, DeepSpeed keeps the fp32 sums
 
+        # Prepare the model.
         if gradient_checkpointing:
             enable_checkpointing(model)
         self._checkpointed: list[Any] = [m for m in model.modules() if getattr(m, "gradient_checkpointing", False)]
         if bf16:
             # DeepSpeed's own cast would round to nearest, which erases the small updates of an earlier fine-tuning.
-            add_adapters_before_rounding(cast(model, torch.bfloat16))
+            cast(model, torch.bfloat16)
+            add_adapters_before_rounding(model)  # otherwise bf16 would round away LoRA's small outputs
         elif self.zero_stage < 3:
-            fuse_adapters(model)
+            fuse_adapters(model)  # a faster forward pass for LoRA in fp32
         model.to(distributed.device())
         self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 
@@ -147,11 +150,13 @@ class Engine:
             lr_scheduler=lambda optimizer: make_scheduler(optimizer, training, total_steps),
             config=config,
         )
-        allow_any_folder_name(self.deepspeed)
-        reset_adam_step(self.optimizer)
+
+        # Correct what DeepSpeed has set up.
+        allow_any_folder_name(self.deepspeed)  # it would read a checkpoint's path as a glob pattern
+        reset_adam_step(self.optimizer)  # it may have taken a dummy step to allocate Adam's moments
         if bf16:
             self._dither()
-        self._initial_weight_sample = precision.sample_weights(self.trained)
+        self._initial_weight_sample = precision.sample_weights(self.trained)  # for changed_fraction
         if self.zero_stage == 0:
             reduce_in_small_buckets(self.deepspeed)
         enable_overflow_check(self.optimizer)
@@ -224,15 +229,15 @@ class Engine:
         other_values = weight_on_device
         if self._has_plain_optimizer:  # DeepSpeed does not compute the norm of its gradient
             other_values = torch.stack([weight_on_device[0], self.accumulated_norm().double()])
-        sums, maxima, (weight, *grad_norm) = totals.read(other_values)
+        sums, maxima, (weight, *optional_norm) = totals.read(other_values)
         assert weight > 0, "an optimizer step needs at least one row with a target"
 
         metrics = {name: value / weight for name, value in sums.items()}
         metrics |= maxima
         metrics |= {"learning_rate": learning_rate, "weight": weight}
-        if grad_norm:
-            metrics["grad_norm"] = grad_norm[0]
-        is_finite = all(math.isfinite(value) for value in [*sums.values(), *grad_norm])
+        if optional_norm:
+            metrics["grad_norm"] = optional_norm[0]
+        is_finite = all(math.isfinite(value) for value in [*sums.values(), *optional_norm])
         return Accumulated(metrics, is_finite)
 
     def take_step(self, accumulated: Accumulated, *, drop: bool = False) -> tuple[Sums, bool]:
@@ -287,7 +292,7 @@ class Engine:
                 # DeepSpeed averages the gradients over the ranks. Multiplying by their number turns that into a sum.
                 scale = batch_factor * distributed.world_size() / weight[0]
                 try:
-                    fp32_sums.collect()
+                    fp32_sums.collect()  # move the previous micro-batch's gradient into the fp32 sums, if in use
                     if is_last:
                         fp32_sums.restore_gradients()
                     self.deepspeed.set_gradient_accumulation_boundary(ends_step and is_last)
@@ -330,7 +335,7 @@ class Engine:
             return False
         counters = (engine.global_steps, engine.skipped_steps, engine.global_samples)
         if drop:
-            with force_overflow(self.optimizer):
+            with force_overflow(self.optimizer):  # DeepSpeed then discards the gradient, as if it were not finite
                 engine.step()
         else:
             engine.step()
@@ -489,6 +494,7 @@ def take_snapshot(engine: Engine) -> None:
 @contextmanager
 def at_snapshot(engine: Engine) -> Iterator[nn.Module]:
     """Yield the module of :meth:`Engine.generating`, by layer, with the weights of the snapshot."""
+    # For each weight: this rank's values, and their offset in the flattened weight.
     shards = {
         name: local_weights(weight) for name, weight in engine.module.named_parameters() if name in engine.snapshot
     }

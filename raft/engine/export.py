@@ -1,4 +1,10 @@
-"""Export models that plain ``transformers`` and ``peft`` load: safetensors, tokenizer, model card."""
+"""Export models that plain ``transformers`` and ``peft`` load: safetensors, tokenizer, model card.
+
+Most programs load a model in bf16, which can erase the small updates of fp32 training. An export then stores weights
+that are *rounded* stochastically to bf16 values, and keeps the unrounded model in the subdirectory ``exact``.
+
+A model's *task* is how its run built prompts and decoded responses. It is saved with the tokenizer.
+"""
 
 import errno
 import glob
@@ -54,12 +60,13 @@ def adopt_template(
     Also record what all conversations share, such as a system message. Exports save that as part of their task.
     """
     conversations = [*conversations]
-    if is_used := template.is_markup_of(conversations):
+    is_used = template.is_markup_of(conversations)  # false for raw texts that already have a chat format
+    if is_used:
         template.add_to_tokenizer()
     if run is not None:
         run.exports_template = is_used
         run.shared_by_prompts = shared_by(conversations, template)
-        if is_used and any(map(uses_tools, conversations)):
+        if is_used and any(map(uses_tools, conversations)):  # record the format of the tool calls
             run.shared_by_prompts[TOOL_FORM] = TAGS if writes_tags(template.layout.markup) else HERMES
 
 
@@ -81,7 +88,8 @@ def export(
         card: the text of README.md. By default, a language model gets a card with a usage example.
         complete: is called with each model's directory to add further files.
     """
-    export_module(engine.module, engine.as_exported(), tokenizer, directory, base_model, card, complete)
+    rounding = engine.as_exported()  # a context manager: the weights are rounded only inside it
+    export_module(engine.module, rounding, tokenizer, directory, base_model, card, complete)
 
 
 def export_module(
@@ -113,7 +121,7 @@ def export_module(
         with failing_together():
             if distributed.is_main():
                 _write_card(card, model, temporary, directory)
-            stack.close()
+            stack.close()  # renames the temporary directory; here, so that all ranks learn of a failure
 
 
 def export_later(
@@ -135,14 +143,15 @@ def export_later(
     state = None
     if backlog.defers and is_plain_model and distributed.is_main():
         state = host_copy(model.state_dict())
-    if distributed.broadcast(state is None):
+    must_export_now = distributed.broadcast(state is None)  # rank 0 has no copy of the weights
+    if must_export_now:
         backlog.wait()
         export(engine, tokenizer, directory, base_model=base_model, complete=complete)
     elif state is not None:  # on rank 0
-        trained = set() if engine.training.export_rounding == "none" else {*engine.trained}
-        roundable = [state[name] for name, weight in model.named_parameters() if weight in trained]
+        may_round = set() if engine.training.export_rounding == "none" else {*engine.trained}
+        roundable = [state[name] for name, weight in model.named_parameters() if weight in may_round]
         backlog.add(_save_copy, model, deepcopy(tokenizer), directory, base_model, state, roundable, complete)
-        backlog.mark()
+        backlog.mark()  # the next checkpoint waits for this job, so that only one copy is in memory
 
 
 def _save_copy(
@@ -155,13 +164,13 @@ def _save_copy(
     complete: Callable[[Path], object],
 ) -> None:
     """Export a copy of a model's state; its ``roundable`` tensors are rounded in place, like ``Engine.as_exported``."""
-    rounded = at_risk_in_bf16(roundable)
+    to_round = at_risk_in_bf16(roundable)
     with atomic_directory(directory) as temporary:
-        if rounded:
+        if to_round:
             _write(model, tokenizer, temporary / EXACT, base_model=base_model, state=state)
             complete(temporary / EXACT)
-        for weights in rounded:
-            weights.copy_(narrow(weights))
+        for weights in to_round:
+            weights.copy_(narrow(weights))  # stochastic rounding to bf16 values, which changes ``state``
         _write(model, tokenizer, temporary, base_model=base_model, state=state)
         complete(temporary)
         _write_card("", model, temporary, directory)
@@ -187,7 +196,7 @@ def export_again(source: Path, directory: Path, *, keeps_card: bool = False) -> 
         ignored = None if keeps_card else shutil.ignore_patterns(EARLIER_CARDS, *user_files)
         shutil.copytree(source, temporary, ignore=ignored, copy_function=link_or_copy, dirs_exist_ok=True)
         if keeps_card:
-            keep_edits(directory, temporary)
+            keep_edits(directory, temporary)  # carry over the user's edits from the export that is replaced
         else:
             save_card(usage_card(temporary, directory), temporary, replaces=directory)
 
@@ -256,7 +265,7 @@ def _write_adapter(model: Any, tokenizer: Any, directory: Path, base_model: str)
     model.peft_config[adapter_name].base_model_name_or_path = base_model
     (directory / "README.md").write_text("---\nlibrary_name: peft\n---\n")  # instead of peft's empty form
     model.save_pretrained(directory, selected_adapters=[adapter_name], save_embedding_layers=False)
-    write_record(model, directory, base_model, positions_of(model.config))
+    write_record(model, directory, base_model, positions_of(model.config))  # facts about the base, checked on loading
     if settings := getattr(model, "generation_config", None):
         decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
         write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
@@ -319,14 +328,20 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
         return []
     end_ids = end_tokens(tokenizer, model, stop_strings(tokenizer))
     settings.eos_token_id = end_ids[0] if len(end_ids) == 1 else end_ids
-    text_config, pad = model.config.get_text_config(), tokenizer.pad_token_id
-    text_config.pad_token_id = settings.pad_token_id = pad if pad is not None and pad < text_config.vocab_size else None
+    text_config, pad_id = model.config.get_text_config(), tokenizer.pad_token_id
+    has_embedding = pad_id is not None and pad_id < text_config.vocab_size
+    text_config.pad_token_id = settings.pad_token_id = pad_id if has_embedding else None
     upgrade.mend_generation_config(settings)
     task = ModelTask.of_tokenizer(tokenizer)
-    changes = [] if task and task.generate_options else list(_make_consistent(settings))
-    if task and (removed := task.configure(settings)):
-        changes.append(f"generation_config.json: removed settings that evaluation ignores: {', '.join(removed)}")
-    return [*changes, *_make_consistent(settings)]
+    changes: list[str] = []
+    if not (task and task.generate_options):  # the model's own sampling settings will count, so repair them first
+        changes += _make_consistent(settings)
+    if task:
+        removed = task.configure(settings)  # writes the task's sampling settings
+        if removed:
+            changes.append(f"generation_config.json: removed settings that evaluation ignores: {', '.join(removed)}")
+    changes += _make_consistent(settings)
+    return changes
 
 
 def _make_consistent(settings: Any) -> Iterator[str]:
@@ -336,7 +351,7 @@ def _make_consistent(settings: Any) -> Iterator[str]:
     the temperature is 0.
     """
     unused_before = _unused_settings(settings)
-    if settings.do_sample is None and settings.temperature != 0:
+    if settings.do_sample is None and settings.temperature != 0:  # turn sampling on, if any setting needs it
         settings.do_sample = True
         if now_effective := unused_before - _unused_settings(settings):
             yield f"generation_config.json: do_sample enabled for {', '.join(sorted(now_effective))}"

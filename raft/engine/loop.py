@@ -96,7 +96,9 @@ def train_steps[RowT](
     for indices in islice(steps, skip_steps, None):
         if engine.is_done:
             return
-        yield _retry_on_oom(partial(_train_on, rows, indices, trained, batching, replay, nonfinite), trained)
+        take_step = partial(_train_on, rows, indices, trained, batching, replay, nonfinite)
+        metrics = _retry_on_oom(take_step, trained)
+        yield metrics
 
         stop_signal = distributed.all_reduce_max(signals.requested())
         is_checkpoint_due = save_steps and engine.num_steps % save_steps == 0
@@ -111,14 +113,16 @@ def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
 
     Several ranks cannot retry, because the others are already waiting for this rank's gradients.
     """
-    limits = trained["policy"][0].batch_limits
+    policy, _ = trained["policy"]
+    limits = policy.batch_limits
     while True:
         try:
             return take_step()
         except BatchOutOfMemory as error:
             num_tokens = error.batch.input_ids.numel()
             limit = limits["max_tokens"] or math.inf
-            is_single_row = num_tokens > limit and not isinstance(limit, SoftLimit)  # batches never exceed a hard limit
+            # Only a single row, which cannot be halved, exceeds the limit. A SoftLimit lets several rows exceed it.
+            is_single_row = num_tokens > limit and not isinstance(limit, SoftLimit)
             if is_single_row or num_tokens == 1 or distributed.world_size() > 1:
                 print(f"out of memory with {num_tokens} tokens per micro-batch. {OOM_REMEDY}", file=sys.stderr)
                 raise
@@ -146,7 +150,7 @@ def _train_on[RowT](
     batches = micro_batches(rows, indices, batching, **policy.batch_limits)
     replayed = None
     factor = 1.0
-    if replay:
+    if replay:  # add the second loss's gradient before the step
         replayed = replay.backward(policy, num_rows=len(indices))
         factor = replay.policy_factor
 
@@ -275,8 +279,9 @@ class NonfiniteHandler:
 
     def _describe(self, row: Any) -> dict[str, Any]:
         """Return a row's token IDs and decoded text. For a pair, return both responses, each with its prompt."""
-        parts = {key: getattr(row, key) for key in ("tokens", "chosen", "rejected") if hasattr(row, key)}
-        ids = {key: getattr(part, "tokens", part) for key, part in parts.items()}
+        # A token row has the field ``tokens``. A pair has ``chosen`` and ``rejected``, each a token row or a list.
+        fields = {key: getattr(row, key) for key in ("tokens", "chosen", "rejected") if hasattr(row, key)}
+        ids = {key: getattr(value, "tokens", value) for key, value in fields.items()}
         texts = {f"{key}_text": self.tokenizer.decode(value) for key, value in ids.items()}
         return ids | texts | ({"loss_mask": row.loss_mask} if hasattr(row, "loss_mask") else {})
 
@@ -288,7 +293,7 @@ def _row_losses(engine: Engine, part: StepRows) -> dict[int, float]:
         for i in part.indices[distributed.rank() :: distributed.world_size()]:
             batch = part.batching.collate([part.rows[i]])
             rank_losses[i] = part.loss_fn(module, batch.to(distributed.device())).loss.item() / max(1, batch.weight)
-    return {i: loss for part in distributed.all_gather(rank_losses) for i, loss in part.items()}
+    return {i: loss for losses in distributed.all_gather(rank_losses) for i, loss in losses.items()}
 
 
 def _rank_by_row(engine: Engine, part: StepRows) -> dict[int, int]:
@@ -364,13 +369,14 @@ class Replay:
         """Add the gradient of ``num_rows`` rows to the engine's next step."""
         indices = self.choose(engine, num_rows=num_rows)
         batches = micro_batches(self.rows, indices, self.batching, **engine.batch_limits)
-        is_local = engine.zero_stage == 0 and distributed.world_size() == 1  # this process has the whole gradient
+        # A single unsharded process can read the gradient's norm after the backward pass. Others need an extra pass.
+        has_whole_gradient = engine.zero_stage == 0 and distributed.world_size() == 1
         norm = None
-        if not is_local and engine.num_steps % MEASURE_EVERY == 0:
+        if not has_whole_gradient and engine.num_steps % MEASURE_EVERY == 0:
             norm = self.coefficient * engine.gradient_norm(batches, next_token_loss)
         totals, weight = engine.backward(batches, next_token_loss, factor=self.coefficient)
         loss = distributed.reduce_sum(totals.sums["loss"]) / weight[0]
-        return Replayed(loss, engine.accumulated_norm() if is_local else norm)
+        return Replayed(loss, engine.accumulated_norm() if has_whole_gradient else norm)
 
 
 @dataclass(frozen=True)

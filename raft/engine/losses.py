@@ -1,6 +1,10 @@
 """The loss functions that the engine trains with, for tokens and for preference pairs, and their micro-batches.
 
-A loss function here is a forward pass followed by a pure function from ``raft.functional``.
+A loss function here is a forward pass followed by a pure function from ``raft.functional``. It returns a sum over the
+micro-batch. A *target* is a token that the loss counts, and ``batch.columns`` are the K positions that predict one.
+
+The logits of a large batch may not fit in memory. The *head* (the output layer) then runs on one *chunk* of positions
+at a time, and the backward pass recomputes each chunk.
 
 Shapes: B rows in a batch, K positions at which a row has a target token, V vocabulary size.
 """
@@ -39,7 +43,7 @@ MAX_LOGITS = 1 << 26
 
 PASS_COST = 64  # fixed cost of a forward and backward pass on a CPU, in positions
 _ROW_INDEX = "number"  # the key of the row indices in a batch
-_NONFINITE_LOSS = 1e6  # replaces a non-finite loss
+_NONFINITE_LOSS = 1e6  # the loss that evaluate_by_row reports for a row whose loss is NaN or infinite
 PAIRS_PER_BATCH = 8
 """Pairs per forward pass of the reference policy. It is fixed, so that a resumed run can reuse its journal."""
 
@@ -66,7 +70,8 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
         in_chunks = partial(
             _loss_in_chunks, targets=batch.targets, settings=settings, positions_per_chunk=positions_per_chunk
         )
-        if (loss := _in_place_of_head(model, batch, in_chunks)) is not None:
+        loss = _compute_from_hidden_states(model, batch, in_chunks)
+        if loss is not None:
             return LossSums(loss.sum())
 
     logits, targets = target_logits(model, batch)
@@ -74,7 +79,7 @@ def next_token_loss(model: Any, batch: Batch) -> LossSums:
 
 
 def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], torch.Tensor]) -> torch.Tensor:
-    """Do what ``read_outputs`` does, but keep no logits in fp32 for the backward pass of a large batch.
+    """Run the model, and return ``reader``'s values for its logits. A large batch is read in chunks of positions.
 
     Args:
         reader: maps the logits at K positions, (B, K, V), to N values per position, (B, K, N).
@@ -90,11 +95,12 @@ def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Bat
         chunks = zip(inputs.split(num_columns, 1), batch.columns.split(num_columns), strict=True)
         return torch.cat([checkpoint(values, *chunk, use_reentrant=False) for chunk in chunks], 1)
 
-    result = _in_place_of_head(model, batch, in_chunks)
+    result = _compute_from_hidden_states(model, batch, in_chunks)
     if result is not None:
         return result
     logits, _ = target_logits(model, batch)
-    return in_chunks(lambda chunk: chunk, logits)  # at least the reader's fp32 copies are made in chunks
+    # These are logits already, so the "head" does nothing. Chunks still limit the reader's fp32 copies.
+    return in_chunks(lambda chunk: chunk, logits)
 
 
 def _positions_per_chunk(model: Any) -> int:
@@ -102,15 +108,18 @@ def _positions_per_chunk(model: Any) -> int:
     return max(1, MAX_LOGITS // vocabulary_size)
 
 
-def _in_place_of_head(
+def _compute_from_hidden_states(
     model: Any, batch: Batch, compute: Callable[[_Head, torch.Tensor], torch.Tensor]
 ) -> torch.Tensor | None:
-    """Call ``compute`` with the output head and its inputs; None if the model must compute its logits itself."""
+    """Run the model up to its head, and return ``compute(head, hidden_states)``.
+
+    Returns None if the head cannot run separately. The caller must then let the model compute all logits.
+    """
     head = model.get_output_embeddings()
     # models.forward sets this attribute. It is false if the model changes the head's output, as Gemma 2 does.
     head_gives_logits = getattr(head, "raft_gives_logits", False)
-    calls_no_module = type(head) is torch.nn.Linear or has_patched_tokens(head)
-    if is_partitioned(head.weight) and calls_no_module and head_gives_logits:
+    is_simple_head = type(head) is torch.nn.Linear or has_patched_tokens(head)  # it calls no submodule, unlike LoRA
+    if is_partitioned(head.weight) and is_simple_head and head_gives_logits:
         # ZeRO-3 gathers the head's weights at each call, which hangs if the ranks have different numbers of chunks.
         # The chunks therefore run inside one call of the head, which returns their result in place of the logits.
         with patched(head, {"forward": partial(compute, head.forward)}):
@@ -182,8 +191,9 @@ def preference_loss(config: PreferenceLossConfig) -> LossFn:
         return LossSums(loss, preference_metrics(pairs, beta=config.options["beta"]))
 
     def terms_of(pairs: PairLogprobs) -> dict[str, torch.Tensor]:
-        columns = (column for column in vars(pairs).values() if column is not None)
-        per_pair = [sums_of(PairLogprobs(*pair)) for pair in zip(*columns, strict=True)]
+        """Compute the loss and the margin of each pair separately."""
+        fields = (values for values in vars(pairs).values() if values is not None)  # each has one value per pair
+        per_pair = [sums_of(PairLogprobs(*pair)) for pair in zip(*fields, strict=True)]
         losses = torch.stack([result.loss for result in per_pair])
         margins = torch.stack([result.sums["margin"] for result in per_pair])
         return {"loss": losses, "weight": torch.ones_like(losses), "margin": margins}
@@ -221,7 +231,7 @@ def add_reference(
             return with_reference_logprobs(pairs, model, batching, name=name)
     if config.loss_type in REFERENCE_FREE:
         return [*pairs]
-    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
+    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]  # --reference_free
 
 
 @torch.no_grad()
@@ -253,7 +263,9 @@ def with_reference_logprobs(
     def key(number: int) -> list[Any]:
         return [[pairs[i].chosen.tokens, pairs[i].rejected.tokens] for i in batches[number]]
 
-    logprobs = flatten_units(batches, map_units(name, len(batches), work, key=key))
+    # map_units distributes the batches over the ranks, and caches each result in the journal under its key.
+    logprobs_by_batch = map_units(name, len(batches), work, key=key)
+    logprobs = flatten_units(batches, logprobs_by_batch)  # in the order of ``pairs``
     return [
         replace(pair, reference_logprobs=(chosen, rejected))
         for pair, (chosen, rejected) in zip(pairs, logprobs, strict=True)
@@ -308,9 +320,10 @@ def evaluate_by_row(
 
     Each document in a packed row counts as a separate row. ``loss_fn`` must return :class:`ItemisedSums`.
     """
-    *starts, total = accumulate(map(_num_documents, rows), initial=0)
+    # Number the documents of all rows. Batches carry these numbers, so that each term is added to its own document.
+    *starts, num_documents = accumulate(map(_num_documents, rows), initial=0)
     first_indices = dict(zip(map(id, rows), starts, strict=True))
-    columns: dict[str, torch.Tensor] = {}
+    totals_by_term: dict[str, torch.Tensor] = {}  # each (num_documents,)
 
     def collate(batch_rows: Sequence[Any]) -> Any:
         """Collate rows, and record their indices in the batch."""
@@ -320,22 +333,23 @@ def evaluate_by_row(
         batch = batching.collate(batch_rows)
         return replace(batch, pair_values=batch.pair_values | {_ROW_INDEX: torch.tensor(indices)})
 
-    def recording(model: Any, batch: Batch) -> LossSums:
+    def recording_loss_fn(model: Any, batch: Batch) -> LossSums:
         sums = loss_fn(model, batch)
         assert isinstance(sums, ItemisedSums)
         indices = batch.pair_values[_ROW_INDEX] if batch.pair_values else batch.at_targets(_ROW_INDEX)
         for name, terms in sums.terms().items():
-            column = columns.setdefault(name, torch.zeros(total, dtype=torch.float64))
+            totals = totals_by_term.setdefault(name, torch.zeros(num_documents, dtype=torch.float64))
             if batch.weight:  # a batch of weight 0 only keeps the ranks in sync
-                column.index_add_(0, indices.flatten().long().cpu(), terms.flatten().cpu().double())
+                totals.index_add_(0, indices.flatten().long().cpu(), terms.flatten().cpu().double())
         return sums
 
     batches = evaluation_batches(rows, replace(batching, collate=collate), **engine.batch_limits)
-    metrics = engine.evaluate(batches, recording)
-    return metrics, {name: _sum_over_ranks(name, column) for name, column in columns.items()}
+    metrics = engine.evaluate(batches, recording_loss_fn)
+    return metrics, {name: _sum_over_ranks(name, totals) for name, totals in totals_by_term.items()}
 
 
 def _num_documents(row: Any) -> int:
+    """Count the documents in a row: in a packed row, each one restarts the positions at 0."""
     return row.positions.count(0) if isinstance(row, TokenRow) and row.positions else 1
 
 
@@ -346,6 +360,7 @@ def _with_row_indices(row: TokenRow, first: int) -> TokenRow:
     return replace(row, values={**row.values, _ROW_INDEX: indices})
 
 
-def _sum_over_ranks(name: str, column: torch.Tensor) -> list[float]:
-    column = distributed.reduce_sum(column.to(distributed.device()))
-    return column.where(column.isfinite(), _NONFINITE_LOSS if name == "loss" else 0.0).tolist()
+def _sum_over_ranks(name: str, totals: torch.Tensor) -> list[float]:
+    """Sum a term's values per row over the ranks, and replace those that are not finite."""
+    totals = distributed.reduce_sum(totals.to(distributed.device()))
+    return totals.where(totals.isfinite(), _NONFINITE_LOSS if name == "loss" else 0.0).tolist()

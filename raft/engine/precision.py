@@ -1,6 +1,7 @@
 """Keep small updates from being lost to bf16: in the master weights, in gradient sums, and in exports.
 
-``raft.functional.rounding`` explains why rounding to nearest erases small updates.
+bf16 has only 8 significant bits, so rounding to nearest undoes an update below about 0.2% of a weight. Stochastic
+rounding (``narrow``) keeps such updates on average. ``local_weights`` returns this rank's shard and its offset.
 """
 
 import math

@@ -37,7 +37,12 @@ class RunProgress(Protocol):
 
 
 def early_stop(early_stopping: str, reasons: Mapping[str, str]) -> Stop | None:
-    """Apply ``--early_stopping``. ``reasons`` maps each rule whose condition is met to an explanation."""
+    """Return the stop that ``--early_stopping`` asks for, or None to continue.
+
+    Args:
+        reasons: an explanation for each rule whose condition is met. The rule ``level`` means that the held-out result
+            has plateaued, and ``falling`` that it is getting worse.
+    """
     for rule in ("level", "falling"):
         if rule in reasons and early_stopping in (rule, "both"):
             return {"rule": rule, "reason": reasons[rule]}
@@ -59,7 +64,7 @@ class TimeLimit:
     def allows(self, seconds: float, *, reserved: float = 0.0) -> bool:
         """Whether optional work of ``seconds`` ends at least ``reserved`` seconds before the limit.
 
-        Work that is shorter than the report is always allowed.
+        Work of less than ``REPORT_SECONDS`` is always allowed.
         """
         if self.minutes is None:
             return True

@@ -1,10 +1,11 @@
 """Delete and restore the optional files of a run: ``best/``, and *default checkpoints*, which no flag has asked for.
 
-``raft.engine.keeper`` decides when they are written. If the disk is full, they are deleted to make room for ``final/``.
+``best/`` is the model with the best held-out result so far, and ``final/`` is the model at the end of the run.
+``raft.engine.keeper`` decides when to write the optional files. On a full disk, they are deleted to fit ``final/``.
 
-A new best model replaces ``best/`` without waiting for a checkpoint. A run that resumes from a checkpoint expects the
-model that was best at that time, so ``checkpoints/NUMBER.best`` keeps that model as long as the checkpoint exists.
-NUMBER is the checkpoint's ``best_iteration``, which is a step in stages without iterations.
+A run that resumes from a checkpoint expects the model that was best at that time, but ``best/`` may have been replaced
+since. ``checkpoints/NUMBER.best`` therefore keeps that *earlier best* as long as the checkpoint exists. NUMBER is the
+checkpoint's ``best_iteration``, which is a step in stages without iterations.
 """
 
 import errno
@@ -47,7 +48,8 @@ def checkpoint_size(module: Any, zero_stage: int, trained: Sequence[Any] = ()) -
         trained: the engine's trained parameters. By default, those that require gradients, which misses an inactive
             adapter on a shared base.
     """
-    unique, with_aliases = dict(module.named_parameters()), module.named_parameters(remove_duplicate=False)
+    unique = dict(module.named_parameters())
+    with_aliases = module.named_parameters(remove_duplicate=False)
     trained = trained or [weight for weight in unique.values() if weight.requires_grad]
     tied = [weight for name, weight in with_aliases if name not in unique and not weight.requires_grad]
     num_trained, num_tied = (sum(full_shape(weight).numel() for weight in weights) for weights in (trained, tied))
@@ -71,7 +73,7 @@ def delete_default_checkpoints(run: Path) -> str:
                 _delete_folder(file.parent)
                 deleted = "the default checkpoints"
     if deleted:
-        delete_earlier_best(run, 0)
+        delete_earlier_best(run, exported=0)
         with suppress(OSError):
             (run / "checkpoints").rmdir()  # only if it is empty
     return deleted
@@ -101,7 +103,8 @@ def _delete_all_best(run: Path) -> str:
     earlier = [*run.glob("checkpoints/*.best")]
     for path in earlier:
         _delete_folder(path)
-    return "best/" if delete_best(run) or earlier else ""
+    deleted = delete_best(run)
+    return "best/" if deleted or earlier else ""
 
 
 def write_freeing_space[T](run: Path, write: Callable[[], T]) -> T:
@@ -135,15 +138,25 @@ def _retry_after_deleting[T](
     run: Path, write: Callable[[], T], name: str, deletions: Sequence[_Deletion], *, can_help: Callable[[], bool]
 ) -> T:
     """Call ``write``. While the disk is full and ``can_help()`` is true, run the next deletion and try again."""
-    deleted = (from_rank_0(partial(delete, run)) for delete in deletions)  # each runs only when it is needed
+    remaining_deletions = iter(deletions)
+
+    def delete_more() -> str:
+        """Run deletions until one finds files. Return their description, or "" if nothing is left to delete."""
+        for delete in remaining_deletions:
+            if deleted := from_rank_0(partial(delete, run)):
+                return deleted
+        return ""
+
     while True:
         try:
             return write()
         except OSError as error:
+            # A retry needs all ranks, so all of them must have raised this error.
             lacks_room = error.errno in (errno.ENOSPC, errno.EDQUOT) and is_known_to_all(error)
             if not lacks_room or not from_rank_0(can_help):
                 raise
-            if not (files := next(filter(None, deleted), "")):
+            files = delete_more()
+            if not files:
                 raise
             warn_once(f"deleted {files}, because {name} did not fit ({error.strerror})")
 
@@ -178,21 +191,22 @@ def _expected_bests(run: Path) -> set[int]:
     return {state.get("best_iteration", 0) for state in latest_states(run)}
 
 
-def _withdraw_best(run: Path) -> None:
-    """Remove ``best/`` from summary.json, if the run has ended before. The verdict on ``final/`` remains valid."""
+def _remove_best_from_summary(run: Path) -> None:
+    """Stop summary.json from describing or recommending ``best/``, which is changing. A resumed run may have one."""
     with suppress(UserError):  # most runs have not ended before
         stored = text_files.read_json_object(run / "summary.json")
         summary = {key: value for key, value in stored.items() if key not in ("best_step", "best")}
         if isinstance(verdict := summary.get("verdict"), dict) and verdict.get("use") == "best":
-            is_harmed = verdict.get("outcome") == WORSE or verdict.get("warning")
-            summary["verdict"] = verdict | {"use": "initial" if is_harmed else "final"}
+            # ``use`` names the recommended model. Fall back to final/, unless training has made that one worse.
+            final_is_unfit = verdict.get("outcome") == WORSE or verdict.get("warning")
+            summary["verdict"] = verdict | {"use": "initial" if final_is_unfit else "final"}
         if summary != stored:
             write_json(run / "summary.json", summary)
 
 
 def set_best_aside(run: Path, iteration: int) -> None:
     """Before ``best/`` is replaced, copy it to ``checkpoints/NUMBER.best`` if a checkpoint expects that model."""
-    _withdraw_best(run)
+    _remove_best_from_summary(run)
     if iteration in _expected_bests(run) and (run / "best").is_dir() and not _earlier_best(run, iteration).exists():
         export_again(run / "best", _earlier_best(run, iteration), keeps_card=True)
 
@@ -200,11 +214,11 @@ def set_best_aside(run: Path, iteration: int) -> None:
 def restore_best(run: Path, iteration: int) -> None:
     """Restore the model of ``iteration`` to ``best/`` if a later model has replaced it. For 0, delete ``best/``."""
     if _earlier_best(run, iteration).exists():
-        _withdraw_best(run)
+        _remove_best_from_summary(run)
         export_again(_earlier_best(run, iteration), run / "best", keeps_card=True)
     elif iteration == 0:
         delete_best(run)
-        _withdraw_best(run)
+        _remove_best_from_summary(run)
 
 
 def delete_earlier_best(run: Path, exported: int) -> None:

@@ -28,7 +28,7 @@ SCHEDULERS = {"WarmupLR": "constant_with_warmup", "WarmupDecayLR": "linear", "Wa
 IMPLEMENTATION_KEYS = {"torch_adam", "adam_w_mode", "last_batch_iteration", "warmup_type"}
 
 MAX_BF16_TERMS = 16
-"""Micro-batches per step whose gradients are added up in bf16. Such a sum is 1% too small at 128, and 7% at 512."""
+"""The most micro-batches whose gradients are summed in bf16. A sum of 128 is 1% too small, and one of 512 is 7%."""
 
 
 def sums_in_fp32(training: TrainingConfig, num_micro_batches: int | None = None) -> bool:
@@ -66,19 +66,10 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
     """
     file_config = _read(training.deepspeed)
     config = _without_auto({key: value for key, value in file_config.items() if not _follows_flags(key, value)})
-    if "scheduler" not in config and isinstance(scheduler := file_config.get("scheduler"), dict):
-        equivalent = SCHEDULERS.get(str(scheduler.get("type")), training.lr_scheduler_type)
-        if equivalent != training.lr_scheduler_type:
-            warn_once(
-                f"--deepspeed {training.deepspeed}: the schedule is {training.lr_scheduler_type}, as the flags say; "
-                f"for its {scheduler['type']}, pass --lr_scheduler_type {equivalent}"
-            )
-    for key, value in config.items():
-        is_disabled = isinstance(value, dict) and value.get("enabled") is False
-        if key in MANAGED_KEYS and not is_disabled:
-            raise UserError(
-                f'--deepspeed {training.deepspeed}: key "{key}" is set by {MANAGED_KEYS[key]}; remove it from the file.'
-            )
+    if "scheduler" not in config:
+        _warn_of_other_schedule(file_config.get("scheduler"), training)
+    _refuse_managed_keys(config, training)
+
     zero = config.setdefault("zero_optimization", {"stage": 0})
     # Below ZeRO-2, the engine accumulates in fp32 itself: DeepSpeed would reject the key or change its checkpoints.
     if zero.get("stage", 0) < 2:
@@ -98,8 +89,30 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
     }
 
 
+def _warn_of_other_schedule(scheduler: Any, training: TrainingConfig) -> None:
+    """Warn if the file's ``scheduler`` section, which is ignored, names another schedule than the flags do."""
+    if not isinstance(scheduler, dict):
+        return
+    equivalent = SCHEDULERS.get(str(scheduler.get("type")), training.lr_scheduler_type)
+    if equivalent != training.lr_scheduler_type:
+        warn_once(
+            f"--deepspeed {training.deepspeed}: the schedule is {training.lr_scheduler_type}, as the flags say; "
+            f"for its {scheduler['type']}, pass --lr_scheduler_type {equivalent}"
+        )
+
+
+def _refuse_managed_keys(config: dict[str, Any], training: TrainingConfig) -> None:
+    """Raise UserError if the file sets a key that a flag controls."""
+    for key, value in config.items():
+        is_disabled = isinstance(value, dict) and value.get("enabled") is False
+        if key in MANAGED_KEYS and not is_disabled:
+            raise UserError(
+                f'--deepspeed {training.deepspeed}: key "{key}" is set by {MANAGED_KEYS[key]}; remove it from the file.'
+            )
+
+
 def _follows_flags(key: str, section: Any) -> bool:
-    """Whether a section leaves everything that matters to the flags, as in files for transformers' Trainer."""
+    """Whether a section can be ignored because its settings are "auto", as in files for transformers' Trainer."""
     if key not in MANAGED_KEYS or not isinstance(section, dict):
         return False
     if key in ("fp16", "bf16"):
@@ -155,7 +168,7 @@ def _without_auto(config: dict[str, Any]) -> dict[str, Any]:
     explicit = {}
     for key, value in config.items():
         if isinstance(value, dict):
-            value = _without_auto(value) or "auto"
+            value = _without_auto(value) or "auto"  # an empty object is dropped like "auto"
         if value != "auto":
             explicit[key] = value
     return explicit

@@ -79,9 +79,14 @@ class Totals:
     def read(self, others: torch.Tensor) -> tuple[Sums, Sums, list[float]]:
         """Return the sums and maxima over all ranks, and the tensor ``others`` (N,) as a list, in one host sync."""
         sums = distributed.reduce_sum(torch.stack([*self.sums.values()]))
-        maxima = distributed.reduce_max(torch.stack([*self.maxima.values()])) if self.maxima else sums[:0]
+        maxima = sums[:0]  # empty
+        if self.maxima:
+            maxima = distributed.reduce_max(torch.stack([*self.maxima.values()]))
         values = iter(torch.cat([sums, maxima, others.to(sums)]).tolist())
-        return {name: next(values) for name in self.sums}, {name: next(values) for name in self.maxima}, [*values]
+        # Take the values back out in the same order.
+        sums_by_name = {name: next(values) for name in self.sums}
+        maxima_by_name = {name: next(values) for name in self.maxima}
+        return sums_by_name, maxima_by_name, [*values]
 
 
 def total_weight(micro_batches: Sequence[WeightedBatch]) -> torch.Tensor:
@@ -98,6 +103,7 @@ def with_router_loss(loss_fn: LossFn, module: nn.Module) -> LossFn:
 
     The reported loss excludes this term, to stay comparable with the held-out loss. It is logged as ``router_loss``.
     """
+    # Loading marks such a model with raft_has_router_loss. It may be inside wrappers, such as peft's.
     model: Any = next((part for part in module.modules() if vars(part).get("raft_has_router_loss")), None)
     if model is None:
         return loss_fn
@@ -115,7 +121,7 @@ def with_router_loss(loss_fn: LossFn, module: nn.Module) -> LossFn:
         def collect_router_loss(_: Any, arguments: Any, options: dict[str, Any], output: Any) -> None:
             if torch.is_grad_enabled() and (logits := output.router_logits):
                 mask = options.get("attention_mask")
-                mask = mask if mask is not None and mask.dim() == 2 else None
+                mask = mask if mask is not None and mask.dim() == 2 else None  # only a padding mask (batch, length)
                 terms.append(balancing_loss(logits, logits[0].shape[-1], config.num_experts_per_tok, mask))
 
         decoder = model.get_decoder()

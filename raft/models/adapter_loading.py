@@ -2,6 +2,9 @@
 
 Adapters of other programs are accepted too. They may have a larger vocabulary than their base, or change only one of
 two tied embeddings. ``raft.models.adapter_settings`` lists the supported kinds.
+
+Loading the base (``raft.models.loading``) may have set two attributes on it: ``raft_missing``, the weights that its
+files lack, and ``raft_value_head``, which marks a score head that came from another tool's reward model.
 """
 
 import re
@@ -62,11 +65,7 @@ from raft.models.quantization import (
 from raft.models.sharding import full_weights, is_sharded, layer_by_layer
 
 TOLERANCE = 1e-4  # maximum change of a logit by merging, relative to max(1, largest absolute logit)
-
-
-_SCORE_TOLERANCE = 3e-3  # a score is a small difference of large terms, so its own size understates its rounding
-
-
+_SCORE_TOLERANCE = 3e-3  # the same for a reward model; larger, since a score is a small difference of large terms
 _LAYER_NUMBER = re.compile(r"\.\d+\.")  # as in model.layers.7.mlp.up_proj.weight
 # peft saves wrapped embeddings under several names, and reports the extra names as unexpected.
 _DUPLICATE_SUFFIXES = (".modules_to_save.weight", ".modules_to_save.bias", ".token_adapter.trainable_tokens_delta")
@@ -83,28 +82,20 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     import peft
 
     prepare_peft()
-    if read_settings(adapter).get("trainable_token_indices") and is_sharded(model):
-        raise UserError(
-            f"{adapter}: trainable_token_indices cannot be merged under ZeRO-3. Run `raft merge --adapter {adapter} "
-            "--output_dir MERGED` first and pass MERGED."
-        )
-    check_base_fingerprint(model, adapter)
-    if positions := trained_positions(model.config, adapter):
-        warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
-    _shapes(adapter)  # fails unless the file is complete; peft would fall back to a pickled .bin file
-    _refuse_random_head(model, adapter)
-    _drop_value_head_bias(model, adapter)
-    _check_tying(dequantized(model), adapter)
-    _fit_vocabulary(model, adapter)
+    _check_and_fit_base(model, adapter)
+
     try:
         config = peft.PeftConfig.from_pretrained(adapter)
     except (TypeError, ValueError) as error:
         raise UserError(f"{adapter}/adapter_config.json: {str(error).splitlines()[0]}") from error
-    if is_moe := has_fused_experts(model):
+    is_moe = has_fused_experts(model)
+    if is_moe:
         config.lora_dropout = 0.0  # peft refuses dropout for fused experts, and inference needs none
+    # A language model's adapter on a classifier covers only the transformer body, and not the head.
     body_only = config.task_type in ("CAUSAL_LM", None) and not hasattr(model, "prepare_inputs_for_generation")
     if body_only:
-        config.task_type = None  # a classifier on a fine-tuned language model: only the body has adapters
+        config.task_type = None
+
     try:
         with _without_peft_warnings():
             adapted = peft.PeftModel.from_pretrained(model, adapter, config=config)
@@ -115,14 +106,37 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     except (RuntimeError, ValueError) as error:
         reason = " ".join(str(error).strip().splitlines()[:2])
         raise UserError(f"{adapter}: the adapter does not fit this base model: {reason}") from error
+
     _check_report(model, adapted, adapter, report, body_only=body_only, is_moe=is_moe)
     _apply_saved_end_tokens(model, adapter)
     round_base(adapted, adapter)
     return adapted
 
 
+def _check_and_fit_base(model: PreTrainedModel, adapter: str) -> None:
+    """Raise UserError if an adapter cannot be used with this base. Fit the base's head, weights and vocabulary."""
+    if read_settings(adapter).get("trainable_token_indices") and is_sharded(model):
+        raise UserError(
+            f"{adapter}: trainable_token_indices cannot be merged under ZeRO-3. Run `raft merge --adapter {adapter} "
+            "--output_dir MERGED` first and pass MERGED."
+        )
+    check_base_fingerprint(model, adapter)
+    if positions := trained_positions(model.config, adapter):  # its RoPE settings, if they differ from the base's
+        warn_once(f"{adapter} was trained with {describe_positions(positions)}, and this base has other settings")
+    _shapes(adapter)  # fails unless the file is complete; peft would fall back to a pickled .bin file
+    _refuse_random_head(model, adapter)
+    _drop_value_head_bias(model, adapter)
+    dequantized(model)  # in place
+    _check_tying(model, adapter)
+    _fit_vocabulary(model, adapter)
+
+
 def _check_report(model: Any, adapted: Any, adapter: str, report: Any, *, body_only: bool, is_moe: bool) -> None:
-    """Raise UserError if peft reports missing or unexpected matrices. Warn of unused tensors outside the body."""
+    """Raise UserError if peft reports missing or unexpected LoRA matrices.
+
+    With ``body_only``, tensors outside the body only get a warning. With ``is_moe``, matrices that peft has dropped
+    from dense layers are merged into the model instead.
+    """
     prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
     outside_body = [key for key in report.unexpected_keys if not key.startswith(prefix)]
     if unused := sorted(key for key in outside_body if not re.search(OTHER_TASK_HEADS, key)):
@@ -192,7 +206,7 @@ def _merge_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -
         down, up = (tensors.get(f"{stem}.lora_{side}.weight") for side in "AB")
         if not isinstance(layer, torch.nn.Linear) or down is None or up is None:
             remaining.append(key)
-        elif ".lora_A." in key:
+        elif ".lora_A." in key:  # merge once for each pair of A and B
             scale = settings["lora_alpha"] / len(down) ** (0.5 if settings.get("use_rslora") else 1)
             with full_weights([layer.weight], changed=True):
                 merged = layer.weight.float().cpu() + scale * up.float() @ down.float()
@@ -249,7 +263,8 @@ def _adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
     base_size: int = embedding.num_embeddings
     saved_sizes = [_num_rows(key, shape) for layer in layers for key, shape in saved[layer].items()]
     size = max(saved_sizes, default=0) or base_size
-    if size > base_size:
+
+    if size > base_size:  # the adapter must supply the embeddings of the added tokens, and their tokenizer
         problem = f"{adapter}: the adapter was trained with {size} tokens, its base model has {base_size}"
         incomplete = [layer for layer in layers if not _is_complete(saved[layer], layer)]
         is_tied = head is not None and head.weight is embedding.weight  # one saved copy then serves both layers
@@ -260,6 +275,8 @@ def _adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
             )
         if not (Path(adapter) / "tokenizer_config.json").is_file():
             raise UserError(f"{problem}, and its tokenizer is missing. Save the tokenizer in the same directory.")
+
+    # All tokens whose embeddings the adapter trains must be in the vocabulary.
     indices = read_settings(adapter).get("trainable_token_indices") or []
     token_lists = indices.values() if isinstance(indices, dict) else [indices]
     highest = max((token for tokens in token_lists for token in tokens), default=-1)
@@ -365,7 +382,8 @@ def merge_and_compare(
             raise
         raise UserError(f"{adapter}: peft cannot merge this adapter: {str(error).splitlines()[0]}") from error
     problem = f"{adapter}: the merged model differs from base and adapter"
-    return merged, actual, refuse_difference(expected, actual, problem, tolerance)
+    difference = refuse_difference(expected, actual, problem, tolerance)
+    return merged, actual, difference
 
 
 def _untie(adapted: Any, adapter: str) -> None:
@@ -376,7 +394,7 @@ def _untie(adapted: Any, adapter: str) -> None:
     Raises:
         UserError: if peft cannot merge the layers' adapters.
     """
-    if not splits_tied(adapted):
+    if not splits_tied(adapted):  # whether the adapter treats two tied layers differently
         return
     layer = innermost(adapted.get_base_model().get_output_embeddings())
     if layer is None:
@@ -388,7 +406,7 @@ def _untie(adapted: Any, adapter: str) -> None:
 
 
 def _merge_on_demand(adapted: Any) -> None:
-    """For a model of ``raft.models.on_disk``, merge each layer whenever it is used, instead of keeping the sum."""
+    """Make peft's merge lazy, for a model whose weights stay on disk: each layer is merged anew whenever it is used."""
 
     def merge_again(layer: Any, **options: Any) -> None:
         with _without_peft_warnings():
@@ -462,6 +480,7 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
     layers = lora_layers(base_model) if adapter else {}
     expert_layers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
     for name, weight in _base_weights(base_model):
+        # Find the LoRA layer of this weight, if it has one.
         owner, _, leaf = name.rpartition(".")
         owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
         layer = expert_layers.get(weight)
@@ -484,6 +503,7 @@ def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
     for name, weight in model.state_dict(keep_vars=True).items():
         if "lora_" not in name and (name.endswith(".bias") or not name.startswith(tuple(quantized))):
             yield name, weight
+    # A quantised layer may contain another one, whose matrix is already part of its own.
     nested_layers = {part for layer in quantized.values() for part in layer.children()}
     yield from ((f"{name}weight", matrix_of(layer)) for name, layer in quantized.items() if layer not in nested_layers)
 

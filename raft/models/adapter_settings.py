@@ -3,6 +3,8 @@
 Two files describe an adapter. Its *settings* are peft's ``adapter_config.json``. Its *record* is ``raft_adapter.json``,
 in which the toolkit stores facts about the base model of the training. Adapters of other programs have no record.
 
+A run that trains LoRA on top of an adapter first writes a *merged copy* of that adapter, which becomes its base model.
+
 Every command merges adapters into their base model. A kind of adapter is supported if peft restores it exactly from its
 files and the merged model computes the same logits. Only the settings that are listed here are accepted, so a setting
 that a later peft adds is rejected until it has been tested. ``docs/models.md`` has the table of kinds, and
@@ -87,7 +89,8 @@ def read_settings(adapter: str) -> dict[str, Any]:
     if reason := _why_unsupported(settings) or _why_tying_unsupported(settings, Path(adapter) / ADAPTER_WEIGHTS):
         raise UserError(f"{file}: {reason}.")
     config = file.with_name("config.json")
-    if not file.with_name("reward_model.json").is_file() and "value_head_prefix" in read_optional_json(config):
+    has_reward_settings = file.with_name("reward_model.json").is_file()  # the toolkit's file on how to score
+    if not has_reward_settings and "value_head_prefix" in read_optional_json(config):
         raise UserError(
             f"{config}: found value_head_prefix next to an adapter, expected a full reward model of OpenRLHF. Merge "
             "the adapter in OpenRLHF's model class (merge_and_unload), and save it with its head and this config.json."
@@ -167,12 +170,13 @@ def needs_merged_copy(name: str, lora: LoraConfig) -> bool:
 
 def refuse_headless_adapter(adapter: str, *, flag: str) -> None:
     """Raise UserError if a reward model's adapter has no score head."""
-    if not _has_score_head(adapter):
+    has_head = _has_score_head(adapter)
+    if not has_head:
         refuse_pickled(Path(adapter), flag=flag)  # TRL saves the head in pytorch_model.bin
     if not (Path(adapter) / ADAPTER_WEIGHTS).is_file():
         raise UserError(f"{flag}: {adapter} has no {ADAPTER_WEIGHTS}.")
-    if not _has_score_head(adapter):
-        read_settings(adapter)  # an unsupported kind of adapter may have a head under another name
+    if not has_head:
+        read_settings(adapter)  # raises a better error for an unsupported kind, whose head may have another name
         raise UserError(
             f"{flag}: {adapter} has no score head: its scores would be random. Save reward adapters with "
             'modules_to_save=["score"].'
@@ -201,14 +205,15 @@ def adapter_base(adapter: str, *, base: str | None = None) -> str:
     name = base or read_settings(adapter).get("base_model_name_or_path")
     if not name or not isinstance(name, str):
         raise UserError(f"{adapter}/adapter_config.json: base_model_name_or_path is not set. {merge_remedy(adapter)}")
-    find = _find_by_path if base else local_base
-    if local := find(Path(adapter), name):
+    local = _find_by_path(Path(adapter), name) if base else local_base(Path(adapter), name)
+    if local:
         if not base and _has_other_weights(Path(adapter), name, local):
             raise UserError(
                 f"{adapter}: its base model {local} has other weights than when the adapter was trained. "
                 f"{merge_remedy(adapter)}"
             )
         return local
+    # The base is not local, so it may be a hub name. Download it here only if the adapter needs a certain revision.
     if not base and (revision := read_settings(adapter).get("revision")) not in (None, "main"):
         return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))
     return name
@@ -226,14 +231,18 @@ def local_base(adapter: Path, name: str) -> str | None:
     The adapter's record finds a base that has moved. If the base was a merged copy of another adapter and has been
     deleted, this function merges the copy again.
     """
-    base = recorded_base(adapter, name)
-    if base and (directory := base.find(adapter, restores=True)):
+    # First search for the exact model in the record.
+    recorded = recorded_base(adapter, name)
+    directory = recorded.find(adapter, restores=True) if recorded else None
+    if directory:
         return directory
-    is_path = bool(base) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
-    # Trying parts of the path is safe only if the adapter records a fingerprint, which loading then checks.
+
+    # Then accept any model at that path. Dropping its leading folders is safe only with a record, whose fingerprint
+    # loading checks.
+    is_path = bool(recorded) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
     directory = _find_by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
-    if directory and base and not _has_other_weights(adapter, name, directory):
-        warn_of_change(directory, adapter)
+    if directory and recorded and not _has_other_weights(adapter, name, directory):
+        warn_of_change(directory, adapter)  # the weights are the same, but other files have changed
     return directory
 
 
@@ -247,7 +256,11 @@ def _has_other_weights(adapter: Path, name: str, place: str) -> bool:
 
 
 def _find_by_path(adapter: Path, name: str, *, shortened: bool = False) -> str | None:
-    """Return the first location from ``places_of`` that holds a full model, whatever its weights are."""
+    """Find a full model, with any weights, at the path ``name`` or at that path below a parent of the adapter.
+
+    Args:
+        shortened: also try the path without its leading folders.
+    """
     places = places_of(name, adapter, shortened=shortened)
     return next((str(place) for place in places if os.path.isfile(place / "config.json")), None)
 

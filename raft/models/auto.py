@@ -1,4 +1,10 @@
-"""Load a language model or a classifier from a path: a full model, or an adapter that is merged into its base."""
+"""Load a language model or a classifier from a path: a full model, or an adapter that is merged into its base.
+
+A reward model is a classifier with a *score head*. Other tools save it as a language model with a *value head*, which
+becomes the score head on loading. The *base* of an adapter may itself be an adapter, so loading is recursive.
+
+With the option ``on_disk``, weights stay in their files, and are converted to fp32 only while they are used.
+"""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
@@ -68,14 +74,17 @@ def load_classifier(
         # Encoders are small, and DeBERTa reads weights outside their layers, where ZeRO-3 does not gather them.
         with without_deepspeed_settings() if is_encoder(config, base=base) else nullcontext():
             loaded = _load(auto_class, config, dtype, flag=flag, **options)
-        detect_custom_forward(loaded[0] if options.get("output_loading_info") else loaded)
+        classifier = loaded[0] if options.get("output_loading_info") else loaded  # (model, report), or the model
+        detect_custom_forward(classifier)
         return loaded
+
+    # Load the body as a classifier with one output, and install the value head as its score head.
     options = {"num_labels": 1, "on_disk": options.get("on_disk", False)}
     if is_adapter(name):
         classifier = load_merged(config, auto_class, base=base, dtype=dtype, **options)
     else:
         classifier = load_full_model(auto_class, config, dtype, flag=flag, key_mapping=scoring.BODY_NAMES, **options)
-        forget_conversions(classifier)
+        forget_conversions(classifier)  # export it with the usual weight names, not the other tool's
     head.install(classifier, f"{flag}: {name}")
     return classifier
 
@@ -89,23 +98,39 @@ def _load(auto_class: Any, config: ModelConfig, dtype: torch.dtype, *, flag: str
 def load_merged(
     config: ModelConfig, auto_class: Any, *, base: str | None = None, dtype: torch.dtype, **options: Any
 ) -> Any:
-    """Load an adapter and its base, merge them in fp32, and return the plain model in ``dtype``."""
-    adapter, stays_on_disk = config.model_name_or_path, options.get("on_disk", False)
-    options["on_disk"] = stays_on_disk or dtype != torch.float32  # avoids holding the whole model in fp32
-    options.setdefault("base_of", adapter)
+    """Load an adapter and its base, merge them in fp32, and return the plain model in ``dtype``.
+
+    Args:
+        config: names the adapter.
+        base: the adapter's base model; None: the base in the adapter's settings.
+        options: those of ``load_full_model``. With ``on_disk``, the result stays on disk in fp32, whatever ``dtype``.
+    """
+    adapter = config.model_name_or_path
+    stays_on_disk = options.get("on_disk", False)
+    # For a 16-bit result, leave the base on disk until the cast below, so that memory never holds it all in fp32.
+    options["on_disk"] = stays_on_disk or dtype != torch.float32
+    options.setdefault("base_of", adapter)  # the base gets the RoPE settings that the adapter was trained with
+
     base_config = replace(config, model_name_or_path=adapter_base(adapter, base=base))
-    with as_base_of(adapter):
-        if auto_class is AutoModelForSequenceClassification and adapter_task(adapter) == "SEQ_CLS":
-            model = load_classifier(base_config, **options)  # the base may have another tool's layout
-        else:
-            model = _load(auto_class, base_config, torch.float32, **options)
-    merged = merge(load_adapter(model, adapter), adapter)
-    if auto_class is AutoModelForCausalLM:
-        load = partial(load_causal_lm, on_disk=is_on_demand(merged), base_of=adapter)
-        merged = with_other_modalities(merged, base_config, load)
+    base_model = _load_base(adapter, base_config, auto_class, options)
+    adapted = load_adapter(base_model, adapter)
+    merged = merge(adapted, adapter)
+
+    if auto_class is AutoModelForCausalLM:  # the adapter may cover only the text part of a vision-language model
+        load_whole_base = partial(load_causal_lm, on_disk=is_on_demand(merged), base_of=adapter)
+        merged = with_other_modalities(merged, base_config, load_whole_base)
     if not stays_on_disk:
         cast(merged, dtype)
-    return freeze_other_modalities(merged.requires_grad_(True))  # peft froze the base
+    merged.requires_grad_(True)  # peft froze the base
+    return freeze_other_modalities(merged)
+
+
+def _load_base(adapter: str, base_config: ModelConfig, auto_class: Any, options: dict[str, Any]) -> Any:
+    """Load an adapter's base in fp32, with the model class that the adapter was trained on."""
+    with as_base_of(adapter):
+        if auto_class is AutoModelForSequenceClassification and adapter_task(adapter) == "SEQ_CLS":
+            return load_classifier(base_config, **options)  # it also accepts a base with a value head
+        return _load(auto_class, base_config, torch.float32, **options)
 
 
 def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelConfig], Any]) -> Any:
@@ -154,12 +179,12 @@ def check_fits_context(
 def warn_of_lost_head(classifier: Any, config: ModelConfig, flag: str) -> None:
     """Warn if training starts a new score head, although the model has or declares a trained head."""
     name = config.model_name_or_path
-    if hasattr(classifier, "raft_value_head"):
+    if hasattr(classifier, "raft_value_head"):  # a saved value head has become the score head
         return
     if not has_saved_score_head(config):
         if head := scoring.any_head(name, flag):
             warn_once(f"{flag}: {head} cannot be read as a reward model's head. Training starts a new head.")
-    elif not is_adapter(name) and (missing := classifier.raft_missing):  # load_adapter refuses such an adapter
+    elif not is_adapter(name) and (missing := classifier.raft_missing):  # the weights that its files lack
         warn_once(f"{flag}: {name} is a classifier, but lacks {missing[0]}. Training starts a new head.")
 
 
@@ -181,7 +206,7 @@ def load_in_dtype(config: ModelConfig, dtype: Any, *, is_reward: bool) -> Any:
         model = load_causal_lm(config, dtype=torch_dtype)
     elif torch_dtype == torch.float32:
         model = load_classifier(config, num_labels=1)
-    else:
+    else:  # cast a reward model to 16 bits, then put its fp32 head back
         model = load_classifier(config, num_labels=1, on_disk=True)
         name, head = output_layer(model)
         fp32_head = deepcopy(head)

@@ -67,7 +67,7 @@ def stored_weights_lack(part: str) -> bool:
 
 
 def has_lost_head() -> bool:
-    """Whether the stored weights of full fine-tuning lack ``lm_head``. ZeRO-3 drops a head that is declared tied."""
+    """Whether the stored weights are of full fine-tuning, and have no ``lm_head``: it was trained as a tied head."""
     return stored_weights_lack("lm_head.") and stored_weights_lack(".lora_")
 
 
@@ -86,11 +86,13 @@ def model_class(auto_class: Any, config: Any) -> Any:
 def _classifier_class(config: Any) -> Any:
     """Return the auto class if it has a suitable classifier. Otherwise, generate a class for a language model."""
     auto_class = transformers.AutoModelForSequenceClassification
+    # A built-in classifier without a ``score`` layer is used only for weights that were saved from that class.
     class_without_score = _CLASSIFIERS_WITHOUT_SCORE.get(config.model_type)
     needs_score_layer = class_without_score is not None and config.architectures != [class_without_score]
     has_stored_head = any("classifier." in name for name in stored_weight_names())
     if has_classifier(config) and (has_stored_head or not needs_score_layer):
         return auto_class
+
     config_class = config.__class__
     is_language_model = config_class in transformers.MODEL_FOR_CAUSAL_LM_MAPPING or is_multimodal(config)
     if is_language_model and config_class in transformers.MODEL_MAPPING:
@@ -139,7 +141,7 @@ def _make_classifier_class(config_class: Any) -> type:
     name = f"{family}ForSequenceClassification"
     if config_class.model_type in _CLASSIFIERS_WITHOUT_SCORE:  # transformers has a class of that name
         name = f"{family}ScoreForSequenceClassification"
-    share_weight_names(f"{family}ForConditionalGeneration", name)
+    share_weight_names(f"{family}ForConditionalGeneration", name)  # so that it can load a vision-language model
     return type(name, (GenericForSequenceClassification, pretrained_class), members)
 
 
@@ -158,6 +160,7 @@ def other_modalities(model: Any) -> list[str]:
     text_weights = {weight for module in text_modules if module is not None for weight in module.parameters()}
 
     def unused_in(module: Any, prefix: str) -> Iterator[str]:
+        """Name the module itself if text uses none of its weights. Otherwise, name its unused parts."""
         if text_weights.isdisjoint(module.parameters()):
             if [*module.parameters()]:
                 yield prefix.rstrip(".")

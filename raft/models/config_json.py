@@ -1,6 +1,7 @@
 """Read a model's context length and RoPE settings, and export a config.json that transformers 4 reads correctly.
 
 *Settings* are the contents of config.json as a dict, and a *config* is the object that transformers makes of them.
+``saved`` are the settings of an export, and ``original`` those of the model that it was trained from.
 
 transformers 4 describes rotary position embeddings (RoPE) by ``rope_scaling`` and ``rope_theta``, and version 5 by
 ``rope_parameters``. Version 4, which many servers use, silently takes its defaults if a file has only the newer keys.
@@ -26,7 +27,8 @@ LENGTH, ORIGINAL, ROPE = "max_position_embeddings", "original_max_position_embed
 _UNLIMITED = 10**9  # stands for a limit that a config does not have
 # Keys that an export does not copy from its original's config.json, because they may be wrong after training.
 NOT_INHERITED = {"_name_or_path", "quantization_config", "id2label", "label2id", "num_labels", "value_head_prefix"}
-_ALWAYS_INHERITED = {"layer_types", "layers_block_type"}  # version 5 renames their values
+# Keys whose original values replace the saved ones, because version 5 renames the values.
+_ALWAYS_INHERITED = {"layer_types", "layers_block_type"}
 _GRANITE_LAYERS_IN_V4 = {"linear_attention": "mamba", "full_attention": "attention"}
 
 
@@ -113,7 +115,7 @@ def has_full_attention(config: Any, length: int | None = None) -> bool:
 
 
 def rope_switch(config: Any) -> int | None:
-    """Return the length beyond which LongRoPE rotates all positions by other factors; None for other models."""
+    """Return the length at which LongRoPE switches from its short to its long factors; None for other models."""
     settings = getattr(config.get_text_config(), "rope_parameters", None) or {}
     by_layer_type = [value for value in settings.values() if isinstance(value, dict)]
     ropes = [rope for rope in (settings, *by_layer_type) if rope.get("rope_type") == "longrope"]
@@ -122,7 +124,8 @@ def rope_switch(config: Any) -> int | None:
 
 def crosses_rope_switch(config: Any, length: int) -> bool:
     """Whether sequences of up to ``length`` tokens can outgrow :func:`rope_switch`, which invalidates a KV cache."""
-    return length > (rope_switch(config) or length)
+    switch = rope_switch(config)
+    return length > switch if switch else False
 
 
 def warn_of_ignored_scaling(settings: Settings, name: str) -> None:
@@ -179,10 +182,11 @@ def complete_config(model: Any, directory: Path) -> None:
     """Add the keys of transformers 4 to a saved config.json. Copy them from the original file, or derive them."""
     saved = _read_config_json(directory)
     original = _read_config_json(hub.folder_of(model.name_or_path or str(directory)))
-    if getattr(model, "raft_has_trained_positions", False):  # the trained RoPE settings replace the original's
+    if getattr(model, "raft_has_trained_positions", False):  # loading took the RoPE settings from an adapter
         text_part(original).update({"rope_scaling": None} | _rope_as_v4(text_part(saved)))
-    _add_v4_keys(saved, original if original.get("model_type") == saved.get("model_type") else {}, model.config)
-    if getattr(model, "raft_has_router_loss", False):
+    is_same_type = original.get("model_type") == saved.get("model_type")
+    _add_v4_keys(saved, original if is_same_type else {}, model.config)
+    if getattr(model, "raft_has_router_loss", False):  # loading has turned this setting off, so restore it
         saved.get("text_config", saved)["output_router_logits"] = True
     write_sorted_json(directory / "config.json", saved)
 
@@ -202,14 +206,18 @@ def _add_v4_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -
     for name in config.sub_configs:
         if isinstance(saved.get(name), dict):
             _add_v4_keys(saved[name], original.get(name) or {}, getattr(config, name))
-    # Version 5 has renamed the number of experts in some models.
+
+    # Copy the missing keys: the original's, the derived RoPE keys, and the number of experts under its old name.
     aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
     if scaling_of(saved) and (saved.get("text_config") or not original.get("rope_scaling")):
-        # Version 5 fails on a scaling beside text_config, and version 4 would read a null as no scaling.
+        # Do not copy the original's rope_scaling: version 5 rejects it next to text_config, and a null would hide
+        # the trained scaling from version 4.
         original = {key: value for key, value in original.items() if key != "rope_scaling"}
     for key, value in (aliases | _rope_as_v4(saved) | original).items():  # the original's values win
         if key in _ALWAYS_INHERITED or (key not in saved and key not in NOT_INHERITED):
             saved[key] = value
+
+    # Adjust the settings that other programs read differently.
     if "tie_word_embeddings" in saved and saved.get("text_config"):
         saved["text_config"]["tie_word_embeddings"] = saved["tie_word_embeddings"]
     if saved.get("model_type") == "granitemoehybrid" and saved.get("layer_types"):

@@ -100,14 +100,14 @@ class Critic(nn.Module):
 
 
 class ValueReader(SampledFrom):
-    """A stand-in for :class:`SampledFrom` that returns the critic's values instead of log-probabilities."""
+    """A reader of the critic's values, for ``raft.models.forward`` to call in place of a policy's log-probabilities."""
 
     def logprobs(self, logits: torch.Tensor, batch: Batch) -> torch.Tensor:
         """Return the value (B, K) of the state before each target token; 0 at columns without a target."""
         return logits[..., 0].where(batch.targets >= 0, 0.0)
 
 
-VALUES = ValueReader(temperature=1.0)
+VALUES = ValueReader(temperature=1.0)  # the temperature is not used
 
 
 @torch.no_grad()
@@ -130,8 +130,11 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     Raises:
         UserError: if the model has no score head that reads single positions.
     """
-    path, is_reward_model = source.model_name_or_path, has_saved_score_head(source)
+    path = source.model_name_or_path
+    is_reward_model = has_saved_score_head(source)
     adapter = path if is_reward_model and is_adapter(path) else None
+
+    # Load the classifier; for a reward adapter, only its base.
     if adapter:
         source = replace(source, model_name_or_path=adapter_base(adapter, base=base))
     dtype = torch.bfloat16 if lora.use_lora and source.dtype == "bf16" else torch.float32
@@ -139,8 +142,10 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     if not adapter:
         warn_of_lost_head(model, source, FLAG)
         if not lora.use_lora:
-            dequantized(model)
-    is_reward_model |= hasattr(model, "raft_value_head")  # a reward model in another tool's layout
+            dequantized(model)  # in place: quantised weights cannot be trained
+
+    # Prepare the value head.
+    is_reward_model |= hasattr(model, "raft_value_head")  # loading has found another tool's reward head
     if not has_score_head(model):
         raise UserError(f"{FLAG}: got {path}, expected a decoder: {type(model).__name__} pools over the text.")
     use_float32_head(model)
@@ -148,12 +153,14 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     if not is_reward_model:
         initialize_value_head(model.score)
 
+    # Choose what trains: the saved adapter, all weights, or a new adapter.
     if adapter and lora.use_lora:
         model = load_adapter(model, adapter)
         model.requires_grad_(False).set_adapter(model.active_adapter)  # only the adapter is trainable
     elif adapter:
         merged = merge(load_adapter(model, adapter), adapter)
-        model = freeze_other_modalities(merged.requires_grad_(True))
+        merged.requires_grad_(True)  # peft froze the base
+        model = freeze_other_modalities(merged)
     elif lora.use_lora:
         model = attach(model, lora, task="SEQ_CLS", modules_to_save=["score"])
     return Critic(model, is_reward_model)
@@ -170,7 +177,8 @@ def critic_on_shared_base(shared: SharedBase, adapter: str | None, lora: LoraCon
     policy, name = shared.policy, classifier.adapter_name
     # Register the adapter's parameters on the classifier too, so that the critic's engine trains and saves them.
     classifier.adapter = nn.ParameterList(p for key, p in policy.named_parameters() if f".{name}." in key)
-    return Critic(classifier, adapter is not None, partial(active_adapter, policy, name, frozen=False))
+    activate_adapter = partial(active_adapter, policy, name, frozen=False)
+    return Critic(classifier, is_reward_model=adapter is not None, context=activate_adapter)
 
 
 def _new_classifier(shared: SharedBase, lora: LoraConfig) -> SharedBaseClassifier:
@@ -180,7 +188,7 @@ def _new_classifier(shared: SharedBase, lora: LoraConfig) -> SharedBaseClassifie
     settings.r, settings.lora_alpha = lora.lora_r, lora.lora_alpha
     with ignore_corrected_settings():
         add_adapter(policy, name, settings)
-    policy.set_adapter(policy.active_adapter)
+    policy.set_adapter(policy.active_adapter)  # keep only the policy's own adapter active and trainable
     head = nn.Linear(policy.get_output_embeddings().weight.shape[1], 1, bias=False)
     initialize_value_head(head)
     return shared.with_head(name, head.state_dict())

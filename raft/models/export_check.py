@@ -1,16 +1,17 @@
-"""Compare a saved model with its base model's files: copy the tensors that loading skipped, and report other faults.
+"""Compare a saved model with its *base*, the model that it was trained from, in two steps of an export.
 
-transformers skips some tensors when it loads, such as the *draft layers* of multi-token prediction. A server builds
-every layer that config.json declares, and fails if the files lack one, so an export copies these tensors from the base.
+1. :func:`copy_unloaded_tensors` copies the base's *skipped* tensors: those that transformers does not load, such as the
+   *draft layers* of multi-token prediction. A server builds every layer in config.json, and fails if one is missing.
+2. :func:`check_export` reports *faults*: anything else that would make other programs misread the saved model. It reads
+   only settings and the headers of weight files, because the toolkit's loader would tolerate the toolkit's mistakes.
 
-The check for faults never loads the saved model, because the toolkit's loader would tolerate the toolkit's own
-mistakes. From the weight files, it reads only the headers.
+``model`` is always the trained model in memory, and its ``name_or_path`` is the base. Loading has stored two lists on
+it: ``raft_missing``, the weights that the base's files lack, and ``raft_unused``, the tensors that only the files have.
 """
 
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -45,7 +46,7 @@ Shapes = Mapping[str, list[int]]
 # The names of output layers and score heads, which training may add or resize.
 _HEADS = re.compile(r"(^|\.)(lm_head|embed_out|score|classifier|pooler|v_head|value_head)\.")
 # Unused heads in the base's files. They are not copied, because they do not fit the trained body.
-_STALE_HEADS = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."
+_HEADS_NOT_TO_COPY = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."
 _DRAFT_LAYER_KEYS = ("mtp_num_hidden_layers", "num_nextn_predict_layers", "num_mtp_layers")  # in config.json
 _PIECE_BYTES = 64 * 2**20  # copied at a time
 
@@ -73,29 +74,36 @@ def checked_names(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tu
     base = _shapes_of(str(model.name_or_path), model) if _has_layout_of_base(model) else {}
     has_warned = False
     for name, weight in weights:
-        if base and not has_warned and _without_prefix(name, model) not in base and not _is_new(name, model):
+        if base and not has_warned and _without_prefix(name, model) not in base and not _may_be_new(name, model):
             warn_once(f"the weight {name} has another name in the files of {model.name_or_path}")
             has_warned = True
         yield name, weight
 
 
 def _model_faults(model: Any, directory: Path) -> Iterator[str]:
-    source, saved = str(model.name_or_path), text_files.read_json_object(directory / "config.json")
+    """Describe the faults in the saved config.json, and in the names and shapes of the saved tensors."""
+    base_name = str(model.name_or_path)
+    saved_config = text_files.read_json_object(directory / "config.json")
     try:
         type(model.config).from_pretrained(directory)
     except Exception as error:  # transformers raises unrelated types
         yield f"transformers cannot read config.json: {error!s:.200}"
-    yield from _position_faults(model.config.to_dict(), saved)
-    original = _config_of(source)
-    if original.get("model_type") != saved.get("model_type"):  # not loaded from files, or only its text part was
-        return
-    if missing := [key for key in original if key not in {*saved, *text_part(saved), *NOT_INHERITED}]:
+    yield from _position_faults(model.config.to_dict(), saved_config)
+
+    base_config = _config_of(base_name)
+    if base_config.get("model_type") != saved_config.get("model_type"):
+        return  # nothing to compare: the base has no files, or only its text part was loaded
+    if missing := [key for key in base_config if key not in {*saved_config, *text_part(saved_config), *NOT_INHERITED}]:
         yield f"config.json lacks {', '.join(missing)}"
-    is_dequantised = original.get("quantization_config") and not saved.get("quantization_config")
-    if _has_layout_of_base(model) and not is_dequantised:
-        old_size, new_size = (text_part(config).get("vocab_size") for config in (original, saved))
-        base_shapes, saved_shapes = _shapes_of(source, model), _shapes_of(str(directory), model)
+
+    if _has_layout_of_base(model) and not _is_dequantised(base_config, saved_config):
+        old_size, new_size = (text_part(config).get("vocab_size") for config in (base_config, saved_config))
+        base_shapes, saved_shapes = _shapes_of(base_name, model), _shapes_of(str(directory), model)
         yield from _tensor_faults(model, base_shapes, saved_shapes, None if old_size == new_size else new_size)
+
+
+def _is_dequantised(base_config: Mapping[str, Any], saved_config: Mapping[str, Any]) -> bool:
+    return bool(base_config.get("quantization_config")) and not saved_config.get("quantization_config")
 
 
 def _position_faults(trained: Mapping[str, Any], saved: Mapping[str, Any]) -> Iterator[str]:
@@ -115,30 +123,39 @@ def _tensor_faults(model: Any, base: Shapes, saved: Shapes, new_vocabulary: int 
     if not base:
         return
     base_names = {*base, *_tied_names(model)}  # a file may have tied weights under any of their names
-    if unknown := [name for name in saved if name not in base_names and not _is_new(name, model)]:
+    if unknown := [name for name in saved if name not in base_names and not _may_be_new(name, model)]:
         yield f"{len(unknown)} of its {len(saved)} tensors have names that the base lacks, such as {min(unknown)}"
     elif model.can_generate() and (missing := _missing_tensors(model, base, saved)):
         yield f"it lacks {len(missing)} tensors of the base, such as {min(missing)}"
 
-    def is_resized(name: str) -> bool:
-        changed = {new for old, new in zip(base[name], saved[name], strict=False) if old != new}
-        return len(base[name]) != len(saved[name]) or bool(changed - {new_vocabulary})
+    shared_names = [name for name in saved if name in base and not _HEADS.search(name)]
+    if misshapen := [name for name in shared_names if not _shapes_match(base[name], saved[name], new_vocabulary)]:
+        name = min(misshapen)
+        yield f"{len(misshapen)} tensors have other shapes, such as {name} with {saved[name]} in place of {base[name]}"
 
-    if resized := [name for name in saved if name in base and not _HEADS.search(name) and is_resized(name)]:
-        name = min(resized)
-        yield f"{len(resized)} tensors have other shapes, such as {name} with {saved[name]} in place of {base[name]}"
+
+def _shapes_match(base_shape: list[int], saved_shape: list[int], new_vocabulary: int | None) -> bool:
+    """Whether a tensor has kept its shape. A dimension may only change to the new vocabulary size."""
+    if len(base_shape) != len(saved_shape):
+        return False
+    return all(new in (old, new_vocabulary) for old, new in zip(base_shape, saved_shape, strict=True))
 
 
 def _missing_tensors(model: Any, base: Shapes, saved: Shapes) -> list[str]:
-    """List the missing tensors, except tied tensors and those that loading skipped, which get their own warning."""
+    """List the base's tensors that the saved model needs and lacks."""
     tied = {_without_prefix(name, model) for name in getattr(model, "all_tied_weights_keys", ())}
     has_tied_head = model.get_output_embeddings().weight is model.get_input_embeddings().weight
-    is_skipped, prefix = _skip_test(model, saved), f"{model.base_model_prefix}."
+    was_skipped = _make_skip_test(model, saved)
 
     def is_needed(name: str) -> bool:
-        if _HEADS.search(name):
+        if _HEADS.search(name):  # the only necessary head is an output layer with weights of its own
             return not has_tied_head and bool(re.search("lm_head|embed_out", name))
-        return not (name in tied or name.endswith(CONSTANT_BUFFERS) or is_skipped(name) or is_skipped(prefix + name))
+        if name in tied or name.endswith(CONSTANT_BUFFERS):
+            return False
+        # copy_unloaded_tensors warns of skipped tensors. The test needs the name in the file, which may have the
+        # prefix that ``base`` omits.
+        name_with_prefix = f"{model.base_model_prefix}.{name}"
+        return not (was_skipped(name) or was_skipped(name_with_prefix))
 
     return [name for name in base if name not in saved and is_needed(name)]
 
@@ -148,10 +165,10 @@ def _tied_names(model: Any) -> set[str]:
     return {_without_prefix(name, model) for pair in pairs for name in pair}
 
 
-def _is_new(name: str, model: Any) -> bool:
-    """Whether a run may add this tensor: a head, or one that an adapter has supplied."""
-    supplied = (_without_prefix(key, model) for key in getattr(model, "raft_missing", ()))
-    return bool(_HEADS.search(name)) or _without_prefix(name, model) in supplied
+def _may_be_new(name: str, model: Any) -> bool:
+    """Whether the base's files may lack this tensor: it is a head, or it was already missing when the base loaded."""
+    missing_at_loading = (_without_prefix(key, model) for key in getattr(model, "raft_missing", ()))
+    return bool(_HEADS.search(name)) or _without_prefix(name, model) in missing_at_loading
 
 
 def _has_layout_of_base(model: Any) -> bool:
@@ -165,39 +182,44 @@ def _config_of(source: str) -> dict[str, Any]:
 
 
 def _shapes_of(source: str, model: Any) -> dict[str, list[int]]:
+    """Read the shapes of the tensors in the files of ``source``, by their names without the prefix."""
     tensors = tensors_of_model(source) if _config_of(source) else {}
     return {_without_prefix(name, model): tensor.shape for name, tensor in tensors.items()}
 
 
 def _without_prefix(name: str, model: Any) -> str:
-    """Remove the body's prefix from a name. Every program accepts both forms, and GPT-2's files lack the prefix."""
+    """Remove the prefix of the transformer body, such as "model.", which some files have and GPT-2's files omit."""
     return name.removeprefix(f"{model.base_model_prefix}.")
 
 
 def copy_unloaded_tensors(model: Any, directory: Path) -> None:
     """Copy the skipped tensors into a saved language model. On failure, warn and declare no draft layers."""
     source = str(model.name_or_path)
-    if not (model.can_generate() and (original := _config_of(source))):
+    if not (model.can_generate() and (base_config := _config_of(source))):
         return
-    saved = text_files.read_json_object(directory / "config.json")
-    if original.get("model_type") != saved.get("model_type"):
+    saved_config = text_files.read_json_object(directory / "config.json")
+    if base_config.get("model_type") != saved_config.get("model_type"):
         return
+
     try:
         base_tensors, saved_tensors = tensors_of_model(source), tensors_of_model(str(directory))
         skipped = _skipped_tensors(model, base_tensors, saved_tensors)
-        if _declares_draft_layers(saved):
+        if _declares_draft_layers(saved_config):  # they may be in a file that the base's index does not list
             skipped = _skipped_tensors(model, _unindexed_tensors(source), saved_tensors) | skipped
     except (OSError, UserError) as error:
         warn_once(f"{source} cannot be read again, so the saved model has only the loaded tensors: {reason_of(error)}")
         return
     if not skipped:
         return
-    reason = _reason_not_to_copy(skipped, original, saved) or _append(skipped, directory)
-    if reason:
-        _declare_no_draft_layers(saved, directory)
+
+    failure = _reason_not_to_copy(skipped, base_config, saved_config)
+    if failure is None:
+        failure = _try_to_append(skipped, directory)
+    if failure:
+        _declare_no_draft_layers(saved_config, directory)
         warn_once(
             f"the saved model lacks {len(skipped)} tensors of {source} that training does not use, such as "
-            f"{min(skipped)}, because {reason}"
+            f"{min(skipped)}, because {failure}"
         )
 
 
@@ -222,27 +244,34 @@ def _skipped_tensors(
     model: Any, base: Mapping[str, StoredTensor], saved: Mapping[str, StoredTensor]
 ) -> dict[str, StoredTensor]:
     """Find the tensors that loading skipped. A missing name is not enough: saving can rename and join tensors."""
-    candidates = (name for name in base if not name.endswith(CONSTANT_BUFFERS) and not re.search(_STALE_HEADS, name))
-    return {name: base[name] for name in filter(_skip_test(model, saved), candidates)}
+    candidates = (
+        name for name in base if not name.endswith(CONSTANT_BUFFERS) and not re.search(_HEADS_NOT_TO_COPY, name)
+    )
+    return {name: base[name] for name in filter(_make_skip_test(model, saved), candidates)}
 
 
-def _skip_test(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
-    """Return a test of whether loading has skipped a tensor of the base. ``saved`` names the exported tensors."""
+def _make_skip_test(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
+    """Return a function that tells whether loading has skipped a tensor, given its name in the base's files.
 
-    short_name = partial(_without_prefix, model=model)
-
+    Args:
+        saved: the names of the exported tensors.
+    """
     loaded = dict(model.named_parameters(remove_duplicate=False))  # state_dict() would use the GPU in this thread
-    present = {*map(short_name, saved), *map(short_name, loaded)}
-    unused = {*map(short_name, getattr(model, "raft_unused", ()))}  # under the names that loading gave them
-    unused_layers = {*map(layer_of, unused)} - {*map(layer_of, present)}
+    present = {_without_prefix(name, model) for name in (*saved, *loaded)}
+    unused = {_without_prefix(name, model) for name in getattr(model, "raft_unused", ())}
+    # Loading may have renamed an unused tensor, so also recognise it by its layer, if that whole layer is absent.
+    present_layers = {layer_of(name) for name in present}
+    absent_layers = {layer_of(name) for name in unused if layer_of(name) not in present_layers}
 
     def was_skipped(name: str) -> bool:
-        if short_name(name) in present:  # a copy would take the place of the trained tensor
+        short_name = _without_prefix(name, model)
+        if short_name in present:  # a copy would overwrite the trained tensor
             return False
-        if _is_after_the_last_layer(name, model):
-            return True
         return (
-            short_name(name) in unused or layer_of(short_name(name)) in unused_layers or ignored_in_files(model, name)
+            _is_after_the_last_layer(name, model)
+            or short_name in unused
+            or layer_of(short_name) in absent_layers
+            or ignored_in_files(model, name)  # the model's class declares that it does not load the tensor
         )
 
     return was_skipped
@@ -255,35 +284,44 @@ def _is_after_the_last_layer(name: str, model: Any) -> bool:
 
 
 def _reason_not_to_copy(
-    tensors: Mapping[str, StoredTensor], original: dict[str, Any], saved: dict[str, Any]
+    tensors: Mapping[str, StoredTensor], base_config: dict[str, Any], saved_config: dict[str, Any]
 ) -> str | None:
-    if original.get("quantization_config") and not saved.get("quantization_config"):
+    """Say why the base's tensors would not fit the saved model; None if they fit."""
+    if _is_dequantised(base_config, saved_config):
         return "they are quantised, and the saved model is not"
-    before, after = (config.get("text_config", config).get("vocab_size") for config in (original, saved))
-    if before != after and any(before in tensor.shape for tensor in tensors.values()):
+    old_size, new_size = (config.get("text_config", config).get("vocab_size") for config in (base_config, saved_config))
+    if old_size != new_size and any(old_size in tensor.shape for tensor in tensors.values()):
         return "they have the vocabulary from before tokens were added"
     return None
 
 
-def _append(tensors: Mapping[str, StoredTensor], directory: Path) -> str | None:
-    """Add tensors to a model's last file, since some programs ignore extra files. Return the error text, or None."""
+def _try_to_append(tensors: Mapping[str, StoredTensor], directory: Path) -> str | None:
+    """Rewrite a saved model's last weight file with ``tensors`` added, since some programs would ignore a new file.
+
+    Returns:
+        None on success. If writing fails, the model stays unchanged, and the result says why.
+    """
     file = weight_files(str(directory))[-1]
     temp_file = file.with_suffix(".part")
     try:
-        _write(tensors_in(file) | dict(tensors), temp_file)
+        _write_safetensors(tensors_in(file) | dict(tensors), temp_file)
     except OSError as error:
         temp_file.unlink(missing_ok=True)
         return f"copying them failed: {error.strerror}"
     temp_file.replace(file)
     if (directory / INDEX).is_file():
-        index = text_files.read_json_object(directory / INDEX)
-        index["weight_map"] |= dict.fromkeys(tensors, file.name)
-        index["metadata"]["total_size"] += sum(tensor.num_bytes for tensor in tensors.values())
-        write_sorted_json(directory / INDEX, index)
+        _add_to_index(tensors, file.name, directory / INDEX)
     return None
 
 
-def _write(tensors: Mapping[str, StoredTensor], path: Path) -> None:
+def _add_to_index(tensors: Mapping[str, StoredTensor], file_name: str, index_file: Path) -> None:
+    index = text_files.read_json_object(index_file)
+    index["weight_map"] |= dict.fromkeys(tensors, file_name)
+    index["metadata"]["total_size"] += sum(tensor.num_bytes for tensor in tensors.values())
+    write_sorted_json(index_file, index)
+
+
+def _write_safetensors(tensors: Mapping[str, StoredTensor], path: Path) -> None:
     """Write a safetensors file by copying bytes from other files, with only one piece in memory."""
     # A tensor must start at a multiple of its item size. The tensors whose sizes are multiples of 8 bytes come first,
     # then the multiples of 4, and of 2.

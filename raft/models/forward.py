@@ -57,9 +57,13 @@ def target_logits(model: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]
 
 
 def row_scores(model: Any, batch: Batch) -> torch.Tensor:
-    """Read a reward model's score (R,) at the end of each row."""
+    """Read a reward model's score (R,) at the last token of each of R rows, which may be packed."""
     rows, columns = batch.ends
-    return read_outputs(model, replace(batch, columns=columns), lambda scores, _: scores[rows, :, 0].diagonal())
+
+    def score_at_own_end(scores: torch.Tensor, _: Batch) -> torch.Tensor:
+        return scores[rows, :, 0].diagonal()  # entry (i, j) is the sequence of row i at the end of row j
+
+    return read_outputs(model, replace(batch, columns=columns), score_at_own_end)
 
 
 def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
@@ -77,7 +81,8 @@ def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
     with head.register_forward_pre_hook(lambda _, inputs: (inputs[0][rows, columns],), prepend=True):
         options = accepted_arguments(model, position_ids=positions)
         logits: torch.Tensor = model(input_ids=ids, attention_mask=mask, use_cache=False, **options).logits
-    return logits if logits.shape[1] <= len(batch.columns) else logits[rows, columns]  # if the head is not called
+    has_all_positions = logits.shape[1] > len(batch.columns)  # the model has bypassed its head, and so the hook
+    return logits[rows, columns] if has_all_positions else logits
 
 
 def head_inputs(model: Any, batch: Batch) -> torch.Tensor | None:
@@ -87,6 +92,7 @@ def head_inputs(model: Any, batch: Batch) -> torch.Tensor | None:
         None if the model changes the logits after its head, as Gemma 2 does, or if ZeRO-3 has partitioned the head.
     """
     head, inputs = model.get_output_embeddings(), []
+    # raft_gives_logits caches whether the head's output is the model's logits: see probe_head.
     if is_partitioned(head.weight) or not getattr(head, "raft_gives_logits", True):
         return None
 
@@ -124,11 +130,14 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
     if is_recurrent(model):
         return False
     device = model.get_input_embeddings().weight.device
+    # Pack two short documents into each row.
     documents = [[[4, 5, 6, 7, 8], [9, 10, 11, 12]], [[13, 14, 15, 16], [17, 18, 19]]][:num_rows]
     documents = [ordinary_tokens(model, row) for row in documents]
     row_length = sum(map(len, documents[0]))
     batch = collate([packed for row in documents for packed in pack(row, row_length)], pad_token_id=0).to(device)
     batch = replace(batch, columns=torch.arange(batch.input_ids.shape[1] - 1, device=device))
+
+    # Compare each document's logits with those of a separate pass.
     uses_flash = "flash" in attention_name(model.config)  # FlashAttention does not support fp32
     first_errors, later_errors = [0.0], [0.0]  # for the first document of each row, and for the others
     with torch.autocast(device.type, torch.bfloat16, enabled=uses_flash):
@@ -145,6 +154,7 @@ def supports_packing(model: Any, *, num_rows: int) -> bool:
                 errors = later_errors if start else first_errors
                 errors.append(_relative_error(logits[i, start : start + len(ids) - 1], separate))
                 start += len(ids)
+
     rounding = 1e-4 if logits.dtype == torch.float32 else 1e-2
     tolerance = min(rounding + 4 * max(first_errors), 0.2)  # an error above 20% is never rounding
     return all(error <= tolerance for error in first_errors + later_errors)
@@ -273,11 +283,13 @@ def _values_at_targets(
         batch = batches[number]
         return halve_on_oom(lambda part: compute(batch[part.start : part.stop]), len(batch), what="responses")
 
-    with packed_weights(model, sum(len(row.tokens) for row in rows)):
-        results = map_units(
-            name, len(batches), work, key=lambda number: ["targets", *(rows[i].tokens for i in batches[number])]
-        )
-    return flatten_units(batches, results)
+    def journal_key(number: int) -> list[Any]:
+        return ["targets", *(rows[i].tokens for i in batches[number])]
+
+    with packed_weights(model, sum(len(row.tokens) for row in rows)):  # a faster layout of the weights on a CPU
+        # map_units distributes the batches over the ranks, and caches each result in the run's journal.
+        results = map_units(name, len(batches), work, key=journal_key)
+    return flatten_units(batches, results)  # in the order of ``rows``
 
 
 def perplexity(model: Any, rows: Sequence[TokenRow], *, batching: Batching, batch_size: int, name: str) -> float:
@@ -328,7 +340,9 @@ def policy_statistics(
         """Sum the entropy, the KL and the number of targets over a part of a group of rows."""
         batch = batching.collate([rows[group[i]] for i in part]).to(device)
         logits, labels = target_logits(policy, batch)
-        with reference_policy(policy, None) if reference is None else streamed_to(reference, device) as reference_model:
+        # Without a frozen copy, disable the policy's adapter. A copy moves to the device one layer at a time.
+        as_reference = reference_policy(policy, None) if reference is None else streamed_to(reference, device)
+        with as_reference as reference_model:
             reference_logits, _ = target_logits(reference_model, batch)
         sums = []
         for p, q in zip(_target_slices(logits, labels), _target_slices(reference_logits, labels), strict=True):

@@ -1,4 +1,8 @@
-"""Inspect, size and preallocate KV caches. Preallocation avoids copying the whole cache at each decode step."""
+"""Inspect, size and preallocate KV caches. Preallocation avoids copying the whole cache at each decode step.
+
+A *row* is one sequence of a batch. *Width* is a row's total number of positions, and *capacity* is the number of
+positions that are reserved for new tokens.
+"""
 
 from copy import copy
 from typing import Any
@@ -22,7 +26,12 @@ _HAS_KV_CACHE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # by model
 
 
 class PreallocatedLayer(DynamicLayer):
-    """One layer's KV cache in buffers of (rows, heads, prompt length + capacity, head size)."""
+    """One layer's KV cache in buffers of (rows, heads, prompt length + capacity, head size).
+
+    Args:
+        keys, values: the layer's cache after the prefill, with one row per prompt.
+        rows: for each new row, the index of the prompt that it continues.
+    """
 
     def __init__(self, keys: torch.Tensor, values: torch.Tensor, rows: torch.Tensor, capacity: int) -> None:
         super().__init__()
@@ -52,7 +61,7 @@ class PreallocatedLayer(DynamicLayer):
         return self.length
 
     def batch_select_indices(self, indices: torch.Tensor) -> None:
-        """Continue with these rows, in place. They may repeat, up to the number of rows at the start."""
+        """Keep only the rows at ``indices``, in place. Indices may repeat, but cannot outnumber the buffers' rows."""
         target_rows = torch.arange(len(indices), device=indices.device)
         if indices.is_cpu:  # copy only the rows that move; on a GPU, finding them would force a sync
             target_rows = target_rows[indices != target_rows]
@@ -131,9 +140,8 @@ def has_kv_cache(model: Any) -> bool:
 
 
 def _test_kv_cache(model: Any) -> bool:
-    has_current_api = accepted_arguments(
-        model, logits_to_keep=1
-    )  # remote code without it predates the current cache API
+    # Remote code that does not accept logits_to_keep predates the current cache API.
+    has_current_api = bool(accepted_arguments(model, logits_to_keep=1))
     if not has_current_api or is_recurrent(model):
         return False
     cache = _probe_cache(model, 2)
@@ -203,4 +211,4 @@ def cache_bytes(config: Any, width: int, dtype: torch.dtype) -> int:
     text = config.get_text_config()
     heads = getattr(text, "num_key_value_heads", None) or text.num_attention_heads
     head_size = getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
-    return 2 * text.num_hidden_layers * heads * head_size * width * dtype.itemsize
+    return 2 * text.num_hidden_layers * heads * head_size * width * dtype.itemsize  # 2: keys and values

@@ -1,5 +1,7 @@
 """Load a full model and check it against its files; cast it, fingerprint it, and disable its dropout.
 
+``config`` is the toolkit's flags for a model, and ``settings`` is transformers' configuration from config.json.
+
 Loading leaves these facts in attributes of the model, for adapters, training and exports:
 
 * ``raft_missing``: the weights that the files lack, such as a new score head. They are random.
@@ -97,16 +99,19 @@ def load_full_model(
     needs_downcast = dtype.itemsize == 2 and is_stored_in_fp32(config, flag=flag)
     settings = load_config(name, trust_remote_code=config.trust_remote_code, flag=flag)
 
+    # Override config.json where it does not describe the weights: RoPE settings, and tied embeddings.
     positions = trained_positions(settings, base_of) if base_of else {}
     if positions:
         warn_once(f"{name} gets the settings with which {base_of} was trained: {describe_positions(positions)}")
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
     has_separate_head = is_tied and has_separate_lm_head(name)
-    if has_separate_head and not has_lost_head():
+    resumes_with_tied_head = has_lost_head()  # a checkpoint without lm_head was trained with tied weights
+    if has_separate_head and not resumes_with_tied_head:
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
 
+    # Load the weights.
     stays_on_disk = on_disk and not loads_sharded() and not getattr(settings, "quantization_config", None)
     with as_stored(name) if stays_on_disk else nullcontext():
         model, report = load_pretrained(
@@ -120,10 +125,12 @@ def load_full_model(
             output_loading_info=True,
             **options | {"ignore_mismatched_sizes": True},  # _check_shapes gives a clearer error
         )
-    if has_separate_head and has_lost_head():  # the resumed run has trained tied weights, so tie them again
+    if has_separate_head and resumes_with_tied_head:
         model.get_output_embeddings().weight = model.get_input_embeddings().weight
     if stays_on_disk:
-        widen_on_demand(model)
+        widen_on_demand(model)  # each weight is converted to fp32 only while it is used
+
+    # Check the model, and set it up.
     if has_attached_adapter(model):
         raise _hub_adapter_error(flag, name)
     if auto_class is AutoModelForCausalLM and "SequenceClassification" in str(model.config.architectures):
@@ -172,13 +179,16 @@ def _differ(first: torch.Tensor, second: torch.Tensor) -> bool:
 
 def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     """Set up a loaded model, and warn of tensors in its files that it does not use."""
-    freeze_other_modalities(model)
+    freeze_other_modalities(model)  # such as a vision tower
+    # Work around problems in transformers and bitsandbytes.
     drop_unused_conversions(model)
     avoid_quadratic_attention()
     keep_grouped_experts(model)
     keep_4bit_layout(model)
     if (attention := attention_name(model.config)).startswith("flash_attention"):
         wrap_flash_attention(attention)
+
+    # Store the facts that the module's docstring lists.
     model.raft_missing = sorted(report["missing_keys"])
     if getattr(text := model.config.get_text_config(), "output_router_logits", False):
         text.output_router_logits = False  # only training needs router logits: see raft.engine.sums
@@ -269,7 +279,7 @@ def cast(model: Any, dtype: torch.dtype) -> Any:
     for parameter in model.parameters():
         if parameter.dtype == dtype or not parameter.is_floating_point():
             continue
-        if (shard := shard_of(parameter)) is not None:
+        if (shard := shard_of(parameter)) is not None:  # ZeRO-3: round the full weight, then change the shard's dtype
             with full_weights([parameter], changed=True):
                 parameter.data.copy_(narrow(parameter.data, dtype))
             shard.data = shard.data.to(dtype)

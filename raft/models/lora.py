@@ -103,14 +103,17 @@ def attach(
     Raises:
         UserError: if a target module does not exist in the model.
     """
+    # Describe the base before it changes. A saved adapter records these facts, so that loading can check its base.
     base_fingerprint = fingerprint(model)
-    original_fingerprint = unquantised_fingerprint(model) if is_published_quantised(model) else None
+    is_already_quantised = is_published_quantised(model)
+    original_fingerprint = unquantised_fingerprint(model) if is_already_quantised else None
     quantisation = quantisation_of(model, config.bits)
-    with with_fp32_placeholders(model):
+
+    with with_fp32_placeholders(model):  # the adapters get fp32, also on layers that were loaded in 16 bits
         adapted = adapt(model, config, task=task, modules_to_save=modules_to_save, tokens=tokens)
     note(_describe_coverage(adapted, config.lora_target_modules))
     adapted.raft_original_fingerprint, adapted.raft_quantisation = original_fingerprint, quantisation
-    if config.bits and not original_fingerprint:
+    if config.bits and not is_already_quantised:
         quantize(adapted, config.bits)
     adapted.raft_base_fingerprint, adapted.raft_base_bits = base_fingerprint, config.bits
     return adapted
@@ -129,6 +132,8 @@ def adapt(
 
     prepare_peft()
     check_rank(config, "--lora_r")
+
+    # Translate the user's names to peft's settings.
     names = config.lora_target_modules
     _check_bypassed_layers(model, names)
     targets = {name: _targets_of(model, name) for name in names if name != ALL_LINEAR}
@@ -138,6 +143,8 @@ def adapt(
     settings = _peft_settings(model, config, task, modules_to_save, tokens)
     _set_targets(settings, model, config, [*targets.values()])
     _match_stored_adapter(settings, _fused_targets(model, names))
+
+    # Add the adapters.
     tied_layers = _layers_sharing(model, model.get_input_embeddings().weight)
     try:
         with ignore_corrected_settings(), _gathered_token_rows(model, settings):
@@ -145,13 +152,17 @@ def adapt(
             adapted: Any = peft.get_peft_model(model, settings)
     except ValueError as error:
         raise UserError(f"--lora_target_modules: {names}: {error}") from error
-    if config.lora_dropout and not set_dropout(adapted, config.lora_dropout):
-        warn_once("--lora_dropout applies to linear layers; peft has no dropout for the fused weights of experts")
+    if config.lora_dropout:
+        has_dropout = set_dropout(adapted, config.lora_dropout)
+        if not has_dropout:
+            warn_once("--lora_dropout applies to linear layers; peft has no dropout for the fused weights of experts")
+
+    # Check what peft has adapted.
     _check_all_targeted(adapted, targets)
     if settings.target_parameters:
         _warn_of_skipped_layers(model, names)
     _refuse_tied_target(adapted, tied_layers)
-    patch_trainable_tokens(adapted)
+    patch_trainable_tokens(adapted)  # avoids peft's copy of the whole embedding matrix at each call
     return adapted
 
 
@@ -277,7 +288,7 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
     """On resume, change peft's settings so that the new adapter targets the same layers as the checkpoint's adapter.
 
     Args:
-        fused: the result of :func:`_fused_targets`.
+        fused: the experts' parameters that the user has named by a module name, such as ``up_proj``.
     """
     paths = [name.partition(".lora_A.")[0] for name in stored_weight_names() if ".lora_A." in name]
     if not paths:
@@ -286,6 +297,7 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
     parameters = settings.target_parameters or ()
     owners = [_parent(parameter) for parameter in parameters]  # such as "experts" for "experts.down_proj"
 
+    # Do not exclude layers that the checkpoint adapts, and train token rows only in layers where it does.
     stored_layers = [module for module in stored_modules if not any(_ends_with(module, owner) for owner in owners)]
     if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in stored_layers):
         settings.exclude_modules = None
@@ -293,11 +305,13 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
         layers = [layer for layer in indices if not stored_weights_lack(f"{layer}.token_adapter.")]
         settings.trainable_token_indices = {layer: indices[layer] for layer in layers} or None
 
+    # Adapt only those parameters of experts and routers that the checkpoint adapts.
     def is_stored(parameter: str) -> bool:
         # peft's names show only the module that owns an adapted parameter, so count the adapters of that module.
         owner = _parent(parameter)
         num_stored = max((stored_modules.count(path) for path in stored_modules if _ends_with(path, owner)), default=0)
-        return num_stored >= owners.count(owner) or (num_stored > 0 and parameter in fused)
+        are_all_stored = num_stored >= owners.count(owner)
+        return are_all_stored or (num_stored > 0 and parameter in fused)
 
     settings.target_parameters = [*filter(is_stored, parameters)] or None
 
@@ -347,6 +361,7 @@ def _targets_of(model: Any, name: str) -> Targets:
     has_layers = any(_is_linear(module) or isinstance(module, nn.Embedding) for module in modules.values())
     expert_paths = [*routed_experts(model)]
 
+    # Find the parameters of experts and routers. The user may have written their names in transformers 4.
     parent, _, last = name.rpartition(".")
     if _ends_with(parent, EXPERTS) and last in FUSED and not any(_ends_with(path, name) for path in expert_paths):
         name = parent.removesuffix(EXPERTS) + FUSED[last]  # "mlp.experts.w2" becomes "mlp.experts.down_proj"
@@ -476,10 +491,10 @@ def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
         parts, ids = weight.split(_ROWS_AT_ONCE), torch.tensor(valid, device=weight.device)
         mean = _mean_row(weight)
         from_mean = torch.cat([(part - mean).norm(dim=1) for part in parts])
-        rows, nearest = weight[ids] - mean, from_mean[ids]
-        for part, part_ids in zip(
-            parts, torch.arange(len(weight), device=ids.device).split(_ROWS_AT_ONCE), strict=True
-        ):
+        rows = weight[ids] - mean
+        nearest = from_mean[ids]  # each token's distance to the mean row, lowered below by any closer row
+        ids_by_part = torch.arange(len(weight), device=ids.device).split(_ROWS_AT_ONCE)
+        for part, part_ids in zip(parts, ids_by_part, strict=True):
             distances = torch.cdist(rows, part - mean).masked_fill(ids[:, None] == part_ids, torch.inf)
             nearest = nearest.minimum(distances.amin(1))
     return ids[nearest < MIN_DISTANCE * from_mean.median()].tolist()
@@ -550,7 +565,7 @@ def refuse_untrained_end(model: Any, lora: LoraConfig, template: ConversationTem
 
 
 def _unlearnable_token(model: Any, lora: LoraConfig, tokenizer: Any, text: str) -> list[int]:
-    """Return the ID of the token ``text`` if it is :func:`untrained_tokens` and the output layer is frozen, else []."""
+    """Return [ID] of the token ``text`` if its row in the output layer is both untrained and frozen, else []."""
     if not (lora.use_lora and is_frozen(model, head := model.get_output_embeddings(), lora)):
         return []
     return untrained_tokens(head, [tokenizer.convert_tokens_to_ids(text)])

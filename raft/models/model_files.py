@@ -71,10 +71,11 @@ def check_weights(directory: Path, *, flag: str) -> None:
             if not (directory / name).is_file():
                 raise UserError(f"{flag}: {directory} lacks {name}, which {INDEX} lists (incomplete copy?).")
     files = entries(directory, "*.safetensors")
-    if all(file.stem == "value_head" for file in files):
+    has_model_weights = any(file.stem != "value_head" for file in files)  # a reward head may have its own file
+    if not has_model_weights:
         refuse_pickled(directory, flag=flag)
     for file in files:
-        shapes(file, flag=flag)
+        shapes(file, flag=flag)  # raises UserError for a corrupt file
 
 
 def pickled_weights(directory: Path) -> list[Path]:
@@ -101,7 +102,7 @@ def tensors_in(file: Path, *, flag: str = "") -> dict[str, StoredTensor]:
     Raises:
         UserError: if the file is unreadable or truncated, or its header is invalid.
     """
-    where = f"{flag}: {file}".removeprefix(": ")
+    where = f"{flag}: {file}".removeprefix(": ")  # only the file, if there is no flag
     try:
         header, data_start = _read_header(file, where)
         actual_bytes = file.stat().st_size - data_start

@@ -2,7 +2,9 @@
 
 transformers maps the files into memory, and copies a weight only to change its dtype or layout. So the model is loaded
 in the dtype of its files, and each weight becomes an *on-demand weight*: it has a *source*, a function that computes
-its fp32 values whenever they are used. Only fused experts stay in memory, because transformers has to copy them.
+its fp32 values whenever they are used. Only the weights of MoE experts stay in memory, as loading stacks them.
+
+To load such a model, call ``from_pretrained`` inside :func:`as_stored`, and then :func:`widen_on_demand`.
 """
 
 import ctypes
@@ -53,10 +55,11 @@ def as_stored(name: str) -> Iterator[None]:
     all_dtypes = set().union(*dtypes_by_shape.values())
 
     def placeholder(owner: nn.Module, key: str, weight: Any) -> Any:
+        """Return a 16-bit replacement for a new parameter, or None to keep it."""
         if weight is None or not weight.is_meta or weight.dtype != torch.float32 or weight.ndim < 2:
             return None
         dtypes = dtypes_by_shape.get(tuple(weight.shape), all_dtypes)
-        dtype = HALF_DTYPES.get(min(dtypes)) if len(dtypes) == 1 else None
+        dtype = HALF_DTYPES.get(next(iter(dtypes))) if len(dtypes) == 1 else None
         return nn.Parameter(weight.to(dtype), weight.requires_grad) if dtype else None
 
     with nn.modules.module.register_module_parameter_registration_hook(placeholder):
@@ -110,9 +113,11 @@ def _unchanged_mappings() -> list[range]:
 
 def _read_and_release(stored: torch.Tensor) -> torch.Tensor:
     """Copy a mapped tensor to fp32, and release its pages, which would count as the process's memory."""
-    values, start = stored.to(torch.float32, copy=True), stored.data_ptr()
-    size = ctypes.c_size_t(stored.nbytes + start % mmap.PAGESIZE)
-    ctypes.CDLL(None).madvise(ctypes.c_void_p(start - start % mmap.PAGESIZE), size, mmap.MADV_DONTNEED)
+    values = stored.to(torch.float32, copy=True)
+    offset_in_page = stored.data_ptr() % mmap.PAGESIZE
+    first_page = ctypes.c_void_p(stored.data_ptr() - offset_in_page)
+    size = ctypes.c_size_t(stored.nbytes + offset_in_page)
+    ctypes.CDLL(None).madvise(first_page, size, mmap.MADV_DONTNEED)  # Linux reads them from the file again if needed
     return values
 
 
@@ -136,7 +141,8 @@ def into_memory(model: nn.Module, dtype: torch.dtype) -> None:
         return narrow(source(), dtype)
 
     weights = [weight for weight in model.parameters() if weight.is_floating_point()]
-    for weight, values in zip(weights, [converted(source_of(weight)) for weight in weights], strict=True):
+    new_values = [converted(source_of(weight)) for weight in weights]  # all first: a source may read other weights
+    for weight, values in zip(weights, new_values, strict=True):
         set_values(weight, values)
 
 
@@ -147,12 +153,16 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
     model.config.dtype = dtype
     model.config.save_pretrained(directory)
 
-    weights, files, num_bytes = saved_weights(model), dict[str, str](), 0
+    # Divide the weights among files, unless they fit into one.
+    weights = saved_weights(model)
     shards = list(_shards(weights, dtype))
     has_index = len(shards) > 1  # a large model has an index even if it fits one file, since some programs expect it
     max_file_bytes = min(_SINGLE_BYTES, 0.9 * memory.host_memory())  # Linux maps no file larger than the memory
     if sum(map(torch.numel, weights.values())) * dtype.itemsize <= max_file_bytes:
         shards = [list(weights)]
+
+    files: dict[str, str] = {}  # by tensor
+    num_bytes = 0
     for number, names in enumerate(shards, 1):
         file = SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
         layers = [{name: weights[name] for name in group} for _, group in groupby(names, layer_of)]

@@ -73,15 +73,18 @@ def tree_attention(
         return varlen_attend(query, key, value, paths(query.device), scaling), None
     if query.is_cuda:  # CUDA's memory-efficient kernel does not support grouped keys
         key, value = (tensor.repeat_interleave(query.shape[1] // key.shape[1], 1) for tensor in (key, value))
+
+    # Attend segment by segment: a segment's queries see the keys and values of its ancestors, followed by its own.
     lengths, parts = [segment.length for segment in tree], []
     queries, keys, values = (tensor.split(lengths, dim=2) for tensor in (query, key, value))
     path_kv = list[tuple[torch.Tensor, torch.Tensor]]()  # KV cache up to the end of each segment
     for i, (length, q, k, v) in enumerate(zip(lengths, queries, keys, values, strict=True)):
-        mask, num_before, parent = None, 0, tree[i].parent
+        parent, mask = tree[i].parent, None
+        num_before = 0  # the tokens of the segment's ancestors
         if parent is not None:
             num_before = path_kv[parent][0].shape[2]
             k, v = torch.cat([path_kv[parent][0], k], dim=2), torch.cat([path_kv[parent][1], v], dim=2)
-        if num_before >= length:
+        if num_before >= length:  # is_causal would align the queries with the first keys, so build a mask
             if i not in masks:
                 masks[i] = _causal_mask(length, num_before, q)
             mask = masks[i]
@@ -131,7 +134,13 @@ def attention_along(model: Any, tree: Sequence[Segment] | None) -> Iterator[None
 
 def enable_checkpointing(model: Any) -> None:
     """Recompute activations in the backward pass, along the tree of their forward pass."""
-    options = {"use_reentrant": False, "context_fn": lambda: (nullcontext(), _RECOMPUTE_CONTEXT.get()())}
+
+    def contexts() -> tuple[AbstractContextManager[None], AbstractContextManager[None]]:
+        """Return the context for the forward pass, and the one that restores its tree for the recomputation."""
+        restore_tree = _RECOMPUTE_CONTEXT.get()
+        return nullcontext(), restore_tree()
+
+    options = {"use_reentrant": False, "context_fn": contexts}
     model.gradient_checkpointing_enable(gradient_checkpointing_kwargs=options)
 
 
@@ -166,7 +175,7 @@ def supports_packed_attention(model: Any, length: int | None = None) -> bool:
 def _tree_difference(model: Any) -> str:
     """Compare a small tree with its three texts as separate rows. Describe the difference, if there is one."""
     device = model.get_input_embeddings().weight.device
-    # Two sequences that start with the first segment, and one that does not.
+    # The texts are 4 5 6 and 4 5 9 10, which share the segment 4 5, and the unrelated text 7 8.
     tree = [Segment(2), Segment(1, parent=0), Segment(2, parent=0), Segment(2)]
     packed = torch.tensor(ordinary_tokens(model, [[4, 5, 6, 9, 10, 7, 8]]), device=device)
     positions = torch.tensor([[0, 1, 2, 2, 3, 0, 1]], device=device)
@@ -223,7 +232,7 @@ def varlen_attend(
     key, value = key[paths.columns], value[paths.columns]
     output: Any = varlen_attn(
         query.contiguous(), key, value, *paths.bounds, scale=scaling, window_size=(-1, 0), enable_gqa=True
-    )
+    )  # the window (-1, 0) makes the attention causal
     return output[None]
 
 
@@ -260,8 +269,12 @@ def _varlen_error(heads: Sequence[tuple[int, int]], dtype: torch.dtype, device: 
         q, k, v = (x[:, :, path].float().repeat_interleave(query.shape[1] // x.shape[1], 1) for x in inputs)
         row = functional.scaled_dot_product_attention(q, k, v, is_causal=True, scale=0.1)
         separate.append(row[:, :, -segment.length :].transpose(1, 2))
-    outputs = varlen_attend(query, key, value, Paths.of(tree, device), 0.1).float(), torch.cat(separate, 1)
-    actual, expected = ([output, *torch.autograd.grad(output.square().sum(), inputs)] for output in outputs)
+    packed = varlen_attend(query, key, value, Paths.of(tree, device), 0.1).float()
+
+    def with_gradients(output: torch.Tensor) -> list[torch.Tensor]:
+        return [output, *torch.autograd.grad(output.square().sum(), inputs)]
+
+    actual, expected = with_gradients(packed), with_gradients(torch.cat(separate, 1))
     errors = [(a - b).float().norm() / b.float().norm() for a, b in zip(actual, expected, strict=True)]
     return torch.stack(errors).max().item()
 

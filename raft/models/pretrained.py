@@ -11,7 +11,7 @@ import warnings
 from contextlib import suppress
 from copy import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raft.core import hub, text_files
 from raft.core.config import LoraConfig, ModelConfig
@@ -27,9 +27,6 @@ from raft.models.adapter_settings import (
     merge_remedy,
 )
 from raft.models.config_json import warn_of_ignored_scaling
-
-if TYPE_CHECKING:
-    pass
 
 _HUB_HINT = " Hub names include the owner, such as openai-community/gpt2."
 MODEL_FLAG = "--model_name_or_path"
@@ -62,11 +59,13 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
     except MemoryError:
         raise
     except Exception as error:  # libraries raise unrelated types for invalid files
+        # Explain the known causes first.
         refuse_attention(error, options.get("attn_implementation"), name)
         refuse_architecture(error, auto_class, name, flag)
         is_denied = getattr(error.__cause__ or error, "errno", None) in (errno.EACCES, errno.EPERM, errno.EROFS)
         if is_denied and not Path(name).is_dir() and (problem := hub.cache_problem()):
             raise UserError(f"{flag}: could not download {name}: {problem}") from error
+        # Otherwise pass on the library's message, with a hint if one applies.
         error_type = "" if isinstance(error, OSError | ValueError) else f"{type(error).__name__}: "
         hint = " Pass --trust_remote_code after reading the code." if "trust_remote_code" in str(error) else ""
         if "model.safetensors" in str(error) and not Path(name).is_dir():
@@ -81,6 +80,8 @@ def check_model_path(name: str, flag: str) -> None:
         hint = "" if "/" in name else _HUB_HINT
         hint += " `raft prepare` writes it." if name.endswith(PREPARED) else ""
         raise UserError(f"{flag}: directory not found: {name}.{hint}")
+
+    # The directory may be a run, or one of its checkpoints.
     has_config = (directory / "config.json").is_file()
     if (directory / "config.yaml").is_file() and not has_config:
         models = [str(directory / model) for model in ("best", "final") if (directory / model).is_dir()]
@@ -91,6 +92,8 @@ def check_model_path(name: str, flag: str) -> None:
         raise UserError(f"{flag}: {name} is a checkpoint for --resume. Make it a model: {command}")
     if has_config or is_adapter(name):
         return
+
+    # The directory is not a model, but it may contain some.
     checkpoints = [path for path in directory.glob("checkpoint-*") if path.name.removeprefix("checkpoint-").isdecimal()]
     if checkpoints:
         last = max(checkpoints, key=lambda path: int(path.name.removeprefix("checkpoint-")))
@@ -103,7 +106,8 @@ def _looks_local(name: str) -> bool:
     """Whether a name is meant as a path. A name on the hub has the form OWNER/MODEL."""
     if Path(name).exists() or name.startswith((".", "/", "output_models/")) or name.count("/") != 1:
         return True
-    return is_output(name) and not hub.download_file(name, "config.json")  # such as rm/final
+    # A name such as rm/final looks like a run's output, and counts as a path unless the hub has such a model.
+    return is_output(name) and not hub.download_file(name, "config.json")
 
 
 def check_model_available(name: str, flag: str, *, base: str | None = None) -> None:
@@ -124,7 +128,9 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
             check_model_available(path, where)
         except UserError as error:
             is_reward = flag.startswith(("--reward ", "--judge ", "--reward_model_or_path"))
-            if base or not (is_reward or flag == MODEL_FLAG) or Path(path).exists():
+            # Add a remedy only if the adapter's own base is missing, and the user has a way to name another one.
+            has_remedy = not base and (is_reward or flag == MODEL_FLAG) and not Path(path).exists()
+            if not has_remedy:
                 raise
             remedy = "Pass its path as --reward_base_model." if is_reward else merge_remedy(name)
             raise UserError(f"{str(error).removesuffix(_HUB_HINT)} {remedy}") from None
@@ -133,7 +139,7 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
 def model_in(path: str) -> str:
     """Resolve a run directory to its model: ``best/`` if its summary recommends that, otherwise ``final/``.
 
-    Any other path stays as it is. ``raft.evaluation.verdict.finished_run.refuse_worse`` guards against a worse model.
+    Any other path stays as it is. This function does not check whether the run has improved the model.
     """
     directory = Path(path)
     if any((directory / name).is_file() for name in ("config.json", "adapter_config.json")):

@@ -73,17 +73,19 @@ def quantize(model: Any, bits: int) -> None:
     update = read_update(model)
     for name in list(layers):
         owner, _, child = name.rpartition(".")
-        quantized = quantized_layer(_restore_fp32(layers.pop(name)), bits, update.get(layer_name(name)))
-        setattr(model.get_submodule(owner), child, quantized)  # frees the original layers one by one
-    for layer in model.modules():  # such as an output head with another name
-        _restore_fp32(layer)
+        layer = _restore_fp32(layers.pop(name))  # popped, so that the original layers are freed one by one
+        setattr(model.get_submodule(owner), child, quantized_layer(layer, bits, update.get(layer_name(name))))
+        del layer  # before the next layer is upcast
+    for module in model.modules():  # upcast the 16-bit layers that stay unquantised, such as an unusually named head
+        _restore_fp32(module)
 
 
 @contextmanager
 def linear_layers_in(dtype: torch.dtype | None) -> Iterator[None]:
-    """Load the linear layers of an fp32 model in the 16-bit dtype of its files, until :func:`quantize` upcasts each.
+    """In this block, load linear layers in ``dtype``, the 16-bit dtype of their files. None changes nothing.
 
-    transformers loads a weight in the dtype of its placeholder on the meta device. None changes nothing.
+    This saves memory in an fp32 run. The layers are marked ``raft_is_16bit``, and :func:`quantize` upcasts one at a
+    time. transformers loads a weight in the dtype of its placeholder on the meta device, so a hook changes that.
     """
 
     def use_file_dtype(owner: nn.Module, name: str, layer: Any) -> None:
@@ -103,7 +105,7 @@ def with_fp32_placeholders(model: nn.Module) -> Iterator[None]:
     layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_16bit", False)]
     weights = {layer.weight: layer.weight.data for layer in layers if layer.weight.dtype != torch.float32}
     for parameter in weights:
-        parameter.data = torch.zeros(()).expand(parameter.shape)
+        parameter.data = torch.zeros(()).expand(parameter.shape)  # takes no memory
     try:
         yield
     finally:
@@ -229,10 +231,10 @@ class Linear8bit(_FrozenLinear):
 
 
 class Ragged4bit(_FrozenLinear):
-    """A frozen NF4 layer whose rows are not a multiple of the block size.
+    """A frozen NF4 layer that also works if its row length is not a multiple of the block size.
 
-    On CPUs with AVX-512, bitsandbytes 0.50 restores such rows wrongly, by 28 to 40%. This layer passes one block per
-    row.
+    On CPUs with AVX-512, bitsandbytes 0.50 restores such rows wrongly, by 28 to 40%. This layer therefore reshapes its
+    weights to (number of blocks, BLOCK_SIZE) for bitsandbytes.
     """
 
     def __init__(self, layer: nn.Linear) -> None:
@@ -279,6 +281,7 @@ def to_nf4(weight: torch.Tensor) -> tuple[torch.Tensor, Any]:
     levels = get_4bit_type("nf4", device="cpu")
     bounds = ((levels[:-1] + levels[1:]) / 2).tolist()
     codes, absmax = _encode(weight.detach().reshape(-1, BLOCK_SIZE), bounds)
+    # Double quantisation: the blocks' scales are centred, and stored in 8 bits.
     offset = absmax.mean()
     scales, nested_state = quantize_blockwise(absmax - offset, blocksize=256)
     layout: dict[str, Any] = {"shape": weight.shape, "dtype": weight.dtype, "blocksize": BLOCK_SIZE}
@@ -307,7 +310,8 @@ def _encode(blocks: torch.Tensor, bounds: list[float]) -> tuple[torch.Tensor, to
         codes, above = torch.zeros_like(scaled), torch.empty_like(scaled)  # CPUs are slower with booleans
         for bound in bounds:
             codes += torch.gt(scaled, bound, out=above)
-        packed.append(codes[:, 1::2].add(codes[:, ::2], alpha=16).int().to(torch.uint8).cpu())
+        high, low = codes[:, ::2], codes[:, 1::2]  # the two halves of each byte
+        packed.append(low.add(high, alpha=16).int().to(torch.uint8).cpu())
         magnitudes.append(absmax.cpu())
     return torch.cat(packed), torch.cat(magnitudes)
 
@@ -363,8 +367,11 @@ def round_base(adapted: Any, adapter: str) -> None:
         UserError: if those values cannot be computed.
     """
     record, bits = read_record(adapter), recorded_bits(adapter)
-    if not isinstance(bits, int) or bits not in BYTES_PER_WEIGHT or recorded_unquantised_fingerprint(adapter):
+    if not isinstance(bits, int) or bits not in BYTES_PER_WEIGHT:  # training did not quantise the base
         return
+    if recorded_unquantised_fingerprint(adapter):  # the base was published quantised, so the run did not round it
+        return
+
     update = read_update(adapted) if record.get(UPDATE_KEY, True) else {}
     problem = f"{adapter} was trained on a base in {bits} bits"
     if bits == 4 and find_spec("bitsandbytes") is None:
@@ -373,6 +380,8 @@ def round_base(adapted: Any, adapter: str) -> None:
         raise UserError(
             f"{problem} with {UPDATE_FILE}, which this base lacks. Use a complete copy of the base's folder."
         )
+
+    # Repeat what training did to each layer, and keep the dequantised result.
     dtype = torch.bfloat16 if record.get(DTYPE_KEY) == "bf16" else torch.float32  # fp32 keeps the files' own values
     layers = [(name, layer) for name, layer in quantizable_layers(adapted) if ".lora_" not in name]
     # Skip other modalities, which text never reached.
@@ -382,7 +391,7 @@ def round_base(adapted: Any, adapter: str) -> None:
         with full_weights([layer.weight], changed=True):
             copy = _linear_with(narrow(source_of(layer.weight)().cpu(), dtype))
             rounded_values = partial(_in_fp32, quantized_layer(copy, bits, update.get(layer_name(name))))
-            if isinstance(layer.weight, OnDemand):
+            if isinstance(layer.weight, OnDemand):  # a weight on disk: compute its values at each use
                 set_source(cast(nn.Parameter, layer.weight), rounded_values)
             else:
                 layer.weight.copy_(rounded_values())

@@ -4,7 +4,10 @@ The task is saved in tokenizer_config.json, next to the system message and the s
 template, so a client that builds the prompt itself does not apply the task twice. Does not import torch.
 
 The format of tool calls is saved there too, under ``TOOL_FORM``. It is ``HERMES`` (JSON in ``<tool_call>``),
-``OWN_SYNTAX`` (the syntax of the chat template) or ``TAGS`` (the toolkit's tags, which servers do not parse).
+``OWN_SYNTAX`` (the syntax of the chat template) or ``TAGS`` (such as ``<calc>2 * 3</calc>``; no server parses it).
+
+``tokenizer.init_kwargs`` holds what an export writes to tokenizer_config.json. ``tokenizer.raft_chat_template`` is the
+chat template for exports, if it differs from the one that the run uses.
 """
 
 import json
@@ -80,7 +83,7 @@ class ModelTask:
         values = {name: value for name, value in shared.items() if name not in ("system", SETTINGS_KEY, TOOL_FORM)}
         if database := settings.get("sql_schema"):
             values["sql_schema"] = Path(database).name if database.startswith("/") else database  # hide local paths
-        if "eval_temperature" in settings:
+        if "eval_temperature" in settings:  # the run samples responses
             values |= {name: settings[name] for name in ("top_p", "top_k")}
             values["temperature"] = settings["eval_temperature"]
             values["min_new_tokens"] = settings["output_min_length"]
@@ -144,7 +147,8 @@ class ModelTask:
                 decoding["top_k"] = 0  # the default of transformers is 50
 
         removed = []
-        for name in vars(type(settings)()):
+        default_config = type(settings)()
+        for name in vars(default_config):
             if name.startswith("_") or name in _NOT_SAMPLING_SETTINGS:
                 continue
             if getattr(settings, name) and name not in decoding:
@@ -182,7 +186,7 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
         prefills.add(messages[-1].get(PREFILL, ""))
         settings.add(json.dumps(settings_of(messages), sort_keys=True))
     shared: dict[str, Any] = {}
-    if len(settings) == 1 and settings != {"{}"}:  # the same keywords for the template, as JSON
+    if len(settings) == 1 and settings != {"{}"}:  # all have the same template keywords, and at least one
         shared[SETTINGS_KEY] = settings.pop()
     if len(systems) == 1 and (system := systems.pop()):
         shared["system"] = system
@@ -192,6 +196,7 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
     if len(prefills) > 1:
         shared["has_own_prefills"] = True
     elif prefills and (prefill := prefills.pop()):
+        # Render a question with and without the prefill, to see which text the prefill adds.
         question = user("Hi") | {SETTINGS_KEY: shared.get(SETTINGS_KEY, "{}")}
         prefilled = template.render_prompt([question | {PREFILL: prefill}])
         shared |= {"prefill": prefill, "rendered_prefill": prefilled.removeprefix(template.render_prompt([question]))}
@@ -200,7 +205,9 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
 
 def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> None:
     """Store a run's task in the tokenizer for its exports, replacing any earlier task: see :meth:`ModelTask.of_run`."""
-    record_sampling(tokenizer, stop_strings(tokenizer), shared.get("system") or settings.get("system"))
+    record_sampling(tokenizer, stop=stop_strings(tokenizer), system=shared.get("system") or settings.get("system"))
+
+    # Make the exported chat template render prompts as training did.
     exported = as_exported(tokenizer)
     if SETTINGS_KEY in shared:  # from a data column; --chat_template_kwargs is already in the template
         set_defaults(exported, shared[SETTINGS_KEY], warns=False)
@@ -209,6 +216,8 @@ def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str
     if isinstance(template, str) and _MERGES_SYSTEM not in template and markup_of(exported).system_messages == "merged":
         tokenizer.raft_chat_template = _MERGES_SYSTEM + template  # as training did; the template itself would fail
     record_tool_form(tokenizer, shared.get(TOOL_FORM))
+
+    # Store only the fields that differ from their defaults.
     task = asdict(ModelTask.of_run(settings, shared))
     tokenizer.init_kwargs[TASK] = {name: value for name, value in task.items() if value != getattr(ModelTask, name)}
 
@@ -241,7 +250,8 @@ def keep_tags_of_model(tokenizer: Any, model: str) -> None:
 
 def keep_tags_of_run(tokenizer: Any, run: RunDirectory, rows: Iterable[Row], *, has_tools: bool = False) -> None:
     """Use the ``TAGS`` format for a resumed run that began with it, if the run's flags or rows have tools."""
-    if run.kept.calls_as_tags and (has_tools or any(uses_tools(row.messages) for row in rows)):
+    began_with_tags = run.kept.calls_as_tags  # ``kept``: behaviour of the toolkit's version that started the run
+    if began_with_tags and (has_tools or any(uses_tools(row.messages) for row in rows)):
         _use_tags_format(tokenizer)
 
 

@@ -84,10 +84,10 @@ def head_modules(classifier: Any) -> list[str]:
 
 @torch.no_grad()
 def initialize_head(classifier: Any, how: HeadInit) -> None:
-    """Initialise a new output layer: ``zero``, ``small`` (also for ``fitted``), or ``transformers`` (no change).
+    """Initialise a new output layer by ``--score_head_init``. ``fitted`` starts like ``small``, and is fitted later.
 
     ``small`` is normal with std 1 / (hidden size + 1): the initial scores are small compared with the differences of
-    about 1 after training. ``transformers`` uses the std of all new weights (0.02 or 0.04).
+    about 1 after training. ``transformers`` keeps that library's initial weights, with std 0.02 or 0.04.
     """
     if how == "transformers":
         return
@@ -128,6 +128,7 @@ def detect_custom_forward(classifier: Any) -> None:
     inputs = {"input_ids": ids, "attention_mask": torch.ones_like(ids)}
 
     def outputs(compute: Callable[[], torch.Tensor]) -> torch.Tensor:
+        """Return the flat outputs, or an empty tensor if the model fails."""
         try:
             with layer_by_layer(classifier):
                 return compute().float().flatten()
@@ -213,7 +214,7 @@ class ScoringModel(nn.Module):
             The scores (B,) in fp32. With ``logits_to_keep``, a language model's output with ``logits`` (B, K, 1).
         """
         classifier = self.classifier
-        if not has_score_head(classifier):
+        if not has_score_head(classifier):  # one score per text, which is repeated for every requested position
             scores = self._pooled_scores(input_ids, attention_mask)
             if logits_to_keep is None:
                 return scores
@@ -270,7 +271,7 @@ def cast_body(classifier: Any, dtype: torch.dtype) -> None:
     elif has_score_head(classifier):
         for part in classifier.children():
             cast(part, torch.float32 if part is classifier.score else dtype)
-    if is_on_demand(classifier):  # read the remaining weights from disk
+    if is_on_demand(classifier):  # some fp32 weights are still on disk; casting them to fp32 loads them into memory
         fp32_weights = [weight for weight in classifier.parameters() if weight.dtype == torch.float32]
         cast(torch.nn.ParameterList(fp32_weights), torch.float32)
 
@@ -292,8 +293,10 @@ class ValueHead:
         with torch.no_grad(), full_weights(score.parameters(), changed=True):
             score.weight.copy_(self.weight)
             score.bias.copy_(self.bias)
-        classifier.raft_value_head, classifier.raft_missing = self.name, []
-        for name in ("value_head_prefix", "normalize_reward"):  # or a saved copy would be standardised twice
+        classifier.raft_value_head = self.name  # tells other code that the head is trained, and where it came from
+        classifier.raft_missing = []  # the weights that the files lack; the head is no longer one of them
+        # Remove OpenRLHF's settings. The head already includes its normalisation, which a saved copy would repeat.
+        for name in ("value_head_prefix", "normalize_reward"):
             vars(classifier.config).pop(name, None)
 
 
@@ -307,6 +310,7 @@ def find_value_head(model: str, flag: str) -> ValueHead | None:
     is_remote_reward_class = "Reward" in architectures and was_saved_by_remote_class(settings, "AutoModel")
     if is_remote_reward_class or was_saved_by_remote_class(settings, "AutoModelForSequenceClassification"):
         return None  # the remote code reads the head
+
     files = _files_by_tensor(model, flag)
     candidates = [declared_name, *_VALUE_HEAD_NAMES]
     if "RewardModel" in architectures:

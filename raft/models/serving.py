@@ -3,6 +3,10 @@
 vLLM and llama.cpp get a command line in the model card. ``tests/other_programs/test_real_cards.py`` compares the names
 of the parsers here with those of vLLM.
 
+*Thoughts* are a model's reasoning, such as the text in ``<think>``. ``tool_form`` is its format of tool calls:
+``HERMES`` (JSON in ``<tool_call>``), ``OWN_SYNTAX`` (the chat template's own) or ``TAGS`` (which no server parses).
+A ``ModelTask`` holds the run's prompt and decoding settings.
+
 Ollama gets a ``Modelfile``, with the chat template translated to Go's template language. Without that file, Ollama
 guesses a template, or from 0.30 on runs the model's template with thinking turned on.
 """
@@ -31,7 +35,8 @@ from raft.models.model_files import write_sorted_json
 from raft.models.saved_task import USUAL_CONTEXT, ModelTask, as_exported
 
 WITHOUT_BOS = "--override-kv tokenizer.ggml.add_bos_token=bool:false"
-# The key starts with llama.cpp's name for the architecture, which often differs from the model_type.
+# A shell command that finds the GGUF key of the context length, such as "llama.context_length". Its first part is
+# llama.cpp's name for the architecture, which often differs from the model_type.
 _FIND_CONTEXT_KEY = "LC_ALL=C grep -aom1 '[a-z0-9_-]*[.]context_length' model.gguf"
 _INLINE_REFERENCES = (
     " Inline each `$ref` in the schemas, and give every argument a type. Otherwise vLLM can return values as strings."
@@ -113,6 +118,7 @@ def server_commands(
     config = text_files.read_json_object(file) if file.is_file() else recorded_positions(directory)
     parser = "hermes" if tool_form == HERMES else (needs.call_parser or "PARSER")
 
+    # Choose what vLLM serves: the model, the adapter on its base, or a model that the user must merge first.
     introduction = "Either command starts a server with the prompt format and decoding of the run."
     vllm, remark = 'vllm serve "$model" --served-model-name aligned', ""
     if adapter and (max_rank := _vllm_lora_rank(directory, adapter)):
@@ -124,6 +130,8 @@ def server_commands(
     elif adapter:
         introduction += " First merge the adapter with `raft merge --dtype bf16`."
         name = "MERGED"
+
+    # Add the flags for decoding, the context length, thoughts and tools.
     vllm += f" --override-generation-config '{json.dumps(_decoding(task))}'"  # vLLM ignores do_sample
     vllm += " --chat-template-content-format string"  # it would pass lists of parts, which some templates print
     vllm = _with_context_length(vllm, config, task.context) + needs.thought_flags
@@ -173,7 +181,11 @@ def _ollama_paragraph(task: ModelTask) -> str:
 
 
 def _with_context_length(vllm: str, config: Mapping[str, Any], context: int | None) -> str:
-    """Set vLLM's context length to the range in which it matches training. ``context``: the run's length, if long."""
+    """Add ``--max-model-len`` to the command ``vllm``, if vLLM would misread the model's RoPE scaling.
+
+    Args:
+        context: the number of tokens that the run needed; None if the usual context suffices.
+    """
     text, scaling = text_part(config), scaling_of(config)
     length, scaled, kind = text.get(LENGTH), context_in(config), scaling.get("rope_type")
     if kind == "yarn" and scaled != length:  # vLLM computes all positions, but reads the length as already scaled
@@ -260,13 +272,19 @@ def _tool_call_parser(opening: str) -> str | None:
 
 
 def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
-    """Return the flags that separate thoughts without ever losing an answer, and a sentence on their limits."""
+    """Choose vLLM's reasoning parser, such that it never takes an answer for thoughts.
+
+    Returns:
+        The flags, and a sentence of advice for the model card. Either may be empty.
+    """
     prompt, layout = _test_prompt(tokenizer), markup_of(tokenizer).thoughts
     ending = split_thoughts(prompt[-80:])  # only the end: a system message may mention the tags
     if ending and ending.rest is not None and not ending.rest.strip():  # empty thoughts: thinking is off
         return "", ""
-    opened = opened_by(prompt)
-    opening = opened or (layout.opening if layout else None)
+
+    # Find the tag that opens the thoughts, and its parser.
+    tag_ending_prompt = opened_by(prompt)  # if the prompt ends with that tag, the model always thinks
+    opening = tag_ending_prompt or (layout.opening if layout else None)
     if not opening and THINK in str(tokenizer.chat_template):
         opening = THINK
     if not opening or opening.startswith("<|channel|>"):  # vLLM parses gpt-oss without a flag
@@ -274,10 +292,11 @@ def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
     if not (name := REASONING_PARSERS.get(opening)):
         return "", "No parser of vLLM is known for this model's thoughts, so they stay in `content`."
     flag = f"--reasoning-parser {name}"
-    if opened or name not in _STARTS_IN_THOUGHTS:
+    if tag_ending_prompt or name not in _STARTS_IN_THOUGHTS:
         return f" {flag}", ""
-    # The model decides whether it thinks, and many do not: Qwen3's base models share the thinking models' template.
-    # Only deepseek_v4 waits for the opening tag, and only if thinking is set to off, which must not change the prompt.
+
+    # The model may answer without thinking, as Qwen3's base models do, and this parser would then lose the answer.
+    # The parser deepseek_v4 waits for <think> if thinking is set to off. Use it if that setting keeps the prompt.
     for setting in ({"thinking": False}, {"enable_thinking": False}):
         if opening == THINK and _test_prompt(tokenizer, **setting) == prompt:
             return (
@@ -360,12 +379,15 @@ def _modelfile_lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: b
     system, layout = getattr(tokenizer, "init_kwargs", {}).get(SYSTEM), layout_of(tokenizer)
     if system and layout and _is_trimmed(system, ConversationTemplate(tokenizer)):
         system = system.strip()  # as the chat template does
+
     yield "# For Ollama. In this directory:"
     yield f"#   python llama.cpp/convert_hf_to_gguf.py . --outtype q8_0 --outfile {GGUF}"
     yield "#   ollama create NAME"
     if getattr(tokenizer, "init_kwargs", {}).get(TOOL_FORM):
         yield "# The model was trained with tools, which this file does not support. See README.md."
     yield f"FROM ./{GGUF}"
+
+    # The chat template and the system message.
     if layout:
         system_in_template = None if _can_quote(system or "") else system  # if the SYSTEM line cannot express it
         yield f'TEMPLATE """{layout.in_go(system_in_template)}"""'
@@ -382,6 +404,8 @@ def _modelfile_lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: b
         yield f'SYSTEM """{system}"""'
     elif system and not layout:
         yield f"# Send this system message, which a Modelfile cannot express: {json.dumps(system)}"
+
+    # The stop strings and the decoding settings.
     for text in filter(None, dict.fromkeys([*end_tokens, *stop_strings(tokenizer)])):
         if _can_quote(text):
             yield f'PARAMETER stop """{text}"""'
@@ -421,6 +445,7 @@ def layout_of(tokenizer: Any) -> Layout | None:
         return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
 
     with suppress(UserError, ValueError, TypeError):  # the template rejects, repeats or omits a message
+        # Render conversations of marker texts, and split the results at the markers.
         to_system, after_system = render(_SYSTEM, [_USER]).split(_SYSTEM)
         start, after_user = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
         to_answer, after_answer = after_user.split(_ANSWER)

@@ -108,10 +108,10 @@ def layer_by_layer(model: nn.Module | None) -> Iterator[None]:
 
 
 def _gathered_together(module: nn.Module) -> Iterator[nn.Module]:
-    """Divide a module into transformer layers, which are in a list, and other modules with parameters of their own."""
+    """Yield the parts that are gathered as one: each member of a ModuleList, and other modules that own parameters."""
     containers = [child for child in module.children() if isinstance(child, nn.ParameterList | nn.ParameterDict)]
     has_parameters = any(next(part.parameters(recurse=False), None) is not None for part in (module, *containers))
-    if has_parameters or has_patched_tokens(module):
+    if has_parameters or has_patched_tokens(module):  # a layer with trainable tokens reads its children's weights
         yield module
         return
     for child in module.children():
@@ -131,7 +131,7 @@ def _hooks(layer_number: int) -> tuple[Any, Any]:
     """Make the hooks that gather a layer before it runs, and release it afterwards."""
 
     def before(*_: Any) -> None:
-        while _gather_next(layer_number) != layer_number:
+        while _gather_next(layer_number) != layer_number:  # help with other ranks' layers until this one is gathered
             pass
 
     def after(*_: Any) -> None:
@@ -142,7 +142,7 @@ def _hooks(layer_number: int) -> tuple[Any, Any]:
 
 def _contribute_shards() -> None:
     """Contribute to the layers that other ranks need, until no rank needs one."""
-    while _gather_next(0):
+    while _gather_next(needed=0):
         pass
 
 
@@ -201,9 +201,17 @@ def num_streamed(model: nn.Module) -> int:
 
 def _move_while_running(layer: nn.Module, device: torch.device, hooks: ExitStack) -> None:
     """Add hooks that move a layer to the device for each call. Closing ``hooks`` removes them."""
-    on_device, weights = hooks.enter_context(ExitStack()), nn.ParameterList(layer.parameters())
-    hooks.enter_context(layer.register_forward_pre_hook(lambda *_: on_device.enter_context(moved_to(weights, device))))
-    hooks.enter_context(layer.register_forward_hook(lambda *_: on_device.close()))
+    on_device = hooks.enter_context(ExitStack())  # holds the ``moved_to`` block from one hook to the other
+    weights = nn.ParameterList(layer.parameters())
+
+    def before(*_: Any) -> None:
+        on_device.enter_context(moved_to(weights, device))
+
+    def after(*_: Any) -> None:
+        on_device.close()
+
+    hooks.enter_context(layer.register_forward_pre_hook(before))
+    hooks.enter_context(layer.register_forward_hook(after))
 
 
 def _move_buffer(module: nn.Module, name: str, device: torch.device) -> None:

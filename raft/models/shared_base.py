@@ -3,6 +3,9 @@
 The policy's engine holds the base. After the engine is built, a reward model's adapter is added next to the policy's,
 frozen: optimizer, checkpoints and exports never see it. To score, the base switches to that adapter, runs, and switches
 back. The score head stays outside, in fp32. The reference policy only needs the adapters disabled.
+
+A *fingerprint* is a digest of a base model's weights. The policy carries its base's in ``raft_base_fingerprint``, and
+in ``raft_base_bits`` the bits to which the run has quantised that base.
 """
 
 from collections.abc import Callable, Iterator
@@ -65,23 +68,30 @@ class SharedBase:
         base = adapter_base(adapter, base=base)
         if dtype not in ("auto", self.dtype):
             return f"it computes in {dtype}, the policy in {self.dtype}"
+
+        # The base must be the same model: by its fingerprint, or else by its path.
         policy_fingerprint = self.policy.raft_base_fingerprint
-        recorded = []  # the fingerprints of the adapter's base, from its two files
+        recorded = []  # the fingerprints of the adapter's base, from its record and from reward_model.json
         if policy_fingerprint:  # unknown in raft plan, if the weights are not downloaded
             recorded = [record for record in (recorded_fingerprint(adapter), fingerprint) if record is not None]
         if not recorded and base != self.name and Path(base).resolve() != Path(self.name).resolve():
             return f"its base is {base}, and without {RECORD_FILE} it cannot be compared with {self.name}"
         if mismatched := [record for record in recorded if record != policy_fingerprint]:
             return f"its base has fingerprint {mismatched[0]}, the policy's has {policy_fingerprint}"
+
+        # It must be quantised in the same way.
         bits = self.policy.raft_base_bits
         if bits and recorded_bits(adapter) != bits:
             return f"it was not trained with --load_in_{bits}bit, and would score differently on the quantised base"
         if not (bits or self.required) and has_rounded_base(Path(adapter)):
             return "it was trained on a quantised base, and would score differently on the policy's"
+
+        # The adapter must be plain LoRA, on modules that the policy has.
         if reason := _why_not_plain_lora(adapter):
             return reason
         modules = dict(self.policy.get_base_model().named_modules())
-        for name in _load_tensors(adapter)[0]:  # such as base_model.model.layers.0.mlp.up_proj.lora_A.weight
+        matrices, _ = _load_tensors(adapter)
+        for name in matrices:  # such as base_model.model.layers.0.mlp.up_proj.lora_A.weight
             if (module := name.removeprefix(PREFIX).split(".lora_")[0]) not in modules:
                 return f"the policy has no {module}"
         return None
@@ -93,7 +103,7 @@ class SharedBase:
         with torch.random.fork_rng(devices=[]):  # the initial weights, replaced immediately, must not advance the RNG
             _add_saved_adapter(self.policy, name, adapter, matrices)
             classifier = self.with_head(name, head)
-        _activate(self.policy, self.policy.active_adapter)
+        _activate(self.policy, self.policy.active_adapter)  # keep only the policy's own adapter active and trainable
         return classifier
 
     def with_head(self, name: str, head: dict[str, torch.Tensor]) -> SharedBaseClassifier:
@@ -157,7 +167,9 @@ def load_on_shared_base(
         raise UserError(f"--share_base_model: {adapter} cannot share the policy's base model: {reason}.")
     if distributed.is_main():
         print(f"{adapter} is loaded separately: {reason}" if reason else f"{adapter} shares the policy's base model")
-    return None if reason else shared.classifier(adapter)
+    if reason:
+        return None
+    return shared.classifier(adapter)  # this adds the adapter to the policy
 
 
 @contextmanager

@@ -99,6 +99,8 @@ def load_tokenizer(
         return load_tokenizer(config, flag=flag, needs_eos=needs_eos, checks=checks)
     name = config.model_name_or_path
     _refuse_missing_files(name, flag)
+
+    # Choose the class, and load.
     tokenizer_class: Any = AutoTokenizer
     options: dict[str, Any] = {}
     if _is_bare_llama(name):
@@ -106,9 +108,11 @@ def load_tokenizer(
     if is_adapter(name) and not text_files.read_json_object(Path(name) / TOKENIZER_CONFIG, flag).get("tokenizer_class"):
         options |= _class_of_base(config, base, flag)
     tokenizer: Any = load_pretrained(tokenizer_class, name, flag, trust_remote_code=config.trust_remote_code, **options)
+
+    # Check it, and apply the run's settings.
     if checks:
         verify_tokenizer(tokenizer, name, flag, generates=needs_eos)
-    keep_tags_of_model(tokenizer, name)
+    keep_tags_of_model(tokenizer, name)  # an older model may expect tool calls as tags, such as <calc>
     if needs_eos and config.template == "auto":
         _warn_of_lost_template(tokenizer, name)
     if config.chat_template_kwargs:
@@ -183,13 +187,18 @@ def verify_tokenizer(tokenizer: Any, name: str, flag: str, *, generates: bool) -
     is_fast = hasattr(tokenizer, "backend_tokenizer")
     if is_fast and (folder / "tokenizer.json").is_file():
         _use_tokenizer_json(tokenizer, folder / "tokenizer.json")
-    is_changed = is_fast and _match_special_tokens_anywhere(tokenizer)
+    is_changed = False
+    if is_fast:
+        is_changed = _match_special_tokens_anywhere(tokenizer)
+
+    # Keep the original files for exports.
     files = _files(folder, TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP, ADDED_TOKENS, *VOCABULARIES)
     settings = [text_files.read_json_object(file) for file in _files(folder, "config.json", "generation_config.json")]
     if Path(name).is_dir() or any("vision_config" in config for config in settings):
         files += filter(None, (hub.file_in(name, file) for file in _PROCESSOR_FILES))
     contents = {file.name: file.read_bytes() for file in files}
     tokenizer.raft_original = OriginalFiles(contents, len(tokenizer), dict(tokenizer.special_tokens_map), is_changed)
+
     if generates:
         if (text := tokenizer.decode(_ids(tokenizer, _PLAIN_TEXT))).strip() != _PLAIN_TEXT:
             warn_once(f"the tokenizer of {name} loses text: {_PLAIN_TEXT!r} comes back as {text!r}")
@@ -270,6 +279,8 @@ def export_tokenizer(tokenizer: Any, directory: Path) -> None:
     if "auto_map" in settings or not hasattr(tokenizer, "backend_tokenizer"):  # remote code may run only on request
         _write_settings(directory, settings)
         return
+
+    # Try settings until AutoTokenizer reloads the same tokenizer: unchanged, with an explicit class, then generic.
     # AutoTokenizer takes the class, and with it the special tokens, from config.json, which an adapter lacks.
     name = type(tokenizer).__name__.replace("TokenizersBackend", _GENERIC_CLASS)
     complete = tokenizer.special_tokens_map | settings | {"tokenizer_class": name}
@@ -321,8 +332,8 @@ def save_tokenizer(tokenizer: Any, directory: Path) -> None:
     """Write a tokenizer's original files and its chat template; only settings that must differ are changed."""
     tokenizer.save_pretrained(directory)
     original = getattr(tokenizer, "raft_original", None)
-    changes: dict[str, Any] = {}
-    if original and original.size == len(tokenizer) and not original.is_outdated:
+    changes: dict[str, Any] = {}  # the special tokens that have changed since loading, such as pad_token
+    if original and original.size == len(tokenizer) and not original.is_outdated:  # the original files still apply
         for name, content in original.files.items():
             (directory / name).write_bytes(content)
         current = tokenizer.special_tokens_map
@@ -349,6 +360,8 @@ def _complete_changed(tokenizer: Any, original: OriginalFiles, directory: Path) 
             (directory / name).write_bytes(content)
     if not vocabularies:
         return
+
+    # Those vocabularies lack the added tokens, so list these in the two files where converters look for them.
     added = tokenizer.added_tokens_decoder
     published = json.loads(original.files.get(TOKENIZER_CONFIG, b"{}"))
     settings = {name: published[name] for name in _CONVERTER_KEYS if name in published}
@@ -357,8 +370,9 @@ def _complete_changed(tokenizer: Any, original: OriginalFiles, directory: Path) 
     listed = {str(i): {name: getattr(token, name) for name in fields} for i, token in sorted(added.items())}
     write_json(directory / TOKENIZER_CONFIG, settings | {"added_tokens_decoder": listed})
     new_tokens = {token.content: i for i, token in added.items() if i >= original.size}
-    if new_tokens := json.loads(original.files.get(ADDED_TOKENS, b"{}")) | new_tokens:
-        write_json(directory / ADDED_TOKENS, new_tokens)
+    all_added = json.loads(original.files.get(ADDED_TOKENS, b"{}")) | new_tokens
+    if all_added:
+        write_json(directory / ADDED_TOKENS, all_added)
 
 
 def _base_vocabularies(tokenizer: Any) -> dict[str, bytes]:
@@ -369,9 +383,10 @@ def _base_vocabularies(tokenizer: Any) -> dict[str, bytes]:
 
 def adopt_files(tokenizer: Any, base: Any) -> None:
     """Make a tokenizer's export include the files of its base that the tokenizer has lost."""
-    if _base_vocabularies(base).keys() - _base_vocabularies(tokenizer).keys():
+    lost_vocabularies = _base_vocabularies(base).keys() - _base_vocabularies(tokenizer).keys()
+    if lost_vocabularies:
         tokenizer.raft_original = replace(base.raft_original, is_outdated=True)
-    else:  # such as the processors of images
+    else:  # take only the files of the image and video processors
         processors = {name: content for name, content in base.raft_original.files.items() if "processor" in name}
         tokenizer.raft_original = replace(tokenizer.raft_original, files=processors | tokenizer.raft_original.files)
 
@@ -421,7 +436,8 @@ def special_in_messages(
     """
     if model.template == "raw":
         return []
-    user_tokens, added = task_tokens(tokenizer, named), tokenizer.added_tokens_decoder
+    user_tokens = task_tokens(tokenizer, named)  # the IDs of tokens that were added for a task, such as <plan>
+    added = tokenizer.added_tokens_decoder
     special = {text for text, token in user_tokens.items() if added[token].special} - {*PAD_TOKENS, *TURN_TOKENS}
     if not (occurring := tokens_used_in(rows, special, named)):
         return []
@@ -443,9 +459,8 @@ def with_ordinary_tokens(tokenizer: Any, model: ModelConfig, tokens: Collection[
         return tokenizer
     with TemporaryDirectory() as folder:
         export_tokenizer(tokenizer, Path(folder))
-        for file in filter(
-            Path.is_file, (Path(folder, name) for name in ("tokenizer.json", TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP))
-        ):
+        files = [Path(folder, name) for name in ("tokenizer.json", TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP)]
+        for file in filter(Path.is_file, files):
             write_json(file, _unmark_special(text_files.read_json_object(file), tokens))
         changed = load_tokenizer(replace(model, model_name_or_path=folder, template="raw", chat_template_kwargs=None))
     changed.name_or_path = tokenizer.name_or_path

@@ -1,4 +1,7 @@
-"""Write the model card's Python example, which runs a language model without the toolkit. Does not import torch."""
+"""Write the model card's Python example, which runs a language model without the toolkit. Does not import torch.
+
+The example repeats the model's *task* (``ModelTask``): how its run built prompts and decoded responses.
+"""
 
 import json
 import os
@@ -73,7 +76,12 @@ def python_example(
         dtype, bits: the precision of an adapter's base model in training; 0 bits if the run did not quantise it.
     """
     task, name = task or ModelTask(), _literal(published_as)
-    imports, arguments, lines, model_kwargs = ["pipeline"], [name], [], []
+    imports = ["pipeline"]
+    lines: list[str] = []  # the snippet after its import
+
+    # Write the code that builds the pipeline.
+    arguments = [name]
+    model_kwargs: list[str] = []
     if is_adapter:  # transformers would take the tokenizer and the generation settings from its base
         arguments += [f"tokenizer={name}", f'dtype="{dtype}"']
     arguments.append('device_map="auto"')
@@ -92,6 +100,7 @@ def python_example(
         arguments.append("**decoding")
     lines.append(f"{_PIPELINE_CALL}{', '.join(arguments)})  # {needed_packages(is_adapter, bits)}")
 
+    # Write the code that calls it.
     options = f"max_new_tokens={task.max_new_tokens or 64}"
     if stop:
         lines.append(f"stop = {_literal([*stop])}  # as in training")
@@ -123,7 +132,7 @@ def quantization_code(bits: object, dtype: str) -> str:
 def _message_lines(task: ModelTask, system: str | None) -> Iterator[str]:
     """Yield the code that builds the conversation as training did."""
     template, content = task.template, _literal(_EXAMPLE_MESSAGE)
-    if template:
+    if template:  # build an example row, and join its columns (``paths``) with the template's literal ``texts``
         yield "row = {  # as texts: a list of texts has one on each line, and other lists and objects are JSON"
         for path in dict.fromkeys(template.paths):
             yield f"    {_literal(path)}: {_literal(_sample_value(path))},"

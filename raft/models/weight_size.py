@@ -29,7 +29,12 @@ _FLOATS = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
 
 @dataclass(frozen=True)
 class _Matrix:
-    """A weight matrix in a safetensors file. The bytes of a quantised matrix count as weights of the dtype ``U8``."""
+    """A weight matrix in a safetensors file.
+
+    Attributes:
+        start: the position of its first byte in the file.
+        length: its number of weights. A quantised matrix has the dtype ``U8``, and its bytes count as weights.
+    """
 
     name: str
     file: Path

@@ -31,15 +31,14 @@ from raft.core.http_client import Refused, is_local
 from raft.core.terminal import once_per_command, visible
 from raft.models.endpoints.chat import ChatEndpoint, Messages, Reply, Token
 
-AT_THE_LIMIT = ("length", "max_tokens", "model_length")
+AT_THE_LIMIT = ("length", "max_tokens", "model_length")  # the finish reasons of a reply that has hit max_tokens
 _CHARACTERS_PER_TOKEN = 4  # if the server reports no tokens
 _TOKENS_FOR_THOUGHTS = 2048  # minimum token limit once the model has reasoned, as reasoning varies widely in length
-
 
 MAX_AGE_DAYS = 30  # older answers are not reused
 _SECONDS_PER_DAY = 86400
 _KEY_LENGTH = 32
-_SPENT_KEY = b"0" * _KEY_LENGTH  # replaces the key of an answer that has served its command
+_SPENT_KEY = b"0" * _KEY_LENGTH  # overwrites the key of an answer that a finished command has used
 _LINE_START = re.compile(rb"[0-9a-f]{%d}\{" % _KEY_LENGTH)
 _Location = tuple[Path, int]  # a file, and the start of a line in it
 _lock = threading.RLock()
@@ -51,7 +50,7 @@ _demand_lock = threading.Lock()
 class CachedEndpoint(ChatEndpoint):
     """An endpoint with a cache. Judges and samplers call :meth:`answer`, so that each answer is paid for once.
 
-    The inherited ``reply`` bypasses the cache, as a test of the server must.
+    :meth:`reply` always sends its request. A *reduced* request has a lower ``max_tokens`` than the caller allows.
 
     Attributes:
         reuses: the option ``cache``; None: cached answers are used only to resume an interrupted command.
@@ -87,7 +86,7 @@ class CachedEndpoint(ChatEndpoint):
             usual_tokens: the expected length of a reply. The first request uses a reduced limit, and only a truncated
                 reply is requested again with the full ``max_tokens``.
         """
-        new_replies: list[Reply] = []
+        new_replies: list[Reply] = []  # stays empty on a cache hit
 
         def send() -> Reply:
             new_replies.extend(self._send_reduced_first(messages, fields, tools, usual_tokens))
@@ -100,7 +99,7 @@ class CachedEndpoint(ChatEndpoint):
         else:
             reply = send()
         token_usage.count(self.name, reused=0 if new_replies else 1)
-        for billed in new_replies or [reply]:
+        for billed in new_replies or [reply]:  # a cache hit counts too, as the rest of the run will pay for its answers
             self._count_demand(messages, billed)
         return reply
 
@@ -133,7 +132,7 @@ class CachedEndpoint(ChatEndpoint):
             reply = self.reply(messages, fields, tools)
             if not reply.is_refused:
                 return reply
-            token_usage.count(self.name, lost=-1)  # the request is sent again
+            token_usage.count(self.name, lost=-1)  # undo the count of a lost request, because it is sent again
         return None
 
     def _cache(self) -> AnswerCache | None:
@@ -175,7 +174,8 @@ class _Command:
             yield
         except Exception as error:
             with _lock:
-                is_first, self.has_warned = not self.has_warned, True
+                is_first = not self.has_warned
+                self.has_warned = True
             if is_first:
                 reason = error.strerror if isinstance(error, OSError) else "a file is corrupt"
                 problem = f"the cache of answers in {home()} has failed ({reason}), so some may be paid for twice"
@@ -212,11 +212,11 @@ def caching_answers(config: Any) -> Iterator[None]:
 
 def _cache_of(endpoint: object, flag: str, *, is_lasting: bool) -> AnswerCache | None:
     """Return the cache of an endpoint; None if no answer could be reused. ``endpoint`` is any JSON identifier."""
-    command = next(iter(_commands), _NO_COMMAND)
+    command = next(iter(_commands), _NO_COMMAND)  # the outermost command
     if command.is_server and not is_lasting:
         return None
     with _lock:
-        if is_lasting:
+        if is_lasting:  # one folder per endpoint; otherwise, one per endpoint and command
             folder = home() / "stable" / _digest([endpoint, True])
         else:
             folder = home() / "changing" / _digest([endpoint, f"{command.kind} {command.outputs}"])
@@ -232,12 +232,11 @@ class AnswerCache:
     def __init__(self, folder: Path, command: _Command, flag: str, *, is_lasting: bool) -> None:
         self._folder, self._command, self._flag, self._is_lasting = folder, command, flag, is_lasting
         self._name = secrets.token_hex(8)  # starts the names of this process's files
-        self._request_locks: WeakValueDictionary[bytes, Any] = (
-            WeakValueDictionary()
-        )  # a lock for each request in flight
+        self._request_locks: WeakValueDictionary[bytes, Any] = WeakValueDictionary()  # one per request in flight
         self._locations: dict[bytes, list[_Location]] = {}  # the unused answers to each request, oldest first
         self._used_offsets: dict[Path, set[int]] = {}  # the lines that this command has read
-        self._oldest, self._has_announced = time.time(), False
+        self._oldest = time.time()  # becomes the time of the oldest file
+        self._has_announced = False
         with command.warning_on_failure():
             for path in sorted(filter(Path.is_file, folder.glob("*.txt")), key=os.path.getmtime):
                 with command.warning_on_failure(), suppress(FileNotFoundError):
@@ -248,18 +247,23 @@ class AnswerCache:
     ) -> Reply:
         """Return a cached answer, or else send the request. Only lasting, deterministic answers are served twice."""
         digest = _digest(request)
-        key = (_digest([digest, 1]) if is_random else digest).encode()
+        key = (_digest([digest, 1]) if is_random else digest).encode()  # random answers have keys of their own
         is_shared = self._is_lasting and not is_random
         request_lock = threading.Lock()
         if is_shared:  # wait for an identical request that is in flight
             with _lock:
                 request_lock = self._request_locks.setdefault(key, request_lock)
         with request_lock:
-            reply, location = self._take(key) or (send(), None)
+            cached = self._take(key)
+            location: _Location | None = None
+            if cached:
+                reply, location = cached
+            else:
+                reply = send()
             if location is None and not reply.lost and is_worth_keeping(reply):
                 with self._command.warning_on_failure():
                     location = self._write(key, reply)
-            if location and is_shared:
+            if location and is_shared:  # make the answer available again
                 self._locations[key] = [location]
             return reply
 
@@ -335,7 +339,7 @@ def _warn(text: str) -> None:
 
 
 def _read(path: Path, start: int, key: bytes) -> Reply | None:
-    """Return None for an answer that has expired or is spent, and raise an exception for a corrupt one."""
+    """Read the answer at an offset; None if it has expired or is marked as spent. Raise if it is corrupt."""
     with path.open("rb") as file:
         file.seek(start)
         if _has_expired(path) or file.read(_KEY_LENGTH) != key:
@@ -378,6 +382,7 @@ def _delete_expired() -> None:
 
 @once_per_command
 def _demand() -> Demand:
+    """Return this rank's demand. The decorator keeps the same dict for the whole command."""
     return {}
 
 

@@ -2,6 +2,10 @@
 
 It reads replies as OpenAI, vLLM, SGLang, Ollama, llama.cpp and OpenRouter write them. The *fields* of a request are its
 settings, such as ``temperature``: everything but the model, the messages and the tools.
+
+Servers differ in what they accept, so the client *negotiates*: after a refusal, it sends the request again without the
+field at fault, or with *translated* tools, whose names and schemas suit a strict service. A reply is *lost* if its
+request fails although the server works.
 """
 
 import json
@@ -40,9 +44,10 @@ _TEST_TOOLS = [
 """A simple tool for the short test request, because the server may be refusing only the row's own tools."""
 
 
+# Values of finish_reason: a complete answer, a server's failure that is worth a retry, and a truncated answer. An
+# unknown value counts as truncation too, with a warning.
 FINISHED = ("stop", "tool_calls", "function_call", "eos", "eos_token", "end_turn", "stop_sequence", "tool_use")
 FAILED = ("error", "abort", "insufficient_system_resource")
-"""Server-side failures, worth retrying. Reasons in neither FINISHED nor FAILED count as truncation."""
 CUT_OFF = ("length", "max_tokens", "model_length", "content_filter", "refusal", "repetition")
 
 
@@ -105,9 +110,10 @@ class ChatEndpoint:
     def __init__(self, client: HttpClient, model: str, extra_body: Mapping[str, Any] | None = None) -> None:
         self.extra_body = dict(extra_body or {})
         self.client, self.model, self.name = client, model, model.rstrip("/").rpartition("/")[2]
-        self._refused, self._has_worked = set[str](), False
-        self._refused_tools = set[int]()  # the hash of each list
-        token_usage.count(self.name)
+        self._has_worked = False  # whether the server has answered any request
+        self._refused = set[str]()  # the fields and message keys that it has refused
+        self._refused_tools = set[int]()  # the hash of each list of tools that needs translating
+        token_usage.count(self.name)  # registers the model, with no tokens yet
 
     def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
         """Send a request. On failure, set ``Reply.lost``, or raise UserError if a short test request fails too."""
@@ -117,13 +123,16 @@ class ChatEndpoint:
         retry_limits = (QUICK_RETRIES, 0) if self.client.settings.retries is None else (None,)
         for retries in retry_limits:
             try:
-                return self._record_outcome(self._negotiate(messages, fields, tools, retries, failures), failures)
+                reply = self._negotiate(messages, fields, tools, retries, failures)
+                return self._record_outcome(reply, failures)
             except (Refused, Unanswered) as error:
                 failure = error
-            if UNPARSED not in str(failure):
+            if UNPARSED not in str(failure):  # that error is about the model's output, so the server works
                 self._require_server(failure, fields, tools)
             if isinstance(failure, Refused):
                 break
+
+        # Only this request fails, so return a lost reply.
         reason = str(failure).removeprefix(f"{self.client.flag}: ").rstrip(".")
         if isinstance(failure, Unanswered) and len(failures) > 1:
             reason = f"no response to POST /chat/completions after {len(failures)} attempts: {failures[-1]}"
@@ -173,8 +182,10 @@ class ChatEndpoint:
         translated = ServiceTools(messages, tools) if tools_hash in self._refused_tools else None
         user_fields = {name: value for name, value in self.with_extra_body(fields).items() if name in self.extra_body}
         fields = {name: value for name, value in fields.items() if name not in user_fields}
-        is_new, refused = not self._has_worked, set(self._refused)
+        is_new = not self._has_worked
+        refused = set(self._refused)  # a copy, which is stored only if the request succeeds
         while True:
+            # Send the request without what the server has refused so far.
             sent_fields = _without_refused(fields, refused)
             sent_messages, sent_tools = (translated.messages, translated.tools) if translated else (messages, tools)
             turns = [{key: value for key, value in message.items() if key not in refused} for message in sent_messages]
@@ -184,10 +195,12 @@ class ChatEndpoint:
                 reply = self._send(request, fields.get("max_tokens"), retries, failures, translated)
                 break
             except Refused as error:
+                # Change one thing for the next attempt, or raise if nothing can help.
                 if _CONTENT_ERROR.search(str(error)) or _ERROR_AFTER_OUTPUT.search(error.body):
                     raise
                 if _TOO_LONG.search(error.body):  # without max_tokens, the reply may fill the remaining context
-                    if fields.pop("max_tokens", None) is None:
+                    dropped_limit = fields.pop("max_tokens", None)
+                    if dropped_limit is None:
                         raise
                     continue
                 blamed = _fields_to_drop(sent_fields, turns, error.body, is_new=is_new) - refused
@@ -196,19 +209,30 @@ class ChatEndpoint:
                 if blames_tools and (translation := ServiceTools(messages, tools)).differs:
                     translated = translation
                 elif blamed:
-                    refused |= blamed  # the field may have been the only fault, so undo a new translation
-                    translated = translated if tools_hash in self._refused_tools else None
+                    refused |= blamed
+                    if tools_hash not in self._refused_tools:  # the field may have been the only fault
+                        translated = None
                 else:
                     raise
-        if translated:
+        self._remember_refusals(fields, refused, tools_hash if translated else None)
+        return reply
+
+    def _remember_refusals(self, fields: Mapping[str, Any], refused: set[str], tools_hash: int | None) -> None:
+        """Keep what a successful request had to change for later requests, and warn of the changes that matter.
+
+        Args:
+            tools_hash: identifies the request's tools, if they were translated.
+        """
+        if tools_hash is not None:
             self._refused_tools.add(tools_hash)
             warn_once(
                 f"{self.client.flag}: the endpoint refuses the names or types of some tools, so they are translated"
             )
-        self._refused, self._has_worked = self._refused | refused, True
-        if dropped := [name for name in fields if name in refused - {"max_tokens"} and not _is_neutral(name, fields)]:
+        self._refused = self._refused | refused
+        self._has_worked = True
+        omitted = refused - {"max_tokens"}  # that one is sent under another name
+        if dropped := [name for name in fields if name in omitted and not _is_neutral(name, fields)]:
             warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(dropped))}, so that is not sent")
-        return reply
 
     def _send(
         self,
@@ -222,6 +246,7 @@ class ChatEndpoint:
         replies = []
 
         def check(data: bytes) -> None:
+            """Parse a reply with status 200 into ``replies``, or raise the error that it reports."""
             try:
                 body = text_files.parse_json(data, "")
                 token_usage.count(self.name, requests=1, **_usage_in(body))
@@ -263,9 +288,10 @@ def _fields_to_drop(sent_fields: Mapping[str, Any], messages: Messages, error_te
     neutral = {name for name in sent_fields if _is_neutral(name, sent_fields)}
     if not named:
         return neutral if is_new else set()
-    if named & neutral:
-        return named & neutral
-    return named - {"temperature"} or named
+    if named_neutral := named & neutral:  # dropping these changes least
+        return named_neutral
+    all_but_temperature = named - {"temperature"}
+    return all_but_temperature or named
 
 
 def _is_neutral(name: str, fields: Mapping[str, Any]) -> bool:
@@ -302,7 +328,7 @@ def _read_reply(body: Any, max_tokens: int | None) -> Reply:
     calls = _read_calls(message)
     thoughts = next((text for text in map(message.get, REASONING_KEYS) if isinstance(text, str) and text), "")
     may_be_empty = any([calls, thoughts, reason in CUT_OFF, message.get("refusal")])
-    content = message.get("content") if may_be_empty else message["content"]
+    content = message.get("content") if may_be_empty else message["content"]  # a KeyError means malformed
     text = with_calls(_text(content, "text"), calls)
     if not text and message.get("refusal"):
         return Reply(lost=f"the model refused: {str(message['refusal'])[:200]!r}")
@@ -350,8 +376,9 @@ def _usage_in(body: Any) -> dict[str, float]:
     if isinstance(details, dict) and details.get("reasoning_tokens"):
         reported["reasoning_tokens"] = details["reasoning_tokens"]
     valid = {name: n for name, n in reported.items() if isinstance(n, int | float) and 0 <= n < 1e12}  # not nonsense
-    num_generated = valid.pop("total_tokens", 0) - valid.get("prompt_tokens", math.inf)
-    # Gemini has its thoughts only in the total.
+    # Gemini counts its thoughts only in the total. Without prompt_tokens, the difference is -inf, and so is ignored.
+    num_total = valid.pop("total_tokens", 0)
+    num_generated = num_total - valid.get("prompt_tokens", math.inf)
     if (num_hidden := num_generated - valid.get("completion_tokens", 0)) > 0:
         return valid | {"completion_tokens": num_generated, "reasoning_tokens": num_hidden}
     return valid

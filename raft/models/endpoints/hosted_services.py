@@ -1,7 +1,10 @@
 """Handle the quirks of hosted model APIs: headers, hangs, quotas, and refused tool names and schemas.
 
-Tools are translated only for a service that has refused them. The translation covers common refusals of OpenAI,
-Anthropic and Gemini, but not all: a nested ``$ref`` stays, for example.
+:class:`ServiceClient` sends the requests. A *silence* is a time in which the server answers no request at all, and a
+long one ends the run. After a failure, the caller sends a short *test request*, to see whether the server works.
+
+:class:`ServiceTools` *translates* tools for a service that has refused them: it renames them, and simplifies their
+schemas. That covers common refusals of OpenAI, Anthropic and Gemini, but not all: a nested ``$ref`` stays, for example.
 """
 
 import json
@@ -41,13 +44,13 @@ _Objects = Sequence[Mapping[str, Any]]
 
 
 class DefaultTimeout(RemoteSettings):
-    """Settings of a judge with the default timeout, which the client may shorten while the server is silent."""
+    """A marker for settings whose timeout the user has not set, so that the client may shorten it during a silence."""
 
 
 class ServiceClient(HttpClient):
     """A client whose requests may cost money, even those that time out."""
 
-    _repeats_timeouts = False
+    _repeats_timeouts = False  # skip the quick retries after a timeout, since each attempt may be billed
 
     def __init__(self, address: str, settings: RemoteSettings, *, token: str | None, flag: str) -> None:
         super().__init__(address, settings, token=token, flag=flag)
@@ -56,6 +59,7 @@ class ServiceClient(HttpClient):
     def error_for_status(
         self, request: str, code: int, reason: str, reply: bytes, retry_after: float | None = None
     ) -> Exception:
+        """Refine status 429, which may mean a rate limit (retry), an oversized request or an exhausted quota."""
         error = super().error_for_status(request, code, reason, reply, retry_after)
         if code != 429 or isinstance(error, UserError):
             return error
@@ -99,7 +103,8 @@ class ServiceClient(HttpClient):
     def _headers(self, body: bytes | None) -> dict[str, str]:
         headers = super()._headers(body)
         # Only Azure's addresses have a query. A token of Entra ID, which is a JWT, stays a bearer token.
-        if self.token and self.address.query and self.token.count(".") != 2:
+        is_azure_key = self.token and self.address.query and self.token.count(".") != 2
+        if is_azure_key:
             headers["api-key"] = headers.pop("Authorization").removeprefix("Bearer ")
         for header, variable in {"OpenAI-Organization": "OPENAI_ORG_ID", "OpenAI-Project": "OPENAI_PROJECT_ID"}.items():
             if self.address.hostname == "api.openai.com" and (value := os.environ.get(variable, "").strip()):
@@ -113,7 +118,7 @@ class Silence:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._last_sign_of_life = -math.inf
-        self._since = math.inf
+        self._since = math.inf  # when the silence began; infinite while there is none
         self._is_reported = False
 
     @property
@@ -143,7 +148,8 @@ class Silence:
                 if has_hung:
                     self._since = min(self._since, max(started, self._last_sign_of_life))
                 else:
-                    self._last_sign_of_life, self._since, self._is_reported = time.monotonic(), math.inf, False
+                    self._last_sign_of_life = time.monotonic()
+                    self._since, self._is_reported = math.inf, False
 
     def _report_long_silence(self, report: Callable[[float], None], started: float, ended: threading.Event) -> None:
         while not ended.wait(REPORTED_AFTER / 10):
@@ -169,6 +175,7 @@ class ServiceTools:
             name: _allowed_names(resolved(tool.get("parameters")).properties, _INVALID_IN_ARGUMENT_NAME)
             for name, tool in offered.items()
         }
+        # The reverse mappings, for the calls in a reply.
         self._names = _reversed(names)
         self._argument_names = {names[name]: _reversed(key_map) for name, key_map in argument_names.items()}
         self.tools = [
@@ -193,11 +200,14 @@ def _allowed_names(names: Iterable[str], forbidden: re.Pattern[str]) -> dict[str
     assigned = {name: name for name, new in sanitised.items() if name == new}
     taken = {*assigned}
     for name, stem in sanitised.items():
+        if name in assigned:
+            continue
         new, number = stem, 1
-        while name not in assigned and new in taken:
+        while new in taken:  # append _2, _3, ...
             number += 1
             new = f"{stem[: _MAX_NAME_LENGTH - len(str(number)) - 1]}_{number}"
-        taken.add(assigned.setdefault(name, new))
+        assigned[name] = new
+        taken.add(new)
     return assigned
 
 
@@ -215,6 +225,7 @@ def _translate_tool(tool: Mapping[str, Any], name: str, argument_names: Mapping[
         "type": "object",
         "properties": {argument_names[key]: dict(subschema) for key, subschema in schema.properties.items()},
     }
+    # With alternatives, keep only the arguments that the top level itself requires.
     required = top.get("required") if schema.keyword("anyOf") or schema.keyword("oneOf") else schema.required
     if required and isinstance(required, list):
         top["required"] = [argument_names.get(key, key) for key in dict.fromkeys(map(str, required))]
@@ -239,12 +250,16 @@ def _simplify_schema(schema: Any, argument_names: Mapping[str, str]) -> Any:
         schema["$ref"] = _ARGUMENT_IN_REF.sub(renamed, schema["$ref"])
     if "const" in schema:
         schema["enum"] = [schema.pop("const")]
+
+    # Move a schema for additional properties, and an enum with other values than strings, to the description.
     constraints = {"additionalProperties": schema.pop("additionalProperties", None)}
     if isinstance(schema.get("enum"), list) and not all(isinstance(value, str) for value in schema["enum"]):
         constraints["enum"] = schema.pop("enum")
     if constraints := {keyword: value for keyword, value in constraints.items() if isinstance(value, dict | list)}:
         description = schema.get("description") or ""
         schema["description"] = f"{description} {json.dumps(constraints, ensure_ascii=False)}".lstrip()
+
+    # ``required`` must be a list, and an array needs one schema for all its items.
     if not isinstance(schema.get("required", []), list):
         del schema["required"]
     if "array" in str(schema.get("type")) and not isinstance(schema.get("items"), dict):
