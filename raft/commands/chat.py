@@ -3,7 +3,8 @@
 In a terminal, answers are streamed, Ctrl-C ends an answer, and control characters are escaped. Over a pipe, every line
 of stdin is a message and only the answers are written to stdout, so a conversation can be scripted.
 
-``Chat`` runs the conversation. ``ChatTask`` prompts a trained model in the same way as its run did.
+``Chat`` runs the conversation, with one ``Responder`` for each model. ``ChatTask`` prompts a trained model in the same
+way as its run did. In this module, a *prefill* is the fixed text with which each answer starts, such as "Answer:".
 """
 
 import json
@@ -77,8 +78,8 @@ def _load_responders(config: ChatConfig) -> list[Responder]:
             responder = Responder(name, load_sampler(model, flag, SamplerOptions(config.loading)))
         if agent:
             responder.sampler = with_episodes(responder.sampler, agent)
-            responder.equip = partial(agent.equipped, columns={})
-        if schemas:
+            responder.equip = partial(agent.equipped, columns={})  # ``equip`` adds the tools' schemas to the messages
+        if schemas:  # calls are only displayed, which needs the complete answer
             responder.equip = partial(with_tools, schemas=schemas)
             responder.streams = False
         responders.append(responder)
@@ -109,17 +110,18 @@ class Chat:
                 self.print_status(visible(line))
         self.warn_system_ignored()
         for line in read_lines(self.is_interactive):
-            before = [list(turns) for turns in self.turns], self.attempt, self._message
+            saved_state = ([list(turns) for turns in self.turns], self.attempt, self._message)
             try:
                 if line.startswith("/") and not line.startswith("//"):
-                    if not self.run_command(line):
+                    should_continue = self.run_command(line)
+                    if not should_continue:
                         return
                 else:
-                    self.handle_message(line.removeprefix("/"))
+                    self.handle_message(line.removeprefix("/"))  # "//text" sends "/text"
             except UserError as error:
                 if not self.is_interactive:
                     raise
-                self.turns, self.attempt, self._message = before  # as if the line had not been entered
+                self.turns, self.attempt, self._message = saved_state  # as if the line had not been entered
                 self.print_status(str(error))
 
     def handle_message(self, message: str) -> None:
@@ -131,6 +133,7 @@ class Chat:
 
     def answer(self, message: str) -> None:
         """Generate and print every model's answer to the last message."""
+        # JSON and side-by-side columns need complete answers, so these are not streamed.
         is_buffered = self.config.models.json or (self.is_interactive and len(self.responders) > 1)
         answers = []
         for number, responder in enumerate(self.responders):
@@ -138,8 +141,9 @@ class Chat:
                 print(f"{visible(responder.name)} ...", end="", flush=True)
             answers.append(self.generate(number, silently=is_buffered))
             if is_buffered and self.is_interactive:
-                print("\r\x1b[K", end="", flush=True)
+                print("\r\x1b[K", end="", flush=True)  # erases the "NAME ..." line
         for turns, task, answer in zip(self.turns, self._tasks, answers, strict=True):
+            # An answer that used tools has several turns.
             turns += answer.turns or [{"role": "assistant", "content": task.text_for_history(answer)}]
         names = [responder.name for responder in self.responders]
         if self.config.models.json:
@@ -150,7 +154,7 @@ class Chat:
             print(side_by_side(names, texts, shutil.get_terminal_size().columns), flush=True)
 
     def generate(self, number: int, *, silently: bool) -> Answer:
-        """Generate one model's answer, streamed unless ``silently``. In a terminal, Ctrl-C ends it."""
+        """Generate the answer of the model with this index, streamed unless ``silently``. Ctrl-C may end it early."""
         responder, task, pieces = self.responders[number], self._tasks[number], list[str]()
 
         def show(piece: str) -> None:
@@ -228,8 +232,8 @@ class Chat:
             self.system = None if text.lower() == "none" else text
             for task in self._tasks:
                 task.system = None
-        systems = dict.fromkeys(self.system or task.system for task in self._tasks)
-        for system in systems:
+        distinct_systems = dict.fromkeys(self.system or task.system for task in self._tasks)
+        for system in distinct_systems:
             self.print_status(f"system message: {visible(system)}" if system else "no system message")
         self.warn_system_ignored()
 
@@ -269,7 +273,7 @@ class Chat:
 def _answer_as_json(answer: Answer) -> dict[str, Any]:
     """Describe an answer for ``--json``. Thoughts and the final answer get their own keys if the model has thought."""
     fields = {"text": answer.text, "finish_reason": answer.finish_reason, "num_tokens": len(answer.tokens)}
-    reading = answer.reading
+    reading = answer.reading  # the text split into ``thoughts`` and ``answer``, which is None if the thoughts never end
     has_thoughts = reading is not None and (reading.thoughts or reading.answer is None)
     return fields | vars(reading) if has_thoughts else fields
 
@@ -300,7 +304,8 @@ class ChatTask:
 
     Attributes:
         system: the system message of training, until the user replaces or removes it.
-        decoding: the settings of the held-out evaluation, by flag.
+        task: the settings that the run saved; all are empty for a model without them.
+        decoding: the sampling settings of the run's held-out evaluation, by flag, except those that the user passed.
     """
 
     def __init__(self, responder: Responder, flags: AnswerConfig) -> None:
@@ -308,7 +313,8 @@ class ChatTask:
         task = ModelTask.of_tokenizer(tokenizer)
         self.name, self.task, self.tokenizer = responder.name, task or ModelTask(), tokenizer
         self.system: str | None = tokenizer.init_kwargs.get(SYSTEM) if task and not is_given(flags, "system") else None
-        decoding_flags = ("temperature", "top_p", "top_k", "max_new_tokens") if self.task.generate_options else ()
+        has_saved_decoding = bool(self.task.generate_options)
+        decoding_flags = ("temperature", "top_p", "top_k", "max_new_tokens") if has_saved_decoding else ()
         self.decoding = {flag: getattr(task, flag) for flag in decoding_flags if not is_given(flags, flag)}
 
     def describe(self) -> Iterator[str]:
@@ -335,7 +341,11 @@ class ChatTask:
         return replace(params, min_tokens=min(self.task.min_new_tokens, params.max_tokens))
 
     def prompt(self, message: str, *, is_first: bool) -> str:
-        """Build the user's turn from a message: a text, or a JSON object with the columns of a row."""
+        """Build the user's turn by filling the run's prompt template, such as "Solve: {question}", with a message.
+
+        The message is a text, or a JSON object with the template's columns. A text-to-SQL task also gets the schema of
+        its database, in the column "schema" or before the first message.
+        """
         task, template = self.task, self.task.template
         if not (template or task.sql_schema):
             return message
@@ -363,6 +373,7 @@ class ChatTask:
         return bool(start or end) and message.startswith(start) and message.endswith(end)
 
     def _schema(self, row: dict[str, Any], columns: list[str]) -> str:
+        """Return the schema of the task's database. If it cannot be read, warn and return an empty text."""
         try:
             return schema_of(str(self.task.sql_schema), row, self.name)
         except UserError as error:

@@ -1,8 +1,16 @@
 """`raft compare`: answers of several models to the same prompts, side by side.
 
-Every model answers each prompt once, with the seeds of a run's held-out evaluation. With the same flags, a run's first
-and last policy therefore reproduce the responses in its ``held_out/``. A run followed only by endpoints is a special
-case, which checks the served model: see :func:`_compare_served`.
+The command has three modes:
+
+- By default, every model answers each prompt once, and a reward may score the answers. The seeds are those of a run's
+  held-out evaluation, so with the same flags a run's first and last policy reproduce the responses in ``held_out/``.
+- ``--blind`` writes the answers to a *sheet*, a file without model names in which the user enters A, B or tie for each
+  prompt. Repeating the command counts these verdicts.
+- A run followed only by endpoints, as in ``raft compare RUN llm:...``, is a *served run*: the command checks whether
+  the servers answer as well as the run's model did.
+
+An *agent* runs the tools or the environment of a task, and is None if the task has neither. ``agent.factories`` has its
+environment classes. An environment's ``reset()`` may add text to each prompt.
 """
 
 import html
@@ -19,7 +27,7 @@ from typing import Any
 
 from raft.algorithms.loop.candidates import encode_turns
 from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, scorer_of
-from raft.algorithms.loop.scoring import assign_rewards
+from raft.algorithms.loop.scoring import Scorer, assign_rewards
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import only_unseen
 from raft.commands.compare_config import PROMPTS, SUFFIXES, CompareConfig, ServedRun
@@ -61,7 +69,7 @@ from raft.rollout.episodes.agent import Agent, load_agent
 from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.prompts import Prompt, prompt_of
 from raft.rollout.samplers.endpoint import Endpoint
-from raft.rollout.samplers.interface import count_missing_as_wrong, first_sample_per_prompt
+from raft.rollout.samplers.interface import Sampler, count_missing_as_wrong, first_sample_per_prompt
 from raft.rollout.samplers.kinds import load_sampler, names_model
 from raft.rollout.samplers.responder import sampling_of
 from raft.rollout.samplers.saved_model import (
@@ -89,25 +97,32 @@ def main(config: CompareConfig) -> None:
         raise UserError("--output_file cannot be combined with --blind, which writes its own sheet.")
     if distributed.world_size() > 1:
         distributed.initialize()
-    if options.blind and from_rank_0(lambda: _is_done_without_sampling(config)):
-        return
+    if options.blind:
+        is_done = from_rank_0(lambda: _handle_blind_without_sampling(config))
+        if is_done:
+            return
     silence_libraries()
     for file in options.output_file:
         refuse_unwritable(Path(file), "--output_file", is_file=True)
         refuse_overwriting_input(Path(file), "--output_file", options.dataset_path)
-    run = config.served_run()
-    _note_other_task(config)
-    samples, served = _compare_served(config, run) if run else (_answer(config), {})
+
+    served_run = config.served_run()
+    _note_generic_prompts(config)
+    if served_run:
+        samples, server_results = _compare_served(config, served_run)
+    else:
+        samples, server_results = _answer(config), {}
     if _have_different_prompts(samples):
         problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
         require(not options.blind, f"{problem}.")
         warn_once(f"{problem}; until then, only the means can be compared")
+
     if options.blind:
         _write_blind(config, samples)
     elif distributed.is_main():
-        sources = Sources.of_command(vars(config.reward)) if config.scores else Sources()
-        _write(SideBySide(samples, _shown_settings(config), sources, served), options.output_file)
-        _note_other_task(config)  # repeated after the tables, where the user will see it
+        reward_sources = Sources.of_command(vars(config.reward)) if config.scores else Sources()
+        _write(SideBySide(samples, _shown_settings(config), reward_sources, server_results), options.output_file)
+        _note_generic_prompts(config)  # repeated after the tables, where the user will see it
 
 
 def _have_different_prompts(samples: Mapping[str, Sequence[Sample]]) -> bool:
@@ -115,7 +130,7 @@ def _have_different_prompts(samples: Mapping[str, Sequence[Sample]]) -> bool:
     return any(prompts != first for prompts in others)
 
 
-def _note_other_task(config: CompareConfig) -> None:
+def _note_generic_prompts(config: CompareConfig) -> None:
     """Print a note if a run and a server are compared on the bundled prompts, which do not test the run's task."""
     options = config.compare
     is_served = run_of(options.models[0]) and any(text.startswith("llm:") for text in options.models)
@@ -124,7 +139,7 @@ def _note_other_task(config: CompareConfig) -> None:
         note(f"The prompts are those of {options.dataset_path}. To check the served model on its task: {command}")
 
 
-def _is_done_without_sampling(config: CompareConfig) -> bool:
+def _handle_blind_without_sampling(config: CompareConfig) -> bool:
     """Handle ``--blind`` without sampling, if possible, and return whether that was done.
 
     An existing sheet has its verdicts counted. For a single run, the sheet is written from its held-out responses.
@@ -142,48 +157,78 @@ def _is_done_without_sampling(config: CompareConfig) -> bool:
 
 
 def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
-    """Return one answer of every sampler to each prompt, by its name; scored, if there is a reward."""
+    """Sample every model's answer to each prompt, and score them if there is a reward. Return them by model name."""
+    # Create the samplers. Their weights are loaded only while they sample.
     options, sampling, agent = config.compare, sampling_of(config.answers), load_agent(config.acting)
-    sources = find_sources([(FLAG, text) for text in options.models if names_model(text)])
+    saved_models = find_sources([(FLAG, text) for text in options.models if names_model(text)])  # not the endpoints
     loaded = [load_sampler(text, FLAG, config.sampler_options()) for text in options.models]
-    samplers = dict(zip(sampler_names(options.models, sources), loaded, strict=True))
-    task = Task.of(config, agent)
-    seen = {source.name: seen_prompts.seen_by(source.path, source.base) for source in sources}
-    rows = task.as_asked(_rows_to_answer(config, task, seen_prompts.union(*seen.values())))
-    limits = [sampler.context - sampling.max_tokens for sampler in loaded]
-    encoded = _encode(rows, config.answers.system, [sampler.template for sampler in loaded], limits)
-    prompts = dict(zip(samplers, encoded, strict=True))
-    for source in sources:
-        _check_model(source, read_config(source, config.loading), samplers[source.name].template, prompts[source.name])
-        if count := len(rows) - len(only_unseen(rows, task.reading.template, seen[source.name])):
-            note(f"{count} of the {len(rows)} prompts were in the training rows of {source.name}")
-        elif seen_prompts.UNRECORDED in seen[source.name]:
-            warn_once(f"{source.name} stems from training that left no record, and may have seen these prompts")
+    samplers = dict(zip(sampler_names(options.models, saved_models), loaded, strict=True))
+    prompts = _load_prompts(config, agent, saved_models, samplers, sampling.max_tokens)
+
+    # A reward function may need a live environment, so it loads now. Otherwise rewards load after sampling.
     should_score = not options.blind and options.score is not False
-    # Functions may need the environments while they exist; other rewards load when the models' memory is free.
-    rewards = agent.connect(_load_scorers(config)) if should_score and agent and agent.factories else None
-    samples, scorer, settings = {}, scorer_of(), EvaluationSettings(sampling, config.answers.seed)
+    rewards = None
+    if should_score and agent and agent.factories:
+        rewards = agent.connect(_load_scorers(config))
+
+    # Sample with one model at a time. Evaluation requires a scorer, so it gets one without rewards.
+    empty_scorer, settings = scorer_of(), EvaluationSettings(sampling, config.answers.seed)
+    samples = {}
     for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
-        run = run_started_from(text, options.models)
+        run = run_started_from(text, options.models)  # such a run may have stored this model's answers
         stored = StoredResponses(run, resolve_dtype(config.loading.dtype)) if run else None
         agent_sampler = with_episodes(sampler, agent)
         evaluation = Evaluation(
-            settings, scorer.progress, prompts[name], agent_sampler, sampler, scorer, stored_in=stored
+            settings, empty_scorer.progress, prompts[name], agent_sampler, sampler, empty_scorer, stored_in=stored
         )
         with evaluation.sampling() as sample_responses:
             answered = sample_responses()
-        scorer.progress.iteration += 1
+        _next_evaluation_number(empty_scorer)
         if not sampler.warns_of_missing_answers:
             _require_all(name, answered, prompts[name])
         samples[name] = first_sample_per_prompt(answered, prompts[name])
+
     if should_score:
         _score(config, [sample for sample in chain(*samples.values()) if not sample.discarded], rewards)
         count_missing_as_wrong([*chain(*samples.values())])
     return samples
 
 
+def _next_evaluation_number(scorer: Scorer) -> None:
+    """Give the next evaluation its own name in the journal, where evaluations are named by their iteration."""
+    scorer.progress.iteration += 1
+
+
+def _load_prompts(
+    config: CompareConfig,
+    agent: Agent | None,
+    saved_models: Sequence[Source],
+    samplers: Mapping[str, Sampler],
+    max_new_tokens: int,
+) -> dict[str, list[Prompt]]:
+    """Read the prompts and encode them for each sampler, by its name. Warn if a model was trained on some of them."""
+    task = Task.of(config, agent)
+    seen = {model.name: seen_prompts.seen_by(model.path, model.base) for model in saved_models}
+    rows = task.as_asked(_rows_to_answer(config, task, seen_prompts.union(*seen.values())))  # adds system and tools
+    limits = [sampler.context - max_new_tokens for sampler in samplers.values()]
+    encoded = _encode(rows, config.answers.system, [sampler.template for sampler in samplers.values()], limits)
+    prompts = dict(zip(samplers, encoded, strict=True))
+    for model in saved_models:
+        _check_model(model, read_config(model, config.loading), samplers[model.name].template, prompts[model.name])
+        num_seen = len(rows) - len(only_unseen(rows, task.reading.template, seen[model.name]))
+        if num_seen:
+            note(f"{num_seen} of the {len(rows)} prompts were in the training rows of {model.name}")
+        elif seen_prompts.UNRECORDED in seen[model.name]:
+            warn_once(f"{model.name} stems from training that left no record, and may have seen these prompts")
+    return prompts
+
+
 def _rows_to_answer(config: CompareConfig, task: Task, seen: seen_prompts.Digests) -> list[Row]:
-    """Choose the rows. Scores and blind verdicts are test results, so they use only rows that no model has ``seen``."""
+    """Choose the rows to answer.
+
+    Args:
+        seen: hashes of the models' training prompts. These prompts are skipped if the answers are scored or judged.
+    """
     options = config.compare
     if not (options.blind or (config.scores and len(seen))):
         return task.rows({"prompt"}).rows
@@ -227,7 +272,7 @@ def _stored_pairs(first: Path, last: Path) -> list[Pair]:
 
 
 def _write_blind(config: CompareConfig, responses: Mapping[str, Sequence[Sample]]) -> None:
-    """Write the sheet of a blind comparison and its key, on rank 0."""
+    """Write the sheet of a blind comparison on rank 0, and its key, which says which model wrote each answer."""
     sheet = Path(config.compare.blind or "")
     if distributed.is_main():
         key = write_sheet(sheet, responses, config.answers.seed, config.compare.models)
@@ -310,11 +355,14 @@ def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, li
     The run's own answers are read from its ``held_out/``, so the trained model is not loaded. Requests omit the run's
     decoding and template settings, as those of an ordinary client do, so the server's defaults are measured.
     """
-    agent, texts = load_agent(config.acting), config.compare.models[1:]
-    names = sampler_names(texts, [])
-    endpoints = {name: Endpoint(text, FLAG, config.sampler_options()) for name, text in zip(names, texts, strict=True)}
-    (source,) = find_sources([(FLAG, config.compare.models[0])])
-    template, sampling = load_template(source, config.loading), sampling_of(config.answers)
+    # Load the endpoints, the run's chat template, its stored answers and the rewards.
+    agent, endpoint_specs = load_agent(config.acting), config.compare.models[1:]
+    names = sampler_names(endpoint_specs, [])
+    endpoints = {
+        name: Endpoint(spec, FLAG, config.sampler_options()) for name, spec in zip(names, endpoint_specs, strict=True)
+    }
+    (run_model,) = find_sources([(FLAG, config.compare.models[0])])
+    template, sampling = load_template(run_model, config.loading), sampling_of(config.answers)
     prompts, before, trained = from_rank_0(lambda: _read_held_out(config, run, agent))
     rewards = load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
     rewards = agent.connect(rewards) if agent else rewards
@@ -325,42 +373,65 @@ def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, li
         )
     scorer, settings = scorer_of(rewards), EvaluationSettings(sampling, config.answers.seed)
 
-    def evaluation_of(endpoint: Endpoint) -> Evaluation:
-        scorer.progress.iteration += 1
+    def new_evaluation(endpoint: Endpoint) -> Evaluation:
+        """Start an evaluation. A pairwise judge compares each answer with its *rival*, the answer before training."""
+        _next_evaluation_number(scorer)
         agent_sampler = with_episodes(endpoint, agent)
         return Evaluation(settings, scorer.progress, prompts, agent_sampler, endpoint, scorer, rivals=lambda _: before)
 
-    if run.changed(config.reward) or _had_rows_in_memory(run):  # all answers are then scored with the same columns
-        for recorded in (before, trained):
-            evaluation_of(endpoints[names[0]]).score(recorded, with_judges=False)
-    else:
+    # The stored scores are comparable with new ones only if the reward and the columns that it reads are the same.
+    if run.changed(config.reward) or _had_rows_in_memory(run):
+        any_endpoint = endpoints[names[0]]  # scoring sends it no request
+        for stored_answers in (before, trained):
+            new_evaluation(any_endpoint).score(stored_answers, with_judges=False)
+    else:  # normalise new scores as the run did, with the mean and std before training
         scorer.progress.scales = dict(rewards.normalization_scales([sample.scores for sample in before]))
+
+    # Test each server, let it answer, and measure how much of the run's improvement it keeps.
     samples, results = {_BEFORE: before, _TRAINED: trained}, {}
     for name, endpoint in endpoints.items():
-        endpoint.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
-        flags_to_send = {
-            flag
-            for flag in ("temperature", "top_p", "top_k", SETTINGS_KEY)
-            if origin_of(config, flag) in ("user", "file")
-        }
-        leave_defaults_to_server(endpoint, [prompt.messages for prompt in prompts], flags_to_send)
-        messages = [(sample.prompt.messages, sample.prompt.messages) for sample in before]
-        if not (agent and agent.factories):  # with an environment, the stored prompts have the text of its reset
-            sent = [prompt.guided or prompt.messages for prompt in prompts]
-            messages = [*zip(sent, (sample.prompt.messages for sample in before), strict=True)]
-        check = ServerCheck(endpoint, template, messages, trained, sampling)
-        check.probe()
-        evaluation = evaluation_of(endpoint)
-        with evaluation.sampling() as sample_responses:
-            answered = sample_responses()
-        for sample in answered:  # rewards may count tokens
-            sample.response_tokens = _tokens_of_served(sample, template)
-        if answered:
-            evaluation.score(answered, with_judges=False)
+        _act_as_ordinary_client(config, endpoint, prompts, agent)
+        check = ServerCheck(endpoint, template, _sent_and_trained_prompts(prompts, before, agent), trained, sampling)
+        check.probe()  # sends a few test requests
+        answered = _sample_and_score(new_evaluation(endpoint), template)
         served = samples[name] = first_sample_per_prompt(answered, prompts)
         count_missing_as_wrong(served)
         results[name] = gain_kept(name, before, trained, served, check.findings(served, len(answered)))
     return samples, results
+
+
+def _act_as_ordinary_client(
+    config: CompareConfig, endpoint: Endpoint, prompts: Sequence[Prompt], agent: Agent | None
+) -> None:
+    """Make an endpoint omit the decoding and template settings from its requests, except those that the user set."""
+    endpoint.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
+    flags_to_send = {
+        flag for flag in ("temperature", "top_p", "top_k", SETTINGS_KEY) if origin_of(config, flag) in ("user", "file")
+    }
+    leave_defaults_to_server(endpoint, [prompt.messages for prompt in prompts], flags_to_send)
+
+
+def _sent_and_trained_prompts(
+    prompts: Sequence[Prompt], stored: Sequence[Sample], agent: Agent | None
+) -> list[tuple[Any, Any]]:
+    """Pair the messages that the server gets with those that the run's model got, for each prompt."""
+    as_trained = [sample.prompt.messages for sample in stored]
+    if agent and agent.factories:  # only the stored prompts have the text that the environment adds
+        as_sent = as_trained
+    else:
+        as_sent = [prompt.guided or prompt.messages for prompt in prompts]  # _with_system sets ``guided``
+    return [*zip(as_sent, as_trained, strict=True)]
+
+
+def _sample_and_score(evaluation: Evaluation, template: ConversationTemplate) -> list[Sample]:
+    """Get a server's answers to the held-out prompts, and score them."""
+    with evaluation.sampling() as sample_responses:
+        answered = sample_responses()
+    for sample in answered:  # rewards may count tokens
+        sample.response_tokens = _tokens_of_served(sample, template)
+    if answered:
+        evaluation.score(answered, with_judges=False)
+    return answered
 
 
 def _tokens_of_served(sample: Sample, template: ConversationTemplate) -> list[int]:
@@ -380,6 +451,8 @@ def _read_held_out(
     last = _held_out_file_of(run, files)
     pairs = _stored_pairs(files[0], last)[: config.compare.num_rows]
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
+
+    # held_out/ has only some columns of each row, so read the rows again with the run's data settings.
     task = Task.of(config, agent)
     task = replace(
         task,
@@ -396,8 +469,10 @@ def _read_held_out(
         data_prompts = [pair[0].prompt for pair in pairs]
     else:
         data_prompts = _reload_prompts(task.as_split_by([str(run.path)]), run)
+
+    # Match each stored pair of answers with its row, and give both answers the row's columns.
     prompts_by_key: dict[str, deque[Prompt]] = defaultdict(deque)
-    has_environment = bool(agent and agent.factories)  # an environment adds its own text
+    has_environment = bool(agent and agent.factories)  # it adds text to the stored prompts, so only their IDs match
 
     def key(prompt: Prompt) -> str:
         if has_environment:
@@ -418,6 +493,7 @@ def _read_held_out(
 
 
 def _had_rows_in_memory(run: ServedRun) -> bool:
+    """Whether the run got its held-out rows as Python objects, so that no file has them."""
     return (run.data("eval_dataset_path") or run.data("dataset_path") or "").startswith(IN_MEMORY)
 
 
@@ -432,17 +508,20 @@ def _reload_prompts(task: Task, run: ServedRun) -> list[Prompt]:
 
 
 def _with_system(prompt: Prompt, run_system: str | None, wanted: str | None) -> Prompt:
-    """Replace the run's system message by ``--system`` (``wanted``). If that is None, the server's applies."""
+    """Replace the run's system message by ``wanted``, the value of ``--system``. If that is None, send none.
+
+    The result goes into ``Prompt.guided``, which only sampling uses. Rewards still see the run's messages.
+    """
     if wanted == run_system:
         return prompt
     first, *others = prompt.messages
     has_run_system = first["role"] == "system" and first["content"] == run_system
     turns = others if has_run_system else prompt.messages
     system = [{"role": "system", "content": wanted}] if wanted and turns[0]["role"] != "system" else []
-    guided = [*system, *turns]
-    if schemas := schemas_of(prompt.messages):  # the run's system message may have carried them
-        guided = with_tools(guided, schemas)
-    return replace(prompt, guided=tuple(guided))
+    to_send = [*system, *turns]
+    if schemas := schemas_of(prompt.messages):  # the run's system message may have carried the tools
+        to_send = with_tools(to_send, schemas)
+    return replace(prompt, guided=tuple(to_send))
 
 
 def _held_out_file_of(run: ServedRun, files: Sequence[Path]) -> Path:

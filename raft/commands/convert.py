@@ -39,7 +39,7 @@ _TEST_TOKEN_IDS = [[*range(5, 13)]]  # any input, to compare a repaired model wi
 
 ORIGINAL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 FINGERPRINT = "13c60cf2a0557589"  # of the weights of the default model of 0.1.0
-GGUF_SHA256 = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53"
+GGUF_SHA256 = "b179c9523d0e6a0f98a330c7562b682750a6f8c8c15e5bc70ea373728110db53"  # of that model's GGUF file
 MARKER = "raft_prepared.json"  # records the source and the sizes of the files, so that a second call does nothing
 
 
@@ -118,7 +118,7 @@ def _convert(options: ConversionConfig) -> None:
     if base := options.model_name_or_path:
         from raft.evaluation.verdict.finished_run import refuse_worse
 
-        refuse_worse(name, "MODEL")
+        refuse_worse(name, "MODEL")  # raises for a run whose verdict says that training made the model worse
         check_model_available(base, "--model_name_or_path")
         trust = options.trust_remote_code
         saved, original = (
@@ -165,8 +165,9 @@ def _convert_file(file: Path, target: Path) -> str:
         raise UserError(f"{file} is damaged or has more than tensors ({type(error).__name__}); not read.") from error
     if not (isinstance(tensors, dict) and tensors and all(map(torch.is_tensor, tensors.values()))):
         raise UserError(f"{file}: got {repr(tensors)[:40]}, expected tensors by name.")
-    is_head = file.stem == "pytorch_model" and all(name.startswith("v_head.") for name in tensors)
-    new_name = ("value_head" if is_head else file.stem.removeprefix("pytorch_")) + ".safetensors"
+    # Next to a PPO adapter, TRL writes a pytorch_model.bin that has only the value head.
+    is_value_head = file.stem == "pytorch_model" and all(name.startswith("v_head.") for name in tensors)
+    new_name = ("value_head" if is_value_head else file.stem.removeprefix("pytorch_")) + ".safetensors"
     for name in tensors:  # safetensors refuses tensors that share memory, such as tied weights
         tensors[name] = tensors[name].clone(memory_format=torch.contiguous_format)
     save_file(tensors, target / new_name, metadata={"format": "pt"})
@@ -182,14 +183,18 @@ def _repair(saved: ModelConfig, base: ModelConfig, output: Path) -> None:
     name = saved.model_name_or_path
     require(not is_adapter(base.model_name_or_path), "--model_name_or_path: got an adapter, expected a full model.")
     source = Path(name) if Path(name).is_dir() else hub.download(name, ignored=["*.bin", "*.pt*", "*.gguf"])
-    tokenizer, original = (load_tokenizer(config, needs_eos=False) for config in (saved, base))
+
+    # Every token of the base must have the same ID in the saved model.
+    tokenizer, base_tokenizer = (load_tokenizer(config, needs_eos=False) for config in (saved, base))
     vocab = tokenizer.get_vocab()
-    if missing := next((text for text, token in original.get_vocab().items() if vocab.get(text) != token), None):
+    if missing := next((text for text, token in base_tokenizer.get_vocab().items() if vocab.get(text) != token), None):
         raise UserError(
             f"--model_name_or_path: {base.model_name_or_path} has the token {missing!r}, which {name} lacks or numbers "
             "otherwise. Expected the model that it was trained from."
         )
-    adopt_files(tokenizer, original)
+    adopt_files(tokenizer, base_tokenizer)  # its export then includes the base's files that it had lost
+
+    # Copy all files except the weights and the list of the old export's faults, and then write weights and tokenizer.
     with atomic_directory(output) as directory:
         for file in filter(Path.is_file, entries(source)):
             is_weights = file.name == INDEX or file.match("model*.safetensors")
@@ -199,12 +204,12 @@ def _repair(saved: ModelConfig, base: ModelConfig, output: Path) -> None:
         export_tokenizer(tokenizer, directory)
         if faults := check_export(model, tokenizer, directory):
             raise UserError(f"{name} cannot be repaired with {base.model_name_or_path}: {'; '.join(faults)}.")
-    if (source / EXACT).is_dir():
+    if (source / EXACT).is_dir():  # the fp32 weights before the export rounded them
         print(f"{source / EXACT} is a model of its own. If you need it, convert it too.")
 
 
 def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, directory: Path) -> Any:
-    """Save the weights in the tensor layout of the base model's files. The copied config files stay unchanged."""
+    """Save the weights with the tensor names and layout of the base's files. Verify them, and return the model."""
     import torch
 
     from raft.core.internals.of_deepspeed import import_silently
@@ -213,6 +218,7 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
     from raft.models.auto import has_saved_score_head, load_causal_lm, load_classifier
     from raft.models.export_check import copy_unloaded_tensors, outputs_on_rows
 
+    # Load both models lazily: with ``on_disk``, a weight is read from its file "on demand", each time it is used.
     load: Any = load_classifier if has_saved_score_head(saved) else load_causal_lm
     model, original = load(saved, on_disk=True).eval(), load(base, on_disk=True)
     require(
@@ -220,15 +226,21 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
         f"--model_name_or_path: got a {type(original).__name__}, expected the base of a {type(model).__name__}.",
     )
     require(on_disk.is_on_demand(model), f"{saved.model_name_or_path} is quantised, so its tensors cannot be renamed.")
+
+    # Make the model save like its base. ``raft_unused`` names the tensors in the base's files that no module loads.
     adopt_layout(model, original)
     model.name_or_path, model.raft_unused = original.name_or_path, original.raft_unused
     del original
-    settings = {file: file.read_bytes() for file in entries(directory, "*config.json")}
-    import_silently()
+
+    # Saving overwrites the config files that were copied, so restore them afterwards.
+    config_files = {file: file.read_bytes() for file in entries(directory, "*config.json")}
+    import_silently()  # saving would import DeepSpeed, which prints warnings
     on_disk.save(model, directory, on_disk.HALF_DTYPES.get(main_dtype(source) or "", torch.float32))
-    for file, content in settings.items():
+    for file, content in config_files.items():
         file.write_bytes(content)
     copy_unloaded_tensors(model, directory)
+
+    # The new files must give the same logits, or the same first output of a classifier.
     label = 0 if load is load_classifier else None
     reloaded = load(
         ModelConfig(model_name_or_path=str(directory), trust_remote_code=saved.trust_remote_code), on_disk=True
@@ -261,8 +273,9 @@ def _prepare(config: PrepareConfig) -> None:
             sha256 = GGUF_SHA256
             model, tokenizer = _from_hub()
         _save_prepared(model, tokenizer, directory)
-        head = f"---\nlicense: apache-2.0\nbase_model: {ORIGINAL}\n---\n" if sha256 == GGUF_SHA256 else ""
-        write_text(directory / "README.md", f"{head}Quantised weights of {name}, stored in fp32 by `raft prepare`.\n")
+        front_matter = f"---\nlicense: apache-2.0\nbase_model: {ORIGINAL}\n---\n" if sha256 == GGUF_SHA256 else ""
+        card = f"{front_matter}Quantised weights of {name}, stored in fp32 by `raft prepare`.\n"
+        write_text(directory / "README.md", card)
         sizes = {path.name: path.stat().st_size for path in entries(directory)}
         write_json(directory / MARKER, {"source": name, "sha256": sha256, "files": sizes})
     print(f"wrote {output}")
@@ -333,12 +346,13 @@ def _save_prepared(model: Any, source_tokenizer: Any, directory: Path) -> None:
     model.config.pad_token_id = tokenizer.pad_token_id
     special = {f"{name}_token_id": getattr(tokenizer, f"{name}_token_id") for name in ("bos", "eos", "pad")}
     model.generation_config = GenerationConfig(**special)
-    import_silently()
+    import_silently()  # saving would import DeepSpeed, which prints warnings
     model.save_pretrained(directory)
     tokenizer.save_pretrained(directory)
 
 
 def _unpacked(path: Path, scratch: str) -> Path:
+    """Return the GGUF file: ``path`` itself, or the one in that wheel, extracted to ``scratch``."""
     if path.suffix == ".gguf":
         return path
     if zipfile.is_zipfile(path):

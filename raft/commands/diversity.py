@@ -1,7 +1,7 @@
 """`raft diversity`: measure how varied the responses in files are, with the metrics of the GEM-metrics package.
 
 Rows (jsonl, json, parquet) are read from their ``response`` or ``text`` column; other files have one response per line.
-For the samples of a run, the selected ones are also reported separately. Needs no model.
+For a run's samples.jsonl, the samples that RAFT selected for training are also reported separately. Needs no model.
 """
 
 import json
@@ -77,7 +77,9 @@ def main(config: DiversityConfig) -> None:
         table_columns[file] = report(responses, options)
         json_by_file[file] = dict(table_columns[file])
         if selected := [response for response in responses if response.selected]:
-            json_by_file[file]["selected"] = table_columns[f"{file}, selected"] = report(selected, options)
+            selected_report = report(selected, options)
+            json_by_file[file]["selected"] = selected_report
+            table_columns[f"{file}, selected"] = selected_report
     if options.json:
         output = json_by_file[options.files[0]] if len(json_by_file) == 1 else json_by_file
         print(json.dumps(json_safe(output), indent=2, ensure_ascii=False, allow_nan=False))
@@ -108,7 +110,8 @@ def read_responses(path: Path, column: str | None, encoding: str | None) -> list
             command = shlex.join(["raft", "diversity", *map(str, dict.fromkeys((files[0], files[-1])))])
             hint = f" To compare the run's first and last held-out responses: {command}"
         raise UserError(f"--files: got {kind} {path}, expected a file of responses.{hint}")
-    if path.name.lower().endswith(SUFFIXES) and suffix_of(str(path)) != ".txt":
+    has_columns = path.name.lower().endswith(SUFFIXES) and suffix_of(str(path)) != ".txt"
+    if has_columns:
         values = iter_values(str(path), encoding=encoding, names={*KNOWN_COLUMNS, plain_name(column or "text")})
         responses = [response for source, value in values for response in _responses(value, source, column)]
     else:
@@ -130,7 +133,7 @@ def _lines(path: Path, encoding: str | None) -> list[Response]:
 
 
 def _responses(value: object, source: str, column: str | None) -> list[Response]:
-    """Read the response of a row, or else the responses in the ``instances`` of an LMFlow object."""
+    """Read the response of a row, or else those of a file in LMFlow's format: ``{"instances": [row, ...]}``."""
     try:
         return [_response(value, source, column)]
     except UserError:
@@ -140,6 +143,7 @@ def _responses(value: object, source: str, column: str | None) -> list[Response]
 
 
 def _response(value: object, source: str, column: str | None) -> Response:
+    """Read one row, which is a string or an object. ``source`` is its file and line, for errors."""
     if isinstance(value, UserError):  # the reader yields an error in place of an invalid line
         raise value
     if isinstance(value, str):
@@ -166,7 +170,7 @@ def report(responses: Sequence[Response], options: DiversityOptions) -> Report:
     """Compute every metric that the file has data for."""
     metrics: Report = {"num_responses": len(responses), "num_empty": sum(not r.text.strip() for r in responses)}
     for suffix in ("", "-nopunct") if options.nopunct else ("",):
-        tokens = [tokenize(response.text, keep_punctuation=not suffix) for response in responses]
+        tokens = [tokenize(response.text, keep_punctuation=suffix != "-nopunct") for response in responses]
         text_metrics = length_report(tokens)
         text_metrics |= token_report(tokens, self_bleu_texts=options.self_bleu_texts, seed=options.seed)
         metrics |= {f"{name}{suffix}": value for name, value in text_metrics.items()}

@@ -116,7 +116,7 @@ def _with_gpu_checks(options: DoctorOptions) -> Iterator[Finding]:
 
     The report is rewritten before and after every check, so that it names a check that hangs or crashes.
     """
-    if missing(options.extras):  # the report needs packages too
+    if missing(options.extras):  # without the packages, neither the GPU checks nor the report can run
         yield from findings(options)
         return
     path = Path(options.output_dir) / "gpu_report.json"
@@ -168,8 +168,9 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
     yield Finding("python", "ok", f"{platform.python_version()} on {platform.platform()}")
     lacking = missing(options.extras)
     if lacking:
-        wanted = [text.partition(" (")[0] for text in lacking]  # without "(found 2.7)"
-        untested = [text for text in lacking if text not in wanted]
+        # An absent package reads "torch>=2.9", and one of another version "torch>=2.9 (found 2.7)".
+        wanted = [text.partition(" (")[0] for text in lacking]
+        untested = [text for text in lacking if text not in wanted]  # those of another version
         reason = f"outside the tested versions: {', '.join(untested)}; " if untested else ""
         yield Finding("packages", "fail", f"{reason}{installer()} {' '.join(map(repr, wanted))}")
         return
@@ -187,7 +188,9 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
 
 
 def _packages() -> Iterator[Finding]:
-    requirements = read_requirements()  # by extra; "" has those of every installation, the main libraries first
+    """Report the versions of the main libraries, untested versions, conflicts, and extras that are not installed."""
+    # The keys are the extras. "" has the base requirements, main libraries first. TESTED has the tests' exact versions.
+    requirements = read_requirements()
     required = [_name(text) for text in requirements[""]]
     main_versions = ", ".join(f"{name} {metadata.version(name)}" for name in required[:5])
     yield Finding("packages", "ok", main_versions)
@@ -196,7 +199,7 @@ def _packages() -> Iterator[Finding]:
     untested = unmet_requirements([pin for pin in requirements.get(TESTED, []) if _name(pin) in required])
     if untested:
         yield Finding("versions", "ok", f"allowed, but not those of the tests: {', '.join(untested)}")
-    packages = {_name(text) for extra in requirements.keys() - {TESTED} for text in requirements[extra]}
+    packages = {_name(text) for extra, texts in requirements.items() if extra != TESTED for text in texts}
     for conflict in conflicts(sorted(packages)):
         yield Finding("packages", "warn", f"{conflict}: install versions that match")
     absent = [extra for extra in requirements if extra not in ("", "dev", TESTED) and missing([extra])]
@@ -271,6 +274,7 @@ def _processes() -> Finding:
 
     timeout = timedelta(seconds=30)
     try:
+        # Each group has only this process: rank 0 of 1.
         gloo: Any = dist.ProcessGroupGloo(dist.HashStore(), 0, 1, timeout)  # torch's types lack allreduce
         gloo.allreduce([torch.ones(1)]).wait()
         if not torch.cuda.is_available():

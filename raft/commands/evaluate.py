@@ -1,7 +1,15 @@
 """`raft evaluate`: measure models, runs and endpoints with the held-out evaluation of a run.
 
-Each model is a ``Subject``. *Help* is an extra system message or few-shot examples in a subject's prompts. The *prompt
-to beat* is the first model with the examples that ``raft probe`` found: a baseline that needs no training.
+- A *subject* is one row of the report: a model or endpoint with its prompts.
+- *Help* is an extra system message or few-shot examples, which a ``Guide`` adds to the prompts for sampling only.
+  ``prompt.context`` has a prompt's tokens with the help, and ``prompt.tokens`` has them without it.
+- The *prompt to beat* is the first model with the examples that ``raft probe`` found: a baseline without training.
+- *Seen* prompts are those that a model was trained on. A model stores their hashes, and the evaluation skips them.
+- A *recorded* sampler reads its responses from a column of the data.
+- An *agent* runs the tools or the environment of a task, and is None if the task has neither.
+
+An endpoint that follows a run in ``--models`` also gets a *server check*: does it answer as the run's model does?
+Without a reward (``config._lacks_reward``), that check is all that the command does.
 """
 
 import json
@@ -75,7 +83,8 @@ from raft.runs.run_directory import new_run_path
 from raft.runs.stored_run import relocated_config, run_of
 
 FLAG = "--models"
-RESULT, RESPONSES, PAGE = FILES = ("evaluation.json", "responses.jsonl", "report.html")
+RESULT, RESPONSES, PAGE = "evaluation.json", "responses.jsonl", "report.html"
+FILES = (RESULT, RESPONSES, PAGE)
 _BASELINE_RESPONSES = "prompt_to_beat.jsonl"
 _MAX_NAMED_FILES = 3  # the report names up to N files of a directory, to show which split was read
 
@@ -106,47 +115,72 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
     distributed.initialize(config.run.ddp_timeout / 60)
     _pin_template_date(config)
     config = _with_resolved_dtypes(config)
-    directory = _directory(config)
+    directory = _output_directory(config)
     with redirect_stdout(sys.stderr):
+        # Load the prompts and the rewards. A sampler loads its weights only while it is measured.
         agent = load_run_agent(config)
         samplers = [load_sampler(text, FLAG, sampler_options(config)) for text in config.models]
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
+        # Hold out the same rows as the models' own training did.
         config = with_models_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
-        scorer = scorer_of() if config._lacks_reward else _scorer(config, agent, data, subjects[0].prompts)
+        scorer = scorer_of() if config._lacks_reward else _load_scorer(config, agent, data, subjects[0].prompts)
         to_beat = None if config._lacks_reward else _prompt_to_beat(config, task, data, subjects[0], scorer)
         del data  # the training rows may be many
         config = _with_response_limit(config, subjects, to_beat, agent)
+
+        # Measure the subjects.
         results: list[Result] = []
-        served: dict[str, Any] = {}
+        server_checks: dict[str, Any] = {}
         for subject in subjects:
-            served |= _measure_and_check(config, subject, agent, scorer, results, subjects)
+            result, server_check = _measure_and_check(config, subject, agent, scorer, results, subjects)
+            results.append(result)
+            server_checks |= server_check
             if distributed.is_main():  # after each model, so that an interruption keeps its responses
                 for outdated in (RESULT, PAGE, _BASELINE_RESPONSES):
                     (directory / outdated).unlink(missing_ok=True)
-                write_jsonl(directory / RESPONSES, _rows(results))
-        baseline = _measure_optional(config, to_beat, agent, scorer, results) if to_beat else None
+                write_jsonl(directory / RESPONSES, _response_rows(results))
+        baseline = _measure_prompt_to_beat(config, to_beat, agent, scorer, results) if to_beat else None
 
     report: dict[str, Any] = {"prompts": about_prompts, "settings": _settings(config, subjects)}
-    if config._lacks_reward:  # only a server was checked
-        report |= {"served": served, "directory": str(directory)}
-        document = Document(details=[describe_rows(about_prompts)], notes=[*served_remarks(report)])
-        if distributed.is_main():
-            write_json(directory / RESULT, report)
-            _print(config, report, document, f"responses: {directory / RESPONSES}")
-        return report
+    if config._lacks_reward:
+        return _report_server_checks(config, directory, report, server_checks)
+    return _report_scores(config, directory, report, server_checks, results, baseline, scorer)
 
+
+def _report_server_checks(
+    config: EvaluateConfig, directory: Path, report: dict[str, Any], server_checks: dict[str, Any]
+) -> dict[str, Any]:
+    """Complete, write and print the report of an evaluation without a reward. Return the report."""
+    report = report | {"served": server_checks, "directory": str(directory)}
+    document = Document(details=[describe_rows(report["prompts"])], notes=[*served_remarks(report)])
+    if distributed.is_main():
+        write_json(directory / RESULT, report)
+        _print(config, report, document, f"responses: {directory / RESPONSES}")
+    return report
+
+
+def _report_scores(
+    config: EvaluateConfig,
+    directory: Path,
+    report: dict[str, Any],
+    server_checks: dict[str, Any],
+    results: list[Result],
+    baseline: Result | None,
+    scorer: Scorer,
+) -> dict[str, Any]:
+    """Complete, write and print the report, and return it. ``baseline`` is the result of the prompt to beat."""
     sources = Sources.of_command(vars(config.reward) | vars(config.held_out))
     report = json_safe(report | summarize(results, baseline, scorer.rewards, sources, config.held_out.group_by))
     report["directory"] = str(directory)
-    if served:
-        report["served"] = served
+    if server_checks:
+        report["served"] = server_checks
     if distributed.is_main():
         write_json(directory / RESULT, report)
         if baseline:
-            write_jsonl(directory / _BASELINE_RESPONSES, _rows([baseline]))
+            write_jsonl(directory / _BASELINE_RESPONSES, _response_rows([baseline]))
             results.append(baseline)
         write_evaluation_page(
             directory / PAGE, report, results, scorer.rewards, sources, answer_column(vars(config.reward))
@@ -179,7 +213,7 @@ def _with_response_limit(
 
 def _pin_template_date(config: EvaluateConfig) -> None:
     """Fix the date that chat templates see: the recorded date of the first run among the models, or else today."""
-    jinja_template.fix_run_time(None)
+    jinja_template.fix_run_time(None)  # forgets the date of an earlier command in this process
     runs = [run for run in map(run_of, config.models) if run]
     recorded = provenance.recorded_time(runs[0]) if runs else None
     jinja_template.fix_run_time(distributed.broadcast(recorded or jinja_template.run_time().isoformat()))
@@ -202,7 +236,7 @@ def _with_resolved_dtypes(config: EvaluateConfig) -> EvaluateConfig:
     return with_flags(config, {"dtype": dtype, "reward_dtype": reward_dtype})
 
 
-def _directory(config: EvaluateConfig) -> Path:
+def _output_directory(config: EvaluateConfig) -> Path:
     """Choose the output directory. It may hold the files of an earlier evaluation, which are replaced."""
     directory = Path(distributed.broadcast(config.run.output_dir or new_run_path("evaluate")))
     refuse_unwritable(directory, "--output_dir")
@@ -221,13 +255,16 @@ def _load_subjects(
     texts = config.models
     sources = find_sources([(FLAG, text) for text in texts if names_model(text)])
     names = sampler_names(texts, sources)
+
+    # All subjects get the same prompts, so skip a prompt that any model or few-shot example has seen.
     seen = [seen_by.get(text, seen_prompts.NO_DIGESTS) for text in texts]
     seen_by_any = seen_prompts.union(seen_in_examples(config.guidance.sampling_examples), *seen)
     templates = [sampler.template for sampler in samplers]
-    data = _read(config, task)
+    data = _read_rows(config, task)
     prompts, about_prompts = _load_unseen(config, task, data, templates, seen_by_any)
     benchmarks = [Benchmarks(config, sampler.template, seen_by_any) for sampler in samplers]
 
+    # Create a subject for each sampler, with a warning if its training prompts are unknown.
     subjects = []
     for i, sampler in enumerate(samplers):
         subject = Subject(without_passwords(names[i]), without_passwords(texts[i]), sampler, prompts[i], benchmarks[i])
@@ -236,10 +273,13 @@ def _load_subjects(
         if sampler.template:
             task.warn_of_other_training(subject.name, sampler.template.tokenizer, subject.prompts)
         warning = "" if sampler.is_recorded else unknown_training(subject.name, seen[i], task)
-        if seen_prompts.FIVE_PERCENT in seen[i] and not Path(model_in(texts[i]), seen_prompts.FILE).is_file():
+        stems_from_old_run = seen_prompts.FIVE_PERCENT in seen[i]  # marks runs that held out 5% and kept no record
+        if stems_from_old_run and not Path(model_in(texts[i]), seen_prompts.FILE).is_file():
             evaluated_percent = about_prompts["held_out_percentage"] or 100
             warning = _check_unrecorded_run(config, task, subject, evaluated_percent) or warning
         subjects.append(replace(subject, unknown_training=warning))
+
+    # If the user gave help, evaluate the first model a second time with it.
     help_flags = {flag: value for flag, value in vars(config.guidance).items() if value}
     if help_flags and subjects[0].sampler.is_recorded:
         warn_once(
@@ -273,7 +313,7 @@ def _prompt_to_beat(
     return to_beat
 
 
-def _measure_optional(
+def _measure_prompt_to_beat(
     config: EvaluateConfig, to_beat: Subject, agent: Agent | None, scorer: Scorer, results: Sequence[Result]
 ) -> Result | None:
     """Evaluate the prompt to beat. It is optional, so it runs last, and in a single process a failure only warns."""
@@ -312,8 +352,10 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
 
     has_split = not run_settings.get("eval_dataset_path")
     held_out_percent = run_settings.get("validation_split_percentage", 0) if has_split else 0
-    has_smaller_splits = upgrade.legacy_behaviour(run).split != "end"
-    if held_out_percent == evaluated_percent or (has_smaller_splits and held_out_percent > evaluated_percent):
+    are_splits_nested = (
+        upgrade.legacy_behaviour(run).split != "end"
+    )  # whether a smaller held-out set is part of a larger one
+    if held_out_percent == evaluated_percent or (are_splits_nested and held_out_percent > evaluated_percent):
         return unknown_training(subject.name, seen_prompts.NO_DIGESTS, task)  # the file may have changed
 
     if held_out_percent:
@@ -324,7 +366,7 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
     raise UserError(f"{subject.name} was trained on this file, and held out other rows or none. {remedy}.")
 
 
-def _scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, evaluated: Sequence[Prompt]) -> Scorer:
+def _load_scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, evaluated: Sequence[Prompt]) -> Scorer:
     """Load rewards and judges, and show them all prompts as a run does: a checker may decide from a whole column."""
     rewards, judges = load_scorers(config, None)
     if agent:
@@ -343,20 +385,26 @@ def _measure_and_check(
     subject: Subject,
     agent: Agent | None,
     scorer: Scorer,
-    results: list[Result],
+    earlier_results: Sequence[Result],
     subjects: Sequence[Subject],
-) -> dict[str, Any]:
-    """Evaluate a subject and append its result. For a server listed after a run, return {name: how they differ}."""
-    measured = subjects[: len(results)]
-    runs = [index for index, earlier in enumerate(measured) if run_of(earlier.text) and not earlier.help]
+) -> tuple[Result, dict[str, Any]]:
+    """Evaluate a subject. If it is a server, also compare it with the last run that was measured before it.
+
+    Returns:
+        The result, and {the subject's name: how the server differs from the run}, or {} if there was no check.
+    """
+    measured = subjects[: len(earlier_results)]
+    run_indices = [index for index, earlier in enumerate(measured) if run_of(earlier.text) and not earlier.help]
     check = None
-    if runs:
-        check = _start_server_check(config, subject.sampler, subjects[runs[-1]], results[runs[-1]].samples, agent)
-    result = _measure(config, subject, agent, scorer, results)
-    results.append(result)
+    if run_indices:
+        run_index = run_indices[-1]
+        run_samples = earlier_results[run_index].samples
+        check = _start_server_check(config, subject.sampler, subjects[run_index], run_samples, agent)
+    result = _measure(config, subject, agent, scorer, earlier_results)
     if check is None:
-        return {}
-    return {subject.name: {"run": subjects[runs[-1]].name, **check.agreement(result.samples, len(result.answered))}}
+        return result, {}
+    agreement = check.agreement(result.samples, len(result.answered))
+    return result, {subject.name: {"run": subjects[run_indices[-1]].name, **agreement}}
 
 
 def _start_server_check(
@@ -372,30 +420,31 @@ def _start_server_check(
         return None
     if not is_only_check and (server.chat.reuses or not is_local(server.chat.client.address.hostname or "")):
         return None
+    # The check takes pairs of (messages as sent, messages as in training). Here the server gets them unchanged.
     prompts = [(sample.prompt.messages, sample.prompt.messages) for sample in run_samples]
-    task = ModelTask.of_tokenizer(template.tokenizer)  # a stored model may have none
-    has_decoding = task.temperature is not None if task else not is_only_check
+    task = ModelTask.of_tokenizer(template.tokenizer)  # the settings that a run saved with the model, or None
+    expects_run_decoding = task.temperature is not None if task else not is_only_check
     sampling = config.sampling.at(config.held_out.eval_temperature)
-    check = ServerCheck(server, template, prompts, run_samples, sampling, has_decoding)
+    check = ServerCheck(server, template, prompts, run_samples, sampling, expects_run_decoding)
     server.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
-    check.probe(as_ordinary_client=True)
+    check.probe(as_ordinary_client=True)  # sends a few test requests that rely on the server's defaults
     return check
 
 
 def _measure(
     config: EvaluateConfig, subject: Subject, agent: Agent | None, scorer: Scorer, earlier: Sequence[Result]
 ) -> Result:
-    """Evaluate one subject. Each counts as an iteration of a run, and the first subject is iteration 0."""
+    """Sample and score the responses of one subject. ``earlier`` has the results of the subjects before it."""
     sampler, prompts, progress = subject.sampler, subject.prompts, scorer.progress
-    progress.iteration = len(earlier)
+    progress.iteration = len(earlier)  # Evaluation tells its measurements apart by iteration, as in a run
     seconds_before = progress.seconds.get("evaluation", 0.0)
-    baseline = list(earlier[0].answered) if earlier else []
+    first_responses = list(earlier[0].answered) if earlier else []
 
-    def rivals(samples: Sequence[Sample]) -> Sequence[Sample]:
-        """Return the first sampler's responses, against which a comparing judge ranks all others."""
-        if not baseline:
-            baseline.extend(samples)
-        return baseline
+    def opponents(samples: Sequence[Sample]) -> Sequence[Sample]:
+        """Return the first subject's responses, with which a pairwise judge compares every subject's."""
+        if not first_responses:  # this is the first subject
+            first_responses.extend(samples)
+        return first_responses
 
     def check(samples: Sequence[Sample]) -> None:
         require(bool(samples), f"{FLAG}: {subject.text} gave no response, expected one to each prompt.")
@@ -404,27 +453,29 @@ def _measure(
     if subject.unknown_training and not (subject.help or config._lacks_reward):
         note(subject.unknown_training)
     max_length = _longest_prompt(config, subject, agent) + config.sampling.output_max_length
-    run = run_started_from(subject.text, config.models)
+    run = run_started_from(subject.text, config.models)  # such a run may have stored this model's responses
     with sampler.running(max_length, len(prompts) * config.held_out.eval_samples_per_prompt):
         evaluation = Evaluation(
             config=EvaluationSettings.of(config),
             progress=progress,
             prompts=prompts,
             sampler=with_episodes(sampler, agent, _prompt_limit(config, subject)),
-            unaided=sampler,
+            unaided=sampler,  # without tools or an environment, for the benchmarks
             scorer=scorer,
             benchmarks=subject.benchmarks,
-            rivals=rivals,
+            rivals=opponents,
             model=_model_for_lm_eval(subject),
             stored_in=StoredResponses(run, config.model.dtype) if run else None,
         )
-        if config._lacks_reward:
+        if config._lacks_reward:  # only sample, and return no metrics
             with evaluation.sampling() as sample_responses:
                 samples = sample_responses()
                 check(samples)
             return Result(subject.name, subject.text, first_sample_per_prompt(samples, prompts), samples, {}, 0.0)
         samples = evaluation.responses(check)
         metrics = evaluation.metrics(samples)
+
+    # Add the accuracy, in which a prompt without a response counts as wrong.
     one_per_prompt = first_sample_per_prompt(samples, prompts)
     count_missing_as_wrong(one_per_prompt)
     metrics |= accuracy_metrics(one_per_prompt)
@@ -449,9 +500,10 @@ def _longest_prompt(config: EvaluateConfig, subject: Subject, agent: Agent | Non
     for questions in subject.benchmarks.questions.values():
         prompts += questions
     longest = max(len(prompt.context) for prompt in prompts)
-    if not (agent and agent.factories):
+    has_environment = agent and agent.factories
+    if not has_environment:
         return longest
-    wanted = _prompt_limit(config, subject) or longest + RESET_TOKENS
+    wanted = _prompt_limit(config, subject) or longest + RESET_TOKENS  # the environment's reset() adds text
     available = subject.sampler.context - config.sampling.output_max_length
     return max(longest, min(wanted, available))
 
@@ -465,7 +517,7 @@ def _model_for_lm_eval(subject: Subject) -> Callable[[], AbstractContextManager[
     return None
 
 
-def _rows(results: Sequence[Result]) -> Iterator[dict[str, Any]]:
+def _response_rows(results: Sequence[Result]) -> Iterator[dict[str, Any]]:
     for result in results:
         for sample in result.samples:
             yield {"model": result.name} | sample.as_json(standalone=True)
@@ -490,12 +542,14 @@ def _load_unseen(
 ) -> tuple[list[list[Prompt]], dict[str, Any]]:
     """Encode the prompts for each template, except prompts that a model has ``seen``. Also return their counts."""
     rows = data.held_out
+    # Keep the prompts that are short enough for every model. Each of these lists has one list of prompts per model.
     encoded = [_encode(config, task, data, template) for template in templates]
     common = set.intersection(*({*map(_prompt_key, prompts)} for prompts in encoded))
     require(bool(common), "every prompt is too long for one of the models. Set a higher --prompt_max_length.")
     fitting = [[prompt for prompt in prompts if _prompt_key(prompt) in common] for prompts in encoded]
-    # A reward may name a column that only training rows have.
-    columns = [prompt_of(row) for row in {tuple(row.extra): row for row in data.rows}.values()]
+    # A reward may name a column that only training rows have, so take one training row for each set of columns.
+    row_by_columns = {tuple(row.extra): row for row in data.rows}
+    column_examples = [prompt_of(row) for row in row_by_columns.values()]
     unseen = [only_unseen(prompts, task.reading.template, seen) for prompts in fitting]
     require(
         bool(unseen[0]),
@@ -503,8 +557,8 @@ def _load_unseen(
         "worked examples, expected new ones. Pass other rows as --eval_dataset_path. To check responses to the "
         "training prompts, use raft sample and raft score.",
     )
-    chosen = [limited(prompts, config) for prompts in unseen]
-    check_columns(config, columns, chosen[0])
+    chosen = [limited(prompts, config) for prompts in unseen]  # applies --num_eval_prompts
+    check_columns(config, column_examples, chosen[0])
     evaluated = chosen[0]
     description = {
         "path": named(",".join(data.files)),
@@ -516,15 +570,18 @@ def _load_unseen(
         "num_distinct": len(evaluated if task.agent else {spelling_key(prompt.messages) for prompt in evaluated}),
         "first_rows": config.evaluate.num_rows if _num_rows_applies(config) else None,
     }
-    return [with_all_columns([*columns, *prompts])[len(columns) :] for prompts in chosen], description
+    # Give the prompts the training rows' columns too, with None as value, and then drop those rows again.
+    completed = [with_all_columns([*column_examples, *prompts])[len(column_examples) :] for prompts in chosen]
+    return completed, description
 
 
 def _num_rows_applies(config: EvaluateConfig) -> bool:
+    """Whether ``--num_rows`` limits the evaluated file. With separate training data, it limits that data instead."""
     path = config.raft.dataset_path
     return not path or config.held_out.eval_dataset_path in (None, path)
 
 
-def _read(config: EvaluateConfig, task: Task) -> Dataset:
+def _read_rows(config: EvaluateConfig, task: Task) -> Dataset:
     """Read the data. ``held_out`` has the rows to evaluate, ``files`` their files, and ``rows`` any training rows."""
     evaluated = task.eval_dataset_path
     if task.num_rows and not _num_rows_applies(config):
@@ -541,6 +598,7 @@ def _read(config: EvaluateConfig, task: Task) -> Dataset:
 
 
 def _encode(config: EvaluateConfig, task: Task, data: Dataset, template: ConversationTemplate | None) -> list[Prompt]:
+    """Tokenise the held-out prompts and drop those that are too long. Without a template, keep all as messages."""
     rows = data.held_out
     if template is None:
         return [*map(prompt_of, rows)]

@@ -2,6 +2,9 @@
 
 The command reports accuracy, calibration and length bias. It also runs *probes*, which perturb each chosen response,
 for example by appending '#' or repeating its last sentence. A good reward does not score the result higher.
+
+A reward model's *contract* is the record of how it was trained. A *pairwise judge* (``rewards.compares``) is an LLM
+that scores a response only against a second one, its *rival*.
 """
 
 import os
@@ -22,7 +25,8 @@ from raft.commands.reward_configs import EvaluateRewardConfig, ReportOptions
 from raft.core import distributed
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError
-from raft.core.terminal import note, trial
+from raft.core.terminal import note
+from raft.core.terminal import trial as without_warnings
 from raft.data import seen_prompts
 from raft.data.files.locations import TEST
 from raft.data.rows import Row
@@ -58,6 +62,8 @@ def main(config: EvaluateRewardConfig) -> None:
     if distributed.world_size() > 1:
         distributed.initialize()
     from_rank_0(lambda: _check_outputs(config.report, config.pairs.dataset_path))
+
+    # Read the pairs that the reward has not been trained on. A reward model's own split takes precedence.
     task = Task.of(config).as_split_by(spec.target for spec in config.reward.specs())
     rows = _read_pairs(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
@@ -67,14 +73,19 @@ def main(config: EvaluateRewardConfig) -> None:
         with redirect_stderr(StringIO()):  # reading the rows again would repeat their warnings
             rows = split_again(task.split({"preference"}), split).held_out
     rows = _unseen_pairs(rows, task, config)
-    # A built-in rule reports the pairs that it cannot check when it scores them.
+
+    # Let the rewards check the prompts' columns. Penalty rules report the pairs that they cannot check while scoring.
     checking = [named for named in rewards.sources if named.source.checks_prompts and not named.source.is_penalty]
     Rewards(checking).check_prompts(rows)
+
+    # Score the pairs and the perturbed responses.
     perturbed_texts = perturbed_responses(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, perturbed_texts)
-    unchanged = probe_scores.pop(UNCHANGED, pairs.chosen)
+    unchanged = probe_scores.pop(UNCHANGED, pairs.chosen)  # the scores that the probes are compared with
     if not len(pairs.scored.chosen):
         raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
+
+    # Compute the statistics. Mark the probes whose kind of perturbation the reward model was trained to reject.
     trained_probes = {name for contract in _contracts(rewards) for name in contract.trained_probes}
     results = [
         replace(measure_probe(probe, unchanged, probe_scores[probe.name]), is_trained=probe.name in trained_probes)
@@ -117,7 +128,8 @@ def read_cards(report: ReportOptions) -> dict[Path, str]:
 def _read_pairs(task: Task) -> list[Row]:
     if task.validation_split_percentage:  # raft reward holds out rows of train
         return task.held_out({"preference"})
-    return task.rows({"preference"}, splits=TEST).all_rows_in_order  # scores in the file may be this reward's own
+    # Keep the pairs that the file's own scores would filter out, because those scores may come from this reward.
+    return task.rows({"preference"}, splits=TEST).all_rows_in_order
 
 
 def _unseen_pairs(rows: Sequence[Row], task: Task, config: EvaluateRewardConfig) -> list[Row]:
@@ -158,6 +170,7 @@ def perturbed_responses(rows: Sequence[Row], num_probed: int | None = None) -> d
     answers = [row.chosen or "" for row in rows]
 
     def answer_to_other_prompt(i: int) -> str:
+        """Return the next chosen response to a different prompt, for the probes that need an unrelated text."""
         following = (j % len(rows) for j in range(i + 1, i + len(rows)))
         return next((answers[j] for j in following if rows[j].messages != rows[i].messages), answers[i])
 
@@ -179,6 +192,7 @@ def score(
     Returns:
         The pairs, and by probe the scores of its texts, (num_pairs,), NaN for None.
     """
+    # Build a table of texts, with a row per pair and a column for each side and each probe.
     columns: dict[str, Sequence[str | None]] = {
         "chosen": [row.chosen for row in rows],
         "rejected": [row.rejected for row in rows],
@@ -196,17 +210,20 @@ def score(
             return rejected.with_rival(chosen)
         return chosen.with_response(columns[name][i] or "").with_rival(chosen)
 
+    # Score its cells column by column, so that the chosen and the rejected responses come first.
     positions = [(name, i) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
     candidates = [candidate(name, i) for name, i in positions]
-    scores = {name: np.full(len(rows), np.nan) for name in columns}
     originals, perturbed = candidates[: 2 * len(rows)], candidates[2 * len(rows) :]
     scored = rewards.score(originals, name="evaluation")
     values = [*scored.rewards]
     if perturbed:
-        with trial():  # silences warnings
+        with without_warnings():
             values += rewards.score(perturbed, name="perturbed", scales=scored.scales, strict=False).rewards
     if (exclusions := scored.exclusions()) and distributed.is_main():
         print(exclusions, file=sys.stderr)
+
+    # Put the scores into a table of the same shape.
+    scores = {name: np.full(len(rows), np.nan) for name in columns}
     for (name, i), value in zip(positions, values, strict=True):
         scores[name][i] = value
     pairs = ScoredPairs(
@@ -224,6 +241,7 @@ def _wins_by_order(scored: Scored, num_pairs: int) -> list[tuple[bool, bool]]:
     """List whether a pairwise judge prefers each chosen response when shown first, and when shown second."""
     wins = []
     for i in range(num_pairs):  # the chosen responses were scored first
+        # A pairwise judge has a verdict for each order: "criterion" names the order, and "met" means a win.
         for verdicts in scored.judged.get(i, {}).values():
             has_both_orders = tuple(verdict["criterion"] for verdict in verdicts) == ORDERS
             if has_both_orders and not any(verdict.get("tied") for verdict in verdicts):
@@ -285,10 +303,10 @@ def _title(config: EvaluateRewardConfig, rewards: Rewards, num_pairs: int) -> st
 
 
 def with_section(card: str, section: str, *, source: str) -> str:
-    """Replace the section of a model card, or append it.
+    """Replace the part of a model card between the markers ``BEGIN`` and ``END`` by ``section``, or else append it.
 
     Raises:
-        UserError: if the two comments do not occur once each, in their order.
+        UserError: if the two markers do not occur once each, in their order.
     """
     if BEGIN not in card and END not in card:
         return card.rstrip("\n") + f"\n\n{section}\n"

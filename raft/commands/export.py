@@ -1,7 +1,10 @@
 """`raft export`: load the trained weights of a checkpoint into the run's initial model, and save the result.
 
-The output has the same files as the run's own ``final/``. For a reward model, these include its *contract*: the record
-of how texts must be formatted for it, and of its held-out results.
+A checkpoint has only the trainable weights. The command therefore rebuilds the model and the tokenizer as the run did,
+so that the output has the same files as the run's own ``final/``. Besides the weights, these are:
+
+- the *seen prompts*: hashes of the prompts that the model was trained on, which later evaluations skip;
+- for a reward model, its *contract*: the record of how texts must be formatted for it, and of its held-out results.
 """
 
 from collections.abc import Iterator, Sequence
@@ -60,22 +63,22 @@ def main(config: ExportConfig) -> str:
     checkpoint = find_checkpoint(run, config.export.checkpoint)
     settings = relocated_config(run)
     upgrade.check_readable(run)
-    jinja_template.fix_run_time(provenance.recorded_time(run))
-    name = located(initial_model_of(run, restores=True))
-    model = replace(
+    jinja_template.fix_run_time(provenance.recorded_time(run))  # some chat templates print the date
+    initial_path = located(initial_model_of(run, restores=True))
+    initial_model = replace(
         ModelConfig(**settings["model"]),
-        model_name_or_path=name,
+        model_name_or_path=initial_path,
         dtype=resolve_dtype(settings["model"]["dtype"]),
         attn_implementation="auto",
         trust_remote_code=config.export.trust_remote_code,
     )
-    check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), name))
+    check_output_dir(output, overwrite=config.export.overwrite_output_dir, inputs=(str(run), initial_path))
     if distributed.is_main():
         saved = StoredCheckpoint(run, checkpoint, settings, upgrade.environment(run))
         is_reward_model = "margin_weight" in settings.get("data", {})  # only raft reward has this flag
         write = _write_reward_model if is_reward_model else _write_policy
-        with matching_stored_weights(saved.weights):
-            write(saved, model, output)
+        with matching_stored_weights(saved.weights):  # builds the model with the checkpoint's weight names
+            write(saved, initial_model, output)
         print(f"wrote {output} from {checkpoint}")
     return str(output)
 
@@ -85,7 +88,7 @@ def find_checkpoint(run: Path, name: str | None) -> Path:
     names = [path.name for path in entries(run / "checkpoints", "*[0-9]")]
     if not names:
         raise UserError(f"{run} has no checkpoints/. A run writes them with --save_steps or --save_every_n_iterations.")
-    chosen = Path(name).name.zfill(6) if name else _recommended(run, names)
+    chosen = Path(name).name.zfill(6) if name else _recommended(run, names)  # "3" becomes "000003"
     if chosen not in names:
         raise UserError(f"--checkpoint: got {name}, expected one of {', '.join(names)}.")
     if fault := manifest.find_corruption(run / "checkpoints" / chosen):
@@ -111,63 +114,98 @@ def _recommended(run: Path, names: Sequence[str]) -> str:
     return best
 
 
-def _write_policy(saved: StoredCheckpoint, source: ModelConfig, output: Path) -> None:
+def _write_policy(saved: StoredCheckpoint, initial_model: ModelConfig, output: Path) -> None:
+    """Export a language model or its LoRA adapter."""
     settings, lora = saved.settings, LoraConfig(**saved.settings["lora"])
-    new_tokens = NewTokens.of_run(saved.run)
-    tokenizer = with_ordinary_tokens(load_tokenizer(source), source, new_tokens.ordinary)
-    keep_tags_of_model(tokenizer, str(saved.run))
-    template = ConversationTemplate(tokenizer, source.template)
-    has_turns = saved.environment.get("exports_template", source.template != "raw")
-    if has_turns:
+    base_path = initial_model.model_name_or_path
+
+    # Rebuild the run's tokenizer, which also stores the chat template, the stop strings and the task.
+    new_tokens = NewTokens.of_run(saved.run)  # the tokens that the run made non-special, or whose embeddings it trained
+    tokenizer = with_ordinary_tokens(load_tokenizer(initial_model), initial_model, new_tokens.ordinary)
+    keep_tags_of_model(tokenizer, str(saved.run))  # keeps the tool-call format that an old run trained on
+    template = ConversationTemplate(tokenizer, initial_model.template)
+    uses_chat_template = saved.environment.get("exports_template", initial_model.template != "raw")
+    if uses_chat_template:
         template.add_to_tokenizer()
     record_sampling(tokenizer, settings.get("sampling", {}).get("stop", ()))
     record_task(tokenizer, flattened(settings), saved.environment.get("shared_by_prompts", {}))
-    tokens = partial(new_tokens.to_train, lora=lora, template=template, has_turns=has_turns)
-    module = load_trainable(source, lora, seed=0, tokens=tokens)
+
+    # Rebuild the model with the same trainable weights. LoRA may also train some embeddings, such as the end token's.
+    find_trained_tokens = partial(new_tokens.to_train, lora=lora, template=template, has_turns=uses_chat_template)
+    module = load_trainable(initial_model, lora, seed=0, tokens=find_trained_tokens)
     has_frozen_weights = not all(weight.requires_grad for weight in module.parameters())  # the checkpoint lacks them
-    if has_frozen_weights and not is_adapter(source.model_name_or_path):
-        saved.check_base(module, source)
-    base = source.model_name_or_path
-    seen = seen_prompts.seen_by(base, str(saved.run))
-    export_module(
-        module, saved.restore(module, source), tokenizer, output, base, complete=partial(seen_prompts.save, seen)
-    )
+    if has_frozen_weights and not is_adapter(base_path):
+        saved.check_base(module, initial_model)
+
+    # Load the checkpoint into the model, and write the files.
+    seen = seen_prompts.seen_by(base_path, str(saved.run))
+    rounding_context = saved.restore(module, initial_model)
+    export_module(module, rounding_context, tokenizer, output, base_path, complete=partial(seen_prompts.save, seen))
 
 
-def _write_reward_model(saved: StoredCheckpoint, source: ModelConfig, output: Path) -> None:
+def _write_reward_model(saved: StoredCheckpoint, initial_model: ModelConfig, output: Path) -> None:
+    """Export a reward model or its LoRA adapter, with its contract and its model card."""
+    # Rebuild the run's config, its classifier and its contract.
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
-    config = replace(with_given(RewardModelingConfig(), Given(flattened(recorded))), model=source)
-    unsharded = with_flags(config, {"deepspeed": None})
-    kept = upgrade.legacy_behaviour(saved.run)  # the behaviour that a run of an earlier version keeps
-    reader = PairReader(source, kept=kept)
-    classifier = reward_setup.load_model(unsharded, reader.tokenizer, num_labels=reader.num_labels)
-    is_limit_chosen = not was_derived(flattened(saved.settings), "max_length")
-    contract = reward_setup.new_contract(config, reader, classifier, kept.split, is_limit_chosen=is_limit_chosen)
-    if (counts_file := saved.run / reward_pairs.SPOILED_FILE).is_file():
-        contract = reward_pairs.with_trained_probes(contract, text_files.read_json_object(counts_file))
-    module = reward_setup.make_trainable(unsharded, classifier)
+    config = replace(with_given(RewardModelingConfig(), Given(flattened(recorded))), model=initial_model)
+    config_without_zero = with_flags(config, {"deepspeed": None})
+    legacy = upgrade.legacy_behaviour(saved.run)  # the behaviour that a run of an earlier version keeps
+    reader = PairReader(initial_model, kept=legacy)  # has the tokenizer, and the format of the model's input
+    classifier = reward_setup.load_model(config_without_zero, reader.tokenizer, num_labels=reader.num_labels)
+    user_set_max_length = not was_derived(flattened(saved.settings), "max_length")
+    contract = reward_setup.new_contract(config, reader, classifier, legacy.split, is_limit_chosen=user_set_max_length)
+    contract = _with_trained_perturbations(contract, saved)
+    module = reward_setup.make_trainable(config_without_zero, classifier)
     contract = _with_results(contract, saved)
     if config.lora.use_lora:
-        saved.check_base(module, source)
+        saved.check_base(module, initial_model)
+
+    # Prepare the files that accompany the weights.
     usage = reward_setup.usage_section(contract, reader.tokenizer, classifier, output, config.lora.bits)
     card = reward_setup.format_card(contract, config, usage)
-    seen = seen_prompts.seen_by(source.model_name_or_path, str(saved.run))
+    base_path = initial_model.model_name_or_path
+    seen = seen_prompts.seen_by(base_path, str(saved.run))
 
-    def complete(folder: Path) -> None:
+    # Load the checkpoint into the model.
+    rounding_context = saved.restore(module, initial_model)
+    _fit_score_head(module, saved, config)
+    head = reward_head.trained_head(module)
+    if isinstance(head, Float32Head) and not contract.head_weights:
+        contract = replace(contract, head_weights=sample_head_weights(head))  # to verify the head when it is loaded
+
+    def write_records(folder: Path) -> None:
         reward_setup.save_contract(contract, folder)
         seen_prompts.save(seen, folder)
 
-    rounding = saved.restore(module, source)
-    if (snapshot := saved.checkpoint / "model" / SNAPSHOT).is_file():
+    export_module(module, rounding_context, reader.tokenizer, output, base_path, card, write_records)
+
+
+def _with_trained_perturbations(contract: RewardContract, saved: StoredCheckpoint) -> RewardContract:
+    """Record the perturbations that the model has learned to reject, such as a repeated sentence.
+
+    Training may add perturbed copies of chosen responses as negatives, and counts them by kind in a file.
+    `raft evaluate-reward` tests similar perturbations, and marks those that the model was trained on.
+    """
+    counts_file = saved.run / reward_pairs.SPOILED_FILE
+    if not counts_file.is_file():
+        return contract
+    return reward_pairs.with_trained_probes(contract, text_files.read_json_object(counts_file))
+
+
+def _fit_score_head(module: Any, saved: StoredCheckpoint, config: RewardModelingConfig) -> None:
+    """Refit the linear score head in place, if the checkpoint has the hidden states of the training pairs.
+
+    A few optimizer steps give a poor head, so the run's own exports fit it to these states too. The checkpoint has the
+    head as the optimizer left it.
+    """
+    hidden_states_file = saved.checkpoint / "model" / SNAPSHOT
+    if hidden_states_file.is_file():
         weight = reward_head.trained_head(module).weight.data
-        weight.copy_(reward_head.fitted_weight(weight, load_file(snapshot), config.data))
-    if isinstance(head := reward_head.trained_head(module), Float32Head) and not contract.head_weights:
-        contract = replace(contract, head_weights=sample_head_weights(head))
-    export_module(module, rounding, reader.tokenizer, output, source.model_name_or_path, card, complete)
+        weight.copy_(reward_head.fitted_weight(weight, load_file(hidden_states_file), config.data))
 
 
 def _with_results(contract: RewardContract, saved: StoredCheckpoint) -> RewardContract:
-    """Add the run's held-out results for this checkpoint. The last step takes the whole contract of ``final/``."""
+    """Add the held-out results, if the run evaluated this checkpoint. For the last step, use ``final/``'s contract."""
     state, summary = upgrade.state(saved.checkpoint), saved.run / "summary.json"
     if summary.is_file() and text_files.read_json_object(summary).get("num_steps") == state.get("num_steps"):
         return RewardContract.load(str(saved.run / "final")) or contract
@@ -201,7 +239,11 @@ class StoredCheckpoint:
             )
 
     def restore(self, module: Any, source: ModelConfig) -> AbstractContextManager[bool]:
-        """Load the checkpoint's weights into a module. Return a context that rounds them as the run's exports were."""
+        """Load the checkpoint's weights into a module, and return the context manager in which to save it.
+
+        Loading fp32 weights in bf16 can erase a small update. If so, the context rounds the weights stochastically to
+        bf16 values, as the run's own exports do.
+        """
         cast(module, DTYPES[source.dtype])
         weights = self.weights
         trained = {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
@@ -212,8 +254,8 @@ class StoredCheckpoint:
                 raise UserError(f"{self.checkpoint} does not fit {source.model_name_or_path}: it lacks {name}.")
             parameter.data.copy_(weights[name])
         rounding = self.settings["training"].get("export_rounding")
-        rounds = rounding != "none" and not self.settings["lora"]["use_lora"]
-        return _rounded(at_risk_in_bf16(trained.values()) if rounds else [])
+        may_round = rounding != "none" and not self.settings["lora"]["use_lora"]
+        return _rounded(at_risk_in_bf16(trained.values()) if may_round else [])
 
 
 @contextmanager

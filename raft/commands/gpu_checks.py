@@ -1,7 +1,10 @@
 """The checks of `raft doctor --gpu` in their order, and its measurements of speed and memory.
 
-``gpu_parity`` has the checks that compare each fast path with a plain computation. The measurements train and sample
-with a random model of a realistic size, and compare its peak memory with the estimate of `raft plan`.
+A *fast path* is an optimisation, such as CUDA graphs or ZeRO. ``gpu_parity`` has the checks that compare each with a
+plain computation, on a tiny random model (``Subject``). The measurements train and sample with a random model of a
+realistic size, and compare its peak memory with the estimate of `raft plan`.
+
+A *slot* is a row of the decoding batch under continuous batching: when its response ends, the next one takes it.
 """
 
 import gc
@@ -73,12 +76,12 @@ def checks() -> Iterator[tuple[str, Callable[[], Outcome]]]:
         return
     silence_libraries()
     distributed.initialize()
-    check_software()  # the checks have no other inputs
+    check_software()  # all nodes must have the same versions
     yield "GPU", _check_gpu_count
     with TemporaryDirectory(prefix="raft-") as folder:
         subject = Subject(Path(folder))
-        for check, run in FAST_PATHS.items():
-            yield check, partial(run, subject)
+        for name, check in FAST_PATHS.items():
+            yield name, partial(check, subject)
         yield from _measurements()
         yield "vLLM", partial(gpu_parity.vllm, subject)  # the last, because a process cannot unload it
 
@@ -201,6 +204,7 @@ class Measurement:
         workload, backend = self._workload, NativeBackend(self._tokenizer)
         torch.cuda.reset_peak_memory_stats()
         begin = time.perf_counter()
+        # Every rank samples all responses alone. With 4 for each prompt, that is twice as many as there are slots.
         with backend.sampling_from(self._engine.generating()), distributed.alone():
             responses = rollout(
                 backend, workload.prompts(workload.num_slots // 2), num_samples=4, sampling=workload.sampling,
@@ -210,6 +214,7 @@ class Measurement:
         return self._compare_with_plan("sampling", sum(len(response.tokens) for response in responses) / seconds)
 
     def _make_plan(self) -> ResourcePlan:
+        """Estimate the workload's peak memory as `raft plan` does, by running each pass on torch's meta device."""
         workload = self._workload
         module = random_model(workload.shape, DTYPES[self._dtype], torch.device("meta"))
         prompts = [TokenRow(prompt, [False] * len(prompt)) for prompt in workload.prompts(workload.num_slots // 4)]
@@ -231,7 +236,8 @@ class Measurement:
             f"{tokens_per_second:,.0f} tokens/s per GPU; {format_bytes(peak)} at the peak, "
             f"{peak / planned:.0%} of the plan's {format_bytes(planned)}"
         )
-        if TIGHT * peak > planned:
+        is_underestimated = TIGHT * peak > planned  # by more than the 15% that raft plan allows for
+        if is_underestimated:
             return Outcome("warn", f"{text}. A run that fits by its plan may run out of memory.", details)
         return Outcome("ok", text, details)
 

@@ -1,6 +1,7 @@
 """Compare training and sampling on the GPU with plain computations on the CPU, for `raft doctor --gpu`.
 
-Each check takes a ``Subject``, a small random model that needs no download, and returns an ``Outcome``.
+Each check takes a ``Subject``, a small random model that needs no download, and returns an ``Outcome``. The *reference*
+is the same model on the CPU in fp32. A *slot* is a row of the decoding batch under continuous batching.
 
 - Training checks compare gradients and optimizer steps with a loop that reads one row at a time.
 - Sampling checks decode greedily. Rounding may decide a tie differently, after which two responses have nothing in
@@ -48,7 +49,8 @@ _TRY_EAGER = "Try --attn_implementation eager."
 SHORTFALL_LIMIT = {"bf16": 0.02, "fp32": 0.001}  # mean, in nats; rounding to bf16 causes less than 0.002
 PROMPT_LENGTHS = (3, 17, 40, 9, 25, 12)
 NUM_SAMPLES = 2  # per prompt; they share its prefill
-SAMPLING = SamplingParams(temperature=0.0, max_tokens=24, max_tokens_from=4)  # rows end at different steps
+# Each response gets a random length limit from 4 to 24, so that the rows of a batch end at different steps.
+SAMPLING = SamplingParams(temperature=0.0, max_tokens=24, max_tokens_from=4)
 BATCH_SIZE = 6  # of 12 responses, so that the second half reuses graphs and slots
 TRAINING = TrainingConfig(learning_rate=1e-2)  # large, so that stale weights would give different responses
 LORA_TRAINING = TrainingConfig(learning_rate=5e-2)  # the same for an adapter, which starts at zero
@@ -151,7 +153,7 @@ class Subject:
         """Load the reference with the engine's adapter merged in. For QLoRA, first quantise and dequantise the base."""
         on_cpu = load_trainable(self.settings, lora, seed=0)
         model = self.reference(dict(merged_weights(on_cpu, base_only=True)))
-        for name, (down, up, scaling) in lora_matrices(engine.module).items():
+        for name, (down, up, scaling) in lora_matrices(engine.module).items():  # LoRA's A and B
             model.get_submodule(name).weight += scaling * up.cpu().float() @ down.cpu().float()
         return model
 
@@ -169,7 +171,7 @@ def packed_attention(subject: Subject) -> Outcome:
         if subject.settings.dtype == "fp32":
             return Outcome("ok", "not used: its kernel needs bf16, so runs pad their rows")
         return Outcome("warn", "torch's varlen_attn failed its test, so runs pad their rows, which is slower")
-    lengths = [(70, 130), (70, 9), (70, 1), (21, 40)]
+    lengths = [(70, 130), (70, 9), (70, 1), (21, 40)]  # (prompt, response); the first three share their prompt
     rows = [_training_row(num_prompt, num_response) for num_prompt, num_response in lengths]
     return _check_gradient(subject, engine, rows, [collate_packed(rows)])
 
@@ -190,7 +192,7 @@ def small_updates(subject: Subject) -> Outcome:
 
 
 def zero(subject: Subject, name: str) -> Outcome:
-    """Check the steps under an included DeepSpeed file, such as ``raft:zero2``."""
+    """Check optimizer steps with one of the bundled DeepSpeed ZeRO configs, such as ``raft:zero2``."""
     training = TrainingConfig(learning_rate=1e-3, deepspeed=located(name))
     return _check_steps(subject, training, f"Set --deepspeed to another file than {name}.")
 
@@ -237,6 +239,7 @@ def _check_steps(subject: Subject, training: TrainingConfig, remedy: str) -> Out
     initial, expected_update, expected_norms = _plain_steps(subject, training.learning_rate)
     update = _flat(_weights_of(engine).values()) - initial
 
+    # Project the update onto the expected one: 1 means that the weights moved exactly as far.
     progress = float(update @ expected_update / expected_update.square().sum())
     norm_error = float((torch.tensor(norms) / torch.tensor(expected_norms) - 1).abs().max())
     error = float(torch.tensor([abs(progress - 1), norm_error]).max())  # unlike Python's max, this keeps a NaN
@@ -280,7 +283,8 @@ def cuda_graphs(subject: Subject) -> Outcome:
     """Check responses that are decoded in fixed batches, where each decode step replays a CUDA graph."""
     engine = subject.engine(TRAINING)
     outcome = _check_responses(subject, engine, NativeBackend(subject.tokenizer), DECODE_WITH_EAGER, in_slots=False)
-    if outcome.status == "ok" and not hasattr(engine.module, "raft_has_graphs"):
+    has_captured_graph = hasattr(engine.module, "raft_has_graphs")  # the decoder sets this attribute
+    if outcome.status == "ok" and not has_captured_graph:
         fault = getattr(engine.module, "raft_graph_fault", "the KV cache has an unknown layout")
         return Outcome("warn", f"none was captured, so sampling is slower: {fault}", outcome.details)
     return outcome
@@ -290,7 +294,7 @@ def slots(subject: Subject) -> Outcome:
     """Check continuous batching, in which a new response takes a row of the batch (a slot) as soon as it is free."""
     engine, backend = subject.engine(TRAINING), NativeBackend(subject.tokenizer)
     with backend.sampling_from(engine.generating()):
-        if not backend.streams():
+        if not backend.streams():  # whether continuous batching passes the backend's self-test
             return Outcome("warn", "they failed their test, so runs sample in chunks, which is slower")
     return _check_responses(subject, engine, backend, DECODE_WITH_EAGER, in_slots=True)
 
@@ -317,6 +321,7 @@ def vllm(subject: Subject) -> Outcome:
 def _check_responses(
     subject: Subject, engine: Engine, backend: Backend, remedy: str, *, in_slots: bool, reference: Any = None
 ) -> Outcome:
+    """Decode greedily on the GPU, and check the mean shortfall. The default reference has the engine's weights."""
     prompts = [random_tokens(length, seed=length) for length in PROMPT_LENGTHS]
     with backend.sampling_from(engine.generating()), distributed.alone():  # so that every GPU samples all responses
         responses = rollout(
@@ -356,7 +361,8 @@ def lora(subject: Subject, bits: int = 0) -> Outcome:
     gradient = _pass_or_fail(error, limit, f"the adapter's gradient differs by {error:.1%} (limit {limit:.0%})", remedy)
     if gradient.status == "fail":
         return gradient
-    backend = NativeBackend(subject.tokenizer, merges=not bits)  # as a run of RAFT chooses
+
+    backend = NativeBackend(subject.tokenizer, merges=not bits)  # like a run, merge the adapter unless it is QLoRA
     remedy = remedy if bits else "Use --merge_for_sampling false."
     responses = _check_responses(subject, engine, backend, remedy, in_slots=True, reference=reference)
     details = {**responses.details, "gradient": gradient.details}

@@ -2,7 +2,8 @@
 
 Supports language and reward models. Weights are merged in fp32 and verified before the output directory appears: on a
 few texts, the merged model and the saved files must reproduce the logits (or scores) of base and adapter. The
-weights stay in their files meanwhile, so merging needs memory for only one layer of the result.
+weights stay in their files (``on_disk``) and are read, merged and rounded *on demand*, each time a layer is used.
+Merging therefore needs memory for only one layer of the result.
 
 A reward model's *contract* records how texts must be formatted for it. The merged model keeps that record.
 """
@@ -62,7 +63,7 @@ from raft.rewards.models.contract_resolution import resolve_label
 from raft.runs.card_file import save_card
 from raft.runs.files import atomic_directory, check_output_dir
 
-# Dialogues of different lengths and languages, so that they use many weights.
+# The (prompt, response) texts on which a merge is verified. Their lengths and languages differ, to use many weights.
 PROBES = (
     ("What is the capital of France?", "The capital of France is Paris."),
     ("Write a haiku about rain.", "Soft rain on the roof,\nthe night forgets its own name,\nmorning finds it green."),
@@ -94,7 +95,8 @@ def main(config: MergeConfig) -> str:
     if not distributed.is_main():
         return config.merged.output_dir
     silence_libraries()
-    if is_adapter(resolved := model_in(config.adapter.adapter)):
+    resolved = model_in(config.adapter.adapter)  # a run directory stands for its final/ or best/
+    if is_adapter(resolved):
         config = replace(config, adapter=replace(config.adapter, adapter=resolved))
     adapter, output = config.adapter.adapter, Path(config.merged.output_dir)
     is_reward = find_task(adapter) == "SEQ_CLS"
@@ -143,20 +145,25 @@ def merge(
 ) -> Differences:
     """Merge in fp32, write and verify."""
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
-    checks_tokenizer = (contract or RewardContract()).details.checks_tokenizer
+
+    # Load the base with its adapter.
+    contract_or_default = contract or RewardContract()
+    checks_tokenizer = contract_or_default.details.checks_tokenizer
     tokenizer = load_tokenizer(
         _model_config(config, adapter), base=base, needs_eos=not is_reward, checks=checks_tokenizer
     )
     load: Callable[..., Any] = partial(load_causal_lm, on_disk=True)
     if is_reward:
         load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
-    with as_base_of(adapter):
+    with as_base_of(adapter):  # picks the model class that the adapter was trained on
         adapted = load_adapter(load(_model_config(config, base), base_of=adapter), adapter).eval()
-    encoder = ContractTokenizer(tokenizer, contract or RewardContract())
+
+    # Prepare the test, which compares logits, or one output (``label``) of a reward model.
+    encoder = ContractTokenizer(tokenizer, contract_or_default)
     rows = [encoder.encode([{"role": "user", "content": prompt}], response) for prompt, response in PROBES]
     label = None
-    if is_reward:  # without a contract, any output shows whether merging changes it
-        given = contract.label if contract else 0
+    if is_reward:
+        given = contract.label if contract else 0  # without a contract, any output shows whether merging changes it
         label = resolve_label(given, adapted.config, name=adapter, source="label of its contract")
     # Each pass reads all weights: before and after merging, to write them, after rounding, and from the new files.
     passes = tqdm(total=4 if dtype == torch.float32 else 5, desc="merging", unit="pass", leave=False, delay=1)
@@ -166,51 +173,79 @@ def merge(
         passes.update()
         return result
 
-    # Quantising the merged model again would round the update away, so it is also stored separately.
-    update = update_after_merge(adapted) if needs_quantised_base(adapter) or read_update(adapted) else {}
-    model, merged_outputs, merging = adapter_loading.merge_and_compare(adapted, adapter, test_outputs)
-    if is_reward:
+    # Merge. Quantising the result of QLoRA again would round the update away, so keep its LoRA factors too.
+    keeps_factors = needs_quantised_base(adapter) or read_update(adapted)  # the base may have those of an earlier merge
+    lora_factors = update_after_merge(adapted) if keeps_factors else {}
+    model, merged_outputs, merging_error = adapter_loading.merge_and_compare(adapted, adapter, test_outputs)
+    if is_reward:  # a classifier finds its last token by the pad token's ID
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
-    else:
+    else:  # puts a merged text model back into its vision-language base, if it has one
         model = with_other_modalities(model, _model_config(config, base), partial(load, base_of=adapter))
-    for remark in set_generation_eos(model, tokenizer):
+    remarks = set_generation_eos(model, tokenizer)
+    for remark in remarks:
         print(remark)
     if dtype == torch.float32 and at_risk_in_bf16(model.parameters()):
         print("other programs erase part of this update if they load it in bf16; for them, merge with --dtype bf16")
+
     with passes, atomic_directory(output) as directory:
-        import_silently()
+        # Write the model.
+        import_silently()  # saving would import DeepSpeed, which prints warnings
         on_disk.save(model, directory, dtype)
-        write_update(update, directory)
+        write_update(lora_factors, directory)
         passes.update()
         _write_other_files(model, tokenizer, directory, (adapter, base), is_reward=is_reward)
         if contract is not None:
-            # Rounded weights change the recorded scores as much as computing in that precision does.
-            body_dtype = contract.body_dtype if dtype == torch.float32 else "bf16"
-            contract = replace(contract, base_model=None, base_model_fingerprint=None, body_dtype=body_dtype)
+            contract = _merged_contract(contract, dtype)
             contract.save(directory)
-        usage = ""  # the card's example code
-        if not is_reward:
-            usage = f"\n{answering_example(directory, without_private_paths(str(Path(config.merged.output_dir))))}\n"
-        elif contract is not None and contract.rendered_example is not None:
-            usage = f"\n{scoring_example(contract, tokenizer, model.config, output.name)}\n"
+        usage = _example_code(config, model, tokenizer, contract, directory, output.name, is_reward=is_reward)
+
+        # Verify that the saved files give the outputs of the merged model with its weights rounded to ``dtype``.
         on_disk.round_on_demand(model, dtype)
         rounded_outputs = merged_outputs if dtype == torch.float32 else test_outputs(model)
         del model, adapted
         gc.collect()  # weights that merge on demand are in reference cycles
         reloaded_outputs = test_outputs(load(_model_config(config, str(directory))).eval())
+        reading_error = adapter_loading.refuse_difference(
+            rounded_outputs, reloaded_outputs, "--adapter: the saved model differs from the merged one"
+        )
         changes = Differences(
-            merging=merging,
+            merging=merging_error,
             rounding=float((rounded_outputs - merged_outputs).abs().max()),
-            reading=adapter_loading.refuse_difference(
-                rounded_outputs, reloaded_outputs, "--adapter: the saved model differs from the merged one"
-            ),
+            reading=reading_error,
             largest=float(merged_outputs.abs().max()),
         )
+
+        # Write the remaining files. The card reports the verification.
         _copy_value_head(adapter, directory, is_reward=is_reward)
         if not is_reward:
-            record_origin(Path(adapter), directory)
+            record_origin(Path(adapter), directory)  # a hash of the adapter
         save_card(card(config, base, contract, changes, is_reward) + usage, directory, replaces=output)
     return changes
+
+
+def _merged_contract(contract: RewardContract, dtype: torch.dtype) -> RewardContract:
+    """Adapt an adapter's contract to the merged model, which has no base model."""
+    # Rounded weights change the recorded scores as much as computing in that precision does.
+    body_dtype = contract.body_dtype if dtype == torch.float32 else "bf16"
+    return replace(contract, base_model=None, base_model_fingerprint=None, body_dtype=body_dtype)
+
+
+def _example_code(
+    config: MergeConfig,
+    model: Any,
+    tokenizer: Any,
+    contract: RewardContract | None,
+    directory: Path,
+    name: str,
+    *,
+    is_reward: bool,
+) -> str:
+    """Return the model card's example of how to use the model; "" for a reward model without a recorded example."""
+    if not is_reward:
+        return f"\n{answering_example(directory, without_private_paths(str(Path(config.merged.output_dir))))}\n"
+    if contract is not None and contract.rendered_example is not None:
+        return f"\n{scoring_example(contract, tokenizer, model.config, name)}\n"
+    return ""
 
 
 def _write_other_files(model: Any, tokenizer: Any, directory: Path, sources: Sequence[str], *, is_reward: bool) -> None:
@@ -221,11 +256,12 @@ def _write_other_files(model: Any, tokenizer: Any, directory: Path, sources: Seq
     if not is_reward:
         write_modelfile(model, tokenizer, directory)
     check_export(model, tokenizer, directory)
-    # Without this file, even an empty one, the model's training prompts would count as unrecorded.
+    # Save the hashes of the training prompts, for later evaluations. A missing file would mean that they are unknown.
     seen_prompts.save(seen_prompts.seen_by(*sources), directory, even_if_empty=True)
 
 
 def _copy_value_head(adapter: str, directory: Path, *, is_reward: bool) -> None:
+    """Copy the adapter's value head, if it has one. A language model may score with it, and then has a contract."""
     if (head := Path(adapter, scoring.VALUE_HEAD_FILE)).is_file():
         shutil.copyfile(head, directory / head.name)
         if not is_reward and (contract := RewardContract.load(adapter)):

@@ -8,7 +8,7 @@ are shown one by one, although ``raft sft`` packs them.
 import shutil
 import sys
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import replace
 from dataclasses import dataclass, field
@@ -112,12 +112,12 @@ def main(config: PreviewConfig) -> None:
         trust_remote_code=options.trust_remote_code,
         chat_template_kwargs=options.chat_template_kwargs,
     )
-    reader = None  # formats pairs as the reward model expects them
+    reader = None  # a PairReader tokenises pairs in the format that the reward model expects
     if options.stage == "reward":
         from raft.rewards.models.pair_reader import PairReader  # imports torch
 
         reader = PairReader(replace(model, template=options.template), needs_weights=False)
-        if reader.saved:
+        if reader.saved:  # the model is already a reward model, whose length limit is the default
             options = replace(options, max_length=options.max_length or reader.reading.max_length)
             config = replace(config, preview=options)
     template = reader.template if reader else ConversationTemplate(load_tokenizer(model), options.template)
@@ -142,41 +142,59 @@ def encode_data(
     options = config.preview
     kinds, limit = KINDS[options.stage], max_length(options)
     say = note if options.json else lambda line: print(visible(line))
+
+    # Read the rows.
     task = Task.of(config)
-    if "prompt" in kinds and task.acting.acts:
+    if "prompt" in kinds and task.acting.acts:  # the task has tools or an environment, which add to its prompts
         from raft.rollout.episodes.agent import load_agent
 
         task = replace(task, agent=load_agent(task.acting))
     data = task.rows(kinds, say=say)
-    require(not data.ambiguity, data.ambiguity)
+    require(not data.ambiguity, data.ambiguity)  # the error message if the data can be read in several ways
+
+    # Adapt the prompts or the template as the stage does.
     if "prompt" in kinds:
-        data = replace(data, rows=task.as_asked(data.rows))
+        data = replace(data, rows=task.as_asked(data.rows))  # adds the system message and the tools
+        # Without --max_length the limit is "open": it rises to fit the prompts.
         task = replace(task, prompt_max_length=limit, is_limit_open=not options.max_length)
         limit = task.prompt_limit(data, template, room=sys.maxsize)
     elif options.stage != "reward":
-        if not options.chat_template_kwargs and (settings := thinking_settings_for(data.rows, template)):
-            say(why_thinking_follows_data(settings))
-            set_defaults(template.tokenizer, settings)
-        model = ModelConfig(
-            model_name_or_path=options.model_name_or_path,
-            template=options.template,
-            trust_remote_code=options.trust_remote_code,
-        )
-        if special := special_in_messages(template.tokenizer, model, data.rows):
-            template = ConversationTemplate(with_ordinary_tokens(template.tokenizer, model, special), options.template)
+        template = _fit_template_to_rows(template, data.rows, options, say)
+
     encoders: dict[str, Any] = {"sft": _encode_conversations, "dpo": _encode_dpo_pairs}
     if reader:
         encoders["reward"] = partial(_encode_reward_pairs, reader=reader)
     encode = encoders.get(options.stage, _encode_prompts)
+
     # As in training, the default limit rises to what the longest rows need.
     is_limit_automatic = "prompt" not in kinds and not options.max_length and options.overlong != "drop"
     if is_limit_automatic and (longest := rows_to_measure(data.rows, limit)):
-        with suppress(UserError):  # all long rows may be skipped. Any other error comes again below
-            measured = encode(longest, template, NO_LIMIT, options)[0]
+        with suppress(UserError):  # raised if all long rows are skipped; any other error is raised again below
+            measured, _counts = encode(longest, template, NO_LIMIT, options)
             lengths = (len(sequence.token_ids) for row in measured for sequence in row.sequences.values())
             limit = max(limit, needed_length(lengths, _context_length(options) or template.tokenizer.model_max_length))
     encoded_rows, counts = encode(data.rows, template, limit, options)
     return encoded_rows, data.skipped.merged(counts)
+
+
+def _fit_template_to_rows(
+    template: ConversationTemplate, rows: Sequence[Row], options: PreviewOptions, say: Callable[[str], None]
+) -> ConversationTemplate:
+    """Adapt the template to the data as SFT and DPO do.
+
+    Its thinking mode follows the rows. An added special token that occurs in the messages becomes an ordinary token.
+    """
+    if not options.chat_template_kwargs and (settings := thinking_settings_for(rows, template)):
+        say(why_thinking_follows_data(settings))
+        set_defaults(template.tokenizer, settings)
+    model = ModelConfig(
+        model_name_or_path=options.model_name_or_path,
+        template=options.template,
+        trust_remote_code=options.trust_remote_code,
+    )
+    if special := special_in_messages(template.tokenizer, model, rows):
+        return ConversationTemplate(with_ordinary_tokens(template.tokenizer, model, special), options.template)
+    return template
 
 
 def max_length(options: PreviewOptions) -> int:
@@ -207,7 +225,7 @@ def _encode_reward_pairs(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions, reader: PairReader
 ) -> tuple[list[EncodedRow], Tally]:
     pairs, counts = reader.encode(rows, max_length=limit, overlong=options.overlong)
-    if not reader.pools:
+    if not reader.pools:  # a decoder: drop the pairs whose prompt was truncated away
         pairs = without_lost_prompts(pairs, counts, limit)
     encoded_rows = []
     for pair in pairs:
@@ -302,16 +320,16 @@ def _summary(
 def _legend(stage: str, uses_colour: bool) -> Text:
     from rich.text import Text
 
-    kinds = [Piece("context"), Piece("control token", is_control=True)]
+    entries = [Piece("context"), Piece("control token", is_control=True)]
     if KINDS[stage] != {"prompt"}:
         label = "response, scored at its last token" if stage == "reward" else "trained"
-        kinds.insert(1, Piece(label, is_trained=True))
-    return Text("legend: ") + Text("   ").join(painted([kind], uses_colour=uses_colour) for kind in kinds)
+        entries.insert(1, Piece(label, is_trained=True))
+    return Text("legend: ") + Text("   ").join(painted([entry], uses_colour=uses_colour) for entry in entries)
 
 
 @dataclass(frozen=True)
 class Piece:
-    """Text whose tokens are all trained or all context, or a single control token."""
+    """Text whose tokens are all trained or all context, or a single *control token*, such as ``<|im_end|>``."""
 
     text: str
     is_trained: bool = False
@@ -322,12 +340,12 @@ def pieces_of(sequence: Tokens, template: ConversationTemplate) -> list[Piece]:
     """Split the text of a sequence where the loss mask changes and at each control token."""
     tokenizer = template.tokenizer
     control = {tokenizer.convert_tokens_to_ids(token) for token in template.texts.control_tokens}
-    kinds = [  # a control token also gets its position, so that two in a row stay separate
+    group_keys = [  # a control token also gets its position, so that two in a row stay separate
         (is_trained, token in control, i if token in control else -1)
         for i, (token, is_trained) in enumerate(zip(sequence.token_ids, sequence.loss_mask, strict=True))
     ]
     pieces, end, decoded_so_far = [], 0, ""
-    for (is_trained, is_control, _), group in groupby(kinds):
+    for (is_trained, is_control, _), group in groupby(group_keys):
         end += len(list(group))
         # Decode from the start, because a token's text can depend on the tokens before it.
         text = tokenizer.decode(sequence.token_ids[:end], skip_special_tokens=False)
@@ -411,7 +429,7 @@ class PreviewConfig(CommandConfig):
 
     @property
     def _needs_torch(self) -> bool:
-        """Whether the command looks at a reward model's classes, or may load a task's tools and environments."""
+        """Whether the CLI must let this command import torch: for a reward model, or for a task's own code."""
         return self.preview.stage == "reward" or bool(self.preview.task)
 
     @classmethod

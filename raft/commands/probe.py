@@ -1,7 +1,13 @@
 """`raft probe`: sample and score like a run without training, and recommend a method and its flags.
 
 ``raft.commands.probe_trials`` samples the responses, and ``raft.evaluation.probe`` analyses them. This module connects
-the two, and writes the files.
+the two, and writes the files. The steps are:
+
+1. *Trials*: sets of scored responses, each under one setting, such as the run's temperature or greedy decoding.
+2. *Findings*: the statistics of the trials. *Known responses* are answers in the data that pass the reward, which SFT
+   could train on.
+3. *Worked examples*: a search for few-shot examples, to show how far prompting gets without training.
+4. *Proposals*: the recommended next command (its ``step``: align, sft or probe) with its flags and reasons.
 """
 
 import fnmatch
@@ -51,7 +57,7 @@ def main(config: ProbeConfig) -> dict[str, Any]:
     """Probe on all ranks; rank 0 writes and prints. Returns the content of probe.json."""
     silence_libraries()
     distributed.initialize()
-    directory = _directory(config)
+    directory = _output_directory(config)
     with redirect_stdout(sys.stderr) if config.probe.json else nullcontext():
         prober, trials, prompts = run_trials(config)
         findings = compute_findings(trials, config)
@@ -60,20 +66,25 @@ def main(config: ProbeConfig) -> dict[str, Any]:
     results = ProbeResults(config, directory, trials, findings, search, compare_example_sets(search, findings))
     proposals = _proposals(results, known_responses)
     commands = [_command(proposal, config, directory) for proposal in proposals]
-    verdict, *alternatives = (_proposal_json(*pair, config) for pair in zip(proposals, commands, strict=True))
+
+    # Build probe.json.
+    recommended, *alternatives = (
+        _proposal_json(proposal, command, config) for proposal, command in zip(proposals, commands, strict=True)
+    )
     content: dict[str, Any] = json_safe(
         {
-            **verdict,
-            "raft_alone": alternatives[0] if alternatives else None,
+            **recommended,
+            "raft_alone": alternatives[0] if alternatives else None,  # the best step without SFT
             "directory": str(directory),
             **asdict(findings),
             "known_responses": known_responses and asdict(known_responses),
-            "constant_answer": trials.constant and asdict(trials.constant),
+            "constant_answer": trials.constant and asdict(trials.constant),  # the answer that most prompts accept
             "examples": report.best_and_worst(trials.main, config),
-            "holes": [*map(asdict, trials.holes)],
+            "holes": [*map(asdict, trials.holes)],  # worthless texts that score like the best responses
             SECTION: _worked_examples_json(results, prober),
         }
     )
+
     if distributed.is_main():
         write_json(directory / RESULT, content)
         _write_worked_examples(results)
@@ -91,16 +102,17 @@ def main(config: ProbeConfig) -> dict[str, Any]:
 def _proposals(results: ProbeResults, known_responses: KnownResponses | None) -> list[Proposal]:
     """Return the recommended next step. If that step is SFT, add the best step without SFT as a second proposal."""
     config, findings, examples = results.config, results.findings, results.worked_examples
-    raft = propose_raft(findings, results.trials, config, examples)
+    proposal = propose_raft(findings, results.trials, config, examples)
     if examples:
-        raft = with_worked_examples(raft, examples, str(results.examples_file), findings, config)
+        proposal = with_worked_examples(proposal, examples, str(results.examples_file), findings, config)
     probed = config.model.model_name_or_path
-    if raft.step == "align" and "sampling_examples" not in raft.flags and not names_model(probed):
-        flags = {**raft.flags, "model_name_or_path": "YOUR_MODEL"}  # an endpoint can only be a teacher
-        if config.needs.pool:
+    if proposal.step == "align" and "sampling_examples" not in proposal.flags and not names_model(probed):
+        # An endpoint cannot be trained. It can only be a teacher, whose responses are candidates for the user's model.
+        flags = {**proposal.flags, "model_name_or_path": "YOUR_MODEL"}
+        if config.needs.pool:  # the algorithm accepts --candidates
             flags["candidates"] = [*config.pool.candidates, probed]
-        raft = replace(raft, flags=flags)
-    return with_known_responses(raft, known_responses, config)
+        proposal = replace(proposal, flags=flags)
+    return with_known_responses(proposal, known_responses, config)
 
 
 def _proposal_json(proposal: Proposal, command: str | None, config: ProbeConfig) -> dict[str, Any]:
@@ -121,7 +133,7 @@ def _proposal_json(proposal: Proposal, command: str | None, config: ProbeConfig)
     return {"verdict": verdict, "command": command, "flags": {**probed, **proposal.flags}, "reasons": proposal.reasons}
 
 
-def _directory(config: ProbeConfig) -> Path:
+def _output_directory(config: ProbeConfig) -> Path:
     """Choose the output directory. It may hold an earlier probe's files, which are replaced, but no other files."""
     run = config.run.output_dir
     if run and Path(run).name in ("", ".."):  # such a path has no name to append to
@@ -130,8 +142,9 @@ def _directory(config: ProbeConfig) -> Path:
     directory = Path(distributed.broadcast(config.probe.probe_dir or next_to_run or new_run_path("probe")))
     refuse_unwritable(directory, "--probe_dir")
     names = [path.name.removesuffix(".part") for path in entries(directory)] if directory.is_dir() else []
-    others = {*names} - {*FILES, *fnmatch.filter(names, "examples-????????.jsonl")}
-    is_reusable = not others and (not names or RESULT in names)
+    probe_files = {*FILES, *fnmatch.filter(names, "examples-????????.jsonl")}
+    is_earlier_probe = RESULT in names and probe_files.issuperset(names)
+    is_reusable = not names or is_earlier_probe
     require(
         is_reusable, f"--probe_dir: {directory} has other files, expected a new directory or that of an earlier probe."
     )
@@ -141,19 +154,24 @@ def _directory(config: ProbeConfig) -> Path:
 
 
 def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any]:
-    """Return the ``raft align`` settings that the user gave. Omit defaults, which new flags may change."""
-    given = given_settings(config)
-    given = given.only(lambda flag: not given.is_inherited(flag))
+    """Return the ``raft align`` settings that the user gave. Omit defaults, which the proposed flags may change.
+
+    Args:
+        names_task: also include the data and the reward, even if they are defaults, so that ``raft sft`` can use them.
+    """
+    all_given = given_settings(config)
+    given = all_given.only(lambda flag: not all_given.is_inherited(flag))
+    # The "default run" is the bundled example that raft align runs if no flag names another task.
     settings = dict(given.without_default_run(AlignConfig.replaces_default_run))
     if names_task:  # raft sft has no default run and derives no reward, so the file must name the task
         task = {"dataset_path": named(config.raft.dataset_path), "reward": config.reward.reward}
-        without_rate = {flag: value for flag, value in given.items() if flag != "learning_rate"}
-        settings = task | without_rate | settings
-    if config.raft.top_reward_percentage is not None:  # so that a flag can change k
+        without_learning_rate = {flag: value for flag, value in given.items() if flag != "learning_rate"}
+        settings = task | without_learning_rate | settings
+    if config.raft.top_reward_percentage is not None:  # write it as k responses per prompt, which a proposal may change
         settings.pop("top_reward_percentage", None)
         settings["num_samples_per_prompt"] = config.raft.k
     if "model_name_or_path" in settings and names_model(settings["model_name_or_path"]):
-        settings["model_name_or_path"] = model_in(settings["model_name_or_path"])
+        settings["model_name_or_path"] = model_in(settings["model_name_or_path"])  # a run becomes its final/ or best/
     omitted = {*vars(config.probe), "overwrite_output_dir", "resume"}  # the printed command must not replace a run
     if config.run.output_dir and entries(Path(config.run.output_dir)):
         omitted.add("output_dir")
@@ -163,6 +181,7 @@ def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any
 def _command(proposal: Proposal, config: ProbeConfig, directory: Path) -> str | None:
     """Return the next command; None if there is none, or if Python objects are among the settings."""
     texts = [text for value in _settings(config).values() for text in _flag_words(value)]
+    # The Python API keeps rows in ``in_memory`` and functions in ``registered``, and passes their keys as flags.
     has_python_objects = any(text in in_memory or text.rpartition("=")[2] in registered for text in texts)
     if proposal.step is None or has_python_objects:
         return None
@@ -216,10 +235,15 @@ def _write_samples(results: ProbeResults) -> None:
 
 
 def _write_pass_rates(results: ProbeResults, prompts: Sequence[Prompt]) -> None:
-    """Write each prompt's pass rate without help, because a prompt that needs the help is worth training on."""
-    trial, rows = results.trials.unaided or results.trials.main, []
-    if results.findings.solving:
-        solved = results.findings.solving.of(trial)
+    """Write the fraction of each prompt's responses that are correct, for ``--skip_solved``.
+
+    The rates are those without ``--sampling_system`` and ``--sampling_examples``, because a prompt that needs such help
+    is worth training on.
+    """
+    trial = results.trials.unaided or results.trials.main
+    rows = []
+    if results.findings.solving:  # the rule for what counts as correct; None if the reward has no such rule
+        solved = results.findings.solving.of(trial)  # 1, 0 or NaN for each response
         for prompt_index, indices in trial.groups.items():
             if passes := [value for value in solved[indices].tolist() if not math.isnan(value)]:
                 rows.append(data.pass_rate_row(prompts[prompt_index], sum(passes) / len(passes), len(passes)))

@@ -1,7 +1,11 @@
 """The worked (few-shot) examples of `raft probe`: search for the best set, and find it again for `raft evaluate`.
 
 The first model with these examples is the *prompt to beat*, a baseline that needs no training. probe.json records the
-model, the reward and the rows that the examples come from. That record decides whether the examples match a task.
+model, the reward and the rows that the examples come from. This *provenance* decides whether the examples match a task.
+
+A *trial* is a set of scored responses under one setting, and ``trials.main`` has those with the run's settings. An
+example comes from one of two *pools*: the model's best responses there, or the data's own answers that pass the reward
+(``KnownResponses``). A ``Guide`` puts examples before a prompt.
 """
 
 import os
@@ -62,16 +66,19 @@ def search_examples(
     config, num_probed = prober.config, len(trials.main.groups)
     if reason := _reason_to_skip(config, prompts[:num_probed]):
         return ExampleSearch(reason)
-    count = min(num_probed, len(trials.main.samples) // 4, MOST_PROMPTS)
-    if count < MIN_PAIRS:
+    # Each test prompt is decoded up to 4 times: without examples and with each set.
+    num_test_prompts = min(num_probed, len(trials.main.samples) // 4, MOST_PROMPTS)
+    if num_test_prompts < MIN_PAIRS:  # too few for a paired significance test
         return ExampleSearch(f"a probe needs at least {MIN_PAIRS} prompts with 4 responses each for that")
     pools = _example_pools(prober, trials, findings, known)
     if not pools:
         return ExampleSearch("no finished response is good enough to be an example, or its prompt is also held out")
-    sets = _build_sets(prober, pools, max(prompts, key=lambda prompt: len(prompt.tokens)), _num_sets(trials))
+    longest_prompt = max(prompts, key=lambda prompt: len(prompt.tokens))
+    sets = _build_sets(prober, pools, longest_prompt, _num_sets(trials))
     if not sets:
         return ExampleSearch("no example fits before the longest prompt")
 
+    # Test the sets on prompts that are not themselves examples.
     example_prompts = {repr(sample.prompt.messages) for examples in sets for sample in examples.samples}
     # Probed prompts come last: most of them are ones that the model failed, which would exaggerate the gain.
     others = [
@@ -81,7 +88,8 @@ def search_examples(
     ]
     if len(others) < MIN_PAIRS:
         return ExampleSearch(f"fewer than {MIN_PAIRS} other training prompts remain to try them on")
-    return _try_sets(replace(prober, judges=Rewards([])), sets, others[:count])
+    without_judges = replace(prober, judges=Rewards([]))
+    return _try_sets(without_judges, sets, others[:num_test_prompts])
 
 
 def _reason_to_skip(config: ProbeConfig, prompts: Sequence[Prompt]) -> str:
@@ -97,9 +105,9 @@ def _reason_to_skip(config: ProbeConfig, prompts: Sequence[Prompt]) -> str:
 def _example_pools(
     prober: Prober, trials: Trials, findings: Findings, known: KnownResponses | None
 ) -> dict[str, list[Sample]]:
-    """Collect the possible examples by their source. Bare final answers would teach the model to skip its steps."""
+    """Collect the possible examples by their source, the data or the model."""
     pools = {MODEL: best_responses_of_model(trials, findings)}
-    if known and not known.is_bare:
+    if known and not known.is_bare:  # final answers without reasoning would teach the model to skip its steps
         pools = {DATA: best_responses_in_data(trials.in_data[known.column], findings)} | pools
     pools = {source: _not_held_out(prober, samples) for source, samples in pools.items()}
     return {source: samples for source, samples in pools.items() if samples}
@@ -113,7 +121,7 @@ def _not_held_out(prober: Prober, samples: Sequence[Sample]) -> list[Sample]:
 
 
 def _num_sets(trials: Trials) -> int:
-    """Omit the last set if prefill takes most of the time, because each set encodes the prompts again."""
+    """Return how many sets to try: one fewer if prompts outweigh responses, because each set repeats the prefill."""
     samples = trials.main.samples
     num_sampled = sum(len(sample.response_tokens) for sample in samples)
     num_encoded = sum(len(samples[indices[0]].prompt.tokens) for indices in trials.main.groups.values())
@@ -129,7 +137,7 @@ def _build_sets(prober: Prober, pools: dict[str, list[Sample]], longest: Prompt,
             larger = ExampleSet(source, (*chosen.samples, sample))
             if len(chosen.samples) < size and _fits(prober, larger, longest):
                 chosen = larger
-        pool.sort(key=lambda sample: sample in chosen.samples)
+        pool.sort(key=lambda sample: sample in chosen.samples)  # moves the used examples to the end
         if chosen.samples and all(chosen.turns != earlier.turns for earlier in sets):
             sets.append(chosen)
     return sets
@@ -154,16 +162,18 @@ def _try_sets(prober: Prober, sets: Sequence[ExampleSet], prompts: Sequence[Prom
     """Decode the prompts greedily, without examples and with each set. All sets share one call, to fill the batches."""
     sampler, count = prober.sampler, len(prompts)
     guides = [Guide(examples=examples.turns) for examples in sets]
-    helped = [guide.applied(prompt, sampler.template) for guide in guides for prompt in prompts]
-    width = max(len(prompt.context) for prompt in helped) + prober.config.sampling.output_max_length
-    with sampler.running(width, len(helped)):
+    with_examples = [guide.applied(prompt, sampler.template) for guide in guides for prompt in prompts]
+    max_length = max(len(prompt.context) for prompt in with_examples) + prober.config.sampling.output_max_length
+    with sampler.running(max_length, len(with_examples)):
         plain = prober.greedy(f"{count} other prompts", prompts)
-        guided = prober.greedy(f"these prompts with {counted(len(sets), 'set')} of worked examples", helped)
+        all_sets = prober.greedy(f"these prompts with {counted(len(sets), 'set')} of worked examples", with_examples)
 
     def trial_of_set(number: int) -> Trial:
-        indices = [i for i, sample in enumerate(guided.samples) if sample.prompt_index // count == number]
-        samples = [replace(guided.samples[i], prompt_index=guided.samples[i].prompt_index % count) for i in indices]
-        return Trial(0.0, guided.max_tokens, samples, [guided.rewards[i] for i in indices])
+        """Extract one set's responses. In ``all_sets``, prompt i of that set has the index number * count + i."""
+        indices = [i for i, sample in enumerate(all_sets.samples) if sample.prompt_index // count == number]
+        samples = [replace(all_sets.samples[i], prompt_index=all_sets.samples[i].prompt_index % count) for i in indices]
+        rewards = [all_sets.rewards[i] for i in indices]
+        return Trial(temperature=0.0, max_tokens=all_sets.max_tokens, samples=samples, rewards=rewards)
 
     return ExampleSearch(plain=plain, sets=sets, trials=[trial_of_set(number) for number in range(len(sets))])
 
@@ -176,7 +186,7 @@ def provenance_of(config: AlignConfig, rewards: Rewards, prompts: Iterable[Promp
 
 def find_examples(config: EvaluateConfig, task: Task, data: Dataset, rewards: Rewards) -> tuple[Path, Guide] | None:
     """Find the examples that a probe saved for the first model and this task, next to a run or in output_models."""
-    if config.guidance.sampling_examples or origin_of(config, "sampling_examples") == "user":
+    if config.guidance.sampling_examples or origin_of(config, "sampling_examples") == "user":  # also a user's "none"
         return None
     runs = [run for run in map(run_of, config.models) if run]
     saved = _saved_examples(runs, _model_identity(config.models[0]))
@@ -189,14 +199,18 @@ def find_examples(config: EvaluateConfig, task: Task, data: Dataset, rewards: Re
         return None
     if not training:  # there is no task to compare with
         return None
-    rows, refusals = _by_digest(config, [*training, *data.held_out]), []
+
+    # Take the first file that matches the task. If none does, report why the first one failed.
+    rows = _by_digest(config, [*training, *data.held_out])
+    refusals = []
     for file, provenance in saved.items():
         try:
             require(
                 provenance.get("reward") == _reward_identity(config, rewards),
                 "the reward differs from that of its probe",
             )
-            require(rows.keys() >= {*provenance["rows"]}, "the prompts or columns of its examples differ from the data")
+            has_all_rows = {*provenance["rows"]}.issubset(rows)
+            require(has_all_rows, "the prompts or columns of its examples differ from the data")
             _refuse_held_out(file, [rows[key] for key in provenance["rows"]], data.held_out, task)
             return file, Guide.load(None, str(file))
         except UserError as error:
@@ -248,7 +262,8 @@ def _by_digest[R: (Row, Prompt)](config: AlignConfig, rows: Iterable[R]) -> dict
 
     def key(row: Row | Prompt) -> str:
         cells: dict[str, str] = {name: digest([value]) for name, value in row.extra.items() if value is not None}
-        return digest([row.messages, sorted({*cells.values()}), {name: cells[name] for name in filter(is_read, cells)}])
+        cells_of_reward = {name: cells[name] for name in filter(is_read, cells)}
+        return digest([row.messages, sorted({*cells.values()}), cells_of_reward])
 
     return {key(row): row for row in rows}
 

@@ -1,11 +1,18 @@
 """Sample and score the trials of a probe, with the samplers, rewards and discard rules of a run.
 
+`raft probe` predicts without training whether a run would improve a model. Start reading at :func:`run_trials`.
+
 A *trial* is a set of scored responses under one setting. The main trial uses the run's settings. The others change
-the temperature, the length limit or the help in the prompt, or score the responses that the data already has.
+the temperature or the length limit, omit the help, or score the responses that the data already has.
+
+*Help* is the text of ``--sampling_system`` and ``--sampling_examples``, which a ``Guide`` adds to a prompt for sampling
+only. ``prompt.context`` has the prompt's tokens with the help, and ``prompt.tokens`` has them without it.
+
+An *agent* runs the tools or the environment of a task, and is None if the task has neither.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, cast
 
@@ -36,7 +43,8 @@ from raft.core.config import require
 from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.core.settings import with_flags
-from raft.core.terminal import note, trial
+from raft.core.terminal import note
+from raft.core.terminal import trial as without_warnings
 from raft.data import seen_prompts
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.expected_calls import CALLS_COLUMN, expected_in
@@ -66,7 +74,8 @@ from raft.rollout.samples import POLICY, Sample
 
 LONGER = 4  # truncated responses are continued up to N times the length limit
 MAX_CONTINUED = 32  # at most N truncated responses are continued
-MAX_DATA_PROMPTS, MAX_COLUMNS = 64, 6  # of the data's own responses, score at most these many rows and columns
+MAX_DATA_PROMPTS = 64  # the data's own responses are scored in at most N rows
+MAX_COLUMNS = 6  # and in at most N columns
 
 
 @dataclass
@@ -77,7 +86,7 @@ class Prober:
         sampler: wrapped in the agent, if there is one.
         scales: the score normalisation of the first trial, which all later trials reuse.
         num_sampled: responses so far. It is the next sample ID, so each response has its own random numbers.
-        held_out: the digests of the held-out prompts, which must not become worked examples.
+        held_out: the hashes of the held-out prompts, which must not become few-shot examples.
     """
 
     config: ProbeConfig
@@ -89,7 +98,7 @@ class Prober:
     held_out: seen_prompts.Digests = field(default_factory=seen_prompts.union, compare=False)
 
     def trial(self, what: str, prompts: Sequence[Prompt], n: int, temperature: float) -> Trial:
-        """Sample n responses to each prompt."""
+        """Sample and score n responses to each prompt. ``what`` describes the setting in the status line."""
         note(f"sampling {len(prompts)} prompts x {n} responses {what}")
         return self._sampled(prompts, n, temperature)
 
@@ -117,15 +126,15 @@ class Prober:
 
     def _scored(self, responses: Sequence[Sample], params: SamplingParams) -> Trial:
         """Number the new responses, and apply the rewards, the discard rules and the held-out judges."""
-        config = replace(self.config, rounds=RoundsConfig())
+        config = replace(self.config, rounds=RoundsConfig())  # a trial has no extra rounds of sampling
         is_first, name = not self.num_sampled, f"probe/{self.num_sampled}"
         samples = [replace(sample, source=POLICY, sample_id=i) for i, sample in enumerate(responses, self.num_sampled)]
         self.num_sampled += len(samples)
         require(bool(samples), f"{MODEL_FLAG}: {config.model.model_name_or_path} gave no response.")
         if is_first:
-            check_calls(samples)
+            check_calls(samples)  # raises if a tool is broken
         candidates = [response.as_candidate() for response in samples]
-        with trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+        with _before_first_step(config):
             scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first)
             assign_rewards(samples, scored, None, config.raft)
             apply_discard_rules(samples, candidates, scored, config, f"{name}/discard")
@@ -138,64 +147,110 @@ class Prober:
 
 def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
     """Run all trials. Return the prober for more trials, the trials, and all training prompts, probed ones first."""
-    algorithm_of(config)  # it refuses flags as raft align does
-    check_signal(config)
-    for spec in (*config.reward.specs(), *config.held_out.judges()):
-        advice = "Probe with a rating or a rubric, and measure this judge with raft evaluate-reward"
-        require(not spec.compares, f"{spec.flag}: ranks always differ, so they do not predict a gain. {advice}.")
+    # Load and check what a run would.
+    _check_flags(config)
     agent = load_run_agent(config)
     check_discarding(config, agent)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
     sampler = load_sampler(config.model.model_name_or_path, MODEL_FLAG, sampler_options(config))
     training, held_out = _load_prompts(config, sampler, agent)
     all_prompts = with_all_columns(training)
-    rewards, judges = load_scorers(config, None)
-    rewards = agent.connect(rewards, judges) if agent else rewards
-    for scorers in (rewards, judges):
-        scorers.check_prompts(all_prompts)
-    check_discard_rules(config.discard, all_prompts)
-    count, n = config.probe.sizes(config.raft.raft_batch_size, config.raft.k, len(all_prompts))
-    order = np.random.default_rng([config.run.seed, 0, 1]).permutation(len(all_prompts))  # not a run's order
+    rewards, judges = _load_rewards_and_judges(config, agent, all_prompts)
+
+    # Choose random prompts to probe, and n, the number of responses to each.
+    num_probed, n = config.probe.sizes(config.raft.raft_batch_size, config.raft.k, len(all_prompts))
+    order = np.random.default_rng([config.run.seed, 0, 1]).permutation(len(all_prompts))  # a seed that no run uses
     shuffled = [all_prompts[i] for i in order.tolist()]
-    unguided = shuffled[:count]
-    n = sampler.responses_per_prompt(unguided, n)
-    prompts = [guide.applied(prompt, sampler.template) for prompt in unguided]
-    num_help_tokens = max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
-    longest = max(len(prompt.tokens) for prompt in all_prompts) + num_help_tokens
-    limit = max(config.sampling.prompt_max_length + num_help_tokens, longest)  # the data may have raised the default
-    response_limit = config.sampling.output_max_length
-    if agent and agent.factories:  # the text of reset may fill a prompt up to the limit
-        longest = max(longest, min(limit, sampler.context - response_limit))
-    max_new_tokens = max(response_limit, sampler.context - longest)
-    extended_limit = min(LONGER * response_limit, max_new_tokens)
-    prober = Prober(config, with_episodes(sampler, agent, limit), rewards, judges, held_out=held_out)
-    with sampler.running(longest + extended_limit, count * n):
+    without_help = shuffled[:num_probed]
+    n = sampler.responses_per_prompt(without_help, n)
+    prompts = [guide.applied(prompt, sampler.template) for prompt in without_help]
+
+    # Sample the main trial and the comparison trials.
+    lengths = _token_lengths(config, sampler.context, agent, all_prompts, prompts)
+    prober = Prober(config, with_episodes(sampler, agent, lengths.prompt_limit), rewards, judges, held_out=held_out)
+    with sampler.running(lengths.longest_prompt + lengths.continued_response, num_probed * n):
         main = prober.trial("with the settings of the run", prompts, n, config.sampling.temperature)
         check_first_rewards(config, main.samples)
-        usage = [*reporter.forecast_of_probe(config, answer_cache.take_demand(), len(main.samples), len(held_out))]
+        main_usage = answer_cache.take_demand()  # the use of HTTP endpoints so far; this resets the count
+        run_usage = [*reporter.forecast_of_probe(config, main_usage, len(main.samples), len(held_out))]
         trials = Trials(main)
         if not sampler.is_recorded:  # responses from a column cannot be sampled with other settings
-            trials = _add_comparisons(prober, main, prompts, unguided, extended_limit)
-    if not agent and _has_verdicts(config, main):
+            trials = _add_comparisons(prober, main, prompts, without_help, lengths.continued_response)
+
+    # Score the data's own responses, and search for holes: worthless texts that score like the best responses.
+    if not agent and _may_check_correctness(config, main):
         checked = shuffled[:MAX_DATA_PROMPTS]
         trials = replace(trials, in_data=_score_data(config, checked, rewards, prober.scales), num_checked=len(checked))
-    with trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+    with _before_first_step(config):
         holes = holes_of(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
     trials = replace(
         trials,
         num_prompts=len(all_prompts),
-        max_new_tokens=max_new_tokens,
-        constant=best_constant(all_prompts, rewards),
+        max_new_tokens=lengths.max_response,
+        constant=best_constant(all_prompts, rewards),  # the single answer that is correct for the most prompts
         holes=holes,
         about_labels=describe_labels(all_prompts, rewards),
-        endpoint_usage=usage,
+        endpoint_usage=run_usage,
         **_reward_facts(config, rewards, main),
     )
     return prober, trials, shuffled
 
 
-def _has_verdicts(config: ProbeConfig, main: Trial) -> bool:
-    """Whether the reward may act as a correctness check: it gives verdicts, has a threshold, or has two values."""
+def _check_flags(config: ProbeConfig) -> None:
+    """Raise UserError for flags that ``raft align`` refuses, and for a reward or judge that only ranks responses."""
+    algorithm_of(config)  # called only for its checks
+    check_signal(config)
+    for spec in (*config.reward.specs(), *config.held_out.judges()):
+        advice = "Probe with a rating or a rubric, and measure this judge with raft evaluate-reward"
+        require(not spec.compares, f"{spec.flag}: ranks always differ, so they do not predict a gain. {advice}.")
+
+
+def _load_rewards_and_judges(
+    config: ProbeConfig, agent: Agent | None, prompts: Sequence[Prompt]
+) -> tuple[Rewards, Rewards]:
+    """Load the rewards and the held-out judges, and check that they and the discard rules suit the prompts."""
+    rewards, judges = load_scorers(config, None)
+    rewards = agent.connect(rewards, judges) if agent else rewards
+    for scorers in (rewards, judges):
+        scorers.check_prompts(prompts)
+    check_discard_rules(config.discard, prompts)
+    return rewards, judges
+
+
+@dataclass(frozen=True)
+class _TokenLengths:
+    """The lengths that a probe must allow for, in tokens. Both lengths of prompts include the help."""
+
+    prompt_limit: int  # the most that an episode's prompt may have
+    longest_prompt: int
+    max_response: int  # what the context has left after the longest prompt, and at least --output_max_length
+    continued_response: int  # the higher limit with which truncated responses are sampled again
+
+
+def _token_lengths(
+    config: ProbeConfig, context: int, agent: Agent | None, all_prompts: Sequence[Prompt], with_help: Sequence[Prompt]
+) -> _TokenLengths:
+    """Divide the model's context between the prompt and the response."""
+    num_help_tokens = max(len(prompt.context) - len(prompt.tokens) for prompt in with_help)
+    longest_prompt = max(len(prompt.tokens) for prompt in all_prompts) + num_help_tokens
+    # A run raises the default of --prompt_max_length if its prompts are longer.
+    prompt_limit = max(config.sampling.prompt_max_length + num_help_tokens, longest_prompt)
+
+    response_limit = config.sampling.output_max_length
+    has_environment = agent and agent.factories
+    if has_environment:  # its reset() may add text to a prompt, up to the limit
+        longest_prompt = max(longest_prompt, min(prompt_limit, context - response_limit))
+    max_response = max(response_limit, context - longest_prompt)
+    return _TokenLengths(prompt_limit, longest_prompt, max_response, min(LONGER * response_limit, max_response))
+
+
+def _before_first_step(config: ProbeConfig) -> AbstractContextManager[Any]:
+    """Return a context in which reward functions that read TRL's ``trainer_state`` see step 0."""
+    return trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0)
+
+
+def _may_check_correctness(config: ProbeConfig, main: Trial) -> bool:
+    """Whether the reward marks responses as correct or wrong, has a threshold, or has at most two values."""
     is_checked = any(sample.correct is not None for sample in main.samples)
     num_rewards = len({reward for reward in main.rewards if not np.isnan(reward)})
     return is_checked or config.discard.discard_below is not None or num_rewards <= 2
@@ -209,7 +264,8 @@ def sampler_options(config: AlignConfig) -> SamplerOptions:
 
 
 def _reward_facts(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[str, Any]:
-    """Return the fields of the trials that describe rewards and judges."""
+    """Return the fields of ``Trials`` that describe rewards and judges. That class explains each of them."""
+    # Only a reward model has a contract, which records its held-out accuracy.
     contracts = [named.source.contract for named in rewards.sources if named.source.contract]
     at_chance = [*filter(None, (contract.chance_warning() for contract in contracts))]
     rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
@@ -218,31 +274,38 @@ def _reward_facts(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[st
         "constant_sources": idle_sources(rewards, main.samples),
         "rule_judges": [spec.name for spec in rules],
         "checking_judges": [spec.name for spec in rules if has_reference(spec)],
+        # The only reward is a function or a server that does not declare which score means correct.
         "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
     }
 
 
 def _add_comparisons(
-    prober: Prober, main: Trial, prompts: Sequence[Prompt], unguided: Sequence[Prompt], extended_limit: int
+    prober: Prober, main: Trial, prompts: Sequence[Prompt], without_help: Sequence[Prompt], extended_limit: int
 ) -> Trials:
     """Add the comparison trials. Apart from the greedy trial, they may together sample as many tokens as ``main``."""
     config, sampling = prober.config, prober.config.sampling
-    budget, longer = len(main.samples), None  # the budget counts responses of the run's length
+    budget = len(main.samples)  # in responses of the run's length
+
+    # If many responses were truncated, continue some of them, with about a quarter of the budget.
+    longer = None
     can_continue = sampling.output_min_length < sampling.output_max_length < extended_limit
     has_many_cut_off = len(main.cut_off) > FEW_CUT_OFF * len(main.samples)
     if has_many_cut_off and can_continue and not sampling.output_max_length_from:
-        count = min(max(1, budget // (4 * LONGER)), MAX_CONTINUED, len(main.cut_off))  # a quarter of the budget
-        to_continue = [main.cut_off[i * len(main.cut_off) // count] for i in range(count)]
-        longer = prober.continued(to_continue, prompts, extended_limit)
-        budget -= count * LONGER
+        num_continued = min(max(1, budget // (4 * LONGER)), MAX_CONTINUED, len(main.cut_off))
+        evenly_spaced = [main.cut_off[i * len(main.cut_off) // num_continued] for i in range(num_continued)]
+        longer = prober.continued(evenly_spaced, prompts, extended_limit)
+        budget -= num_continued * LONGER
 
+    # Spend the rest on another temperature and, if the prompts have help, on the same prompts without it.
     has_help = bool(prompts[0].guided)
     budget_per_trial = budget // 2 if has_help else budget
     count = max(1, min(len(prompts), MOST_PROMPTS, budget_per_trial))
     n = max(1, min(main.num_per_prompt, budget_per_trial // count))
     temperature = _other_temperature(config, main)
     other = prober.trial(f"at temperature {temperature:g}", prompts[:count], n if temperature else 1, temperature)
-    unaided = prober.trial("without the help", unguided[:count], n, sampling.temperature) if has_help else None
+    unaided = prober.trial("without the help", without_help[:count], n, sampling.temperature) if has_help else None
+
+    # Decode greedily, unless the other temperature was 0 and covered the same prompts.
     probed = prompts[:MOST_PROMPTS]
     is_other_greedy = not temperature and count == len(probed)
     greedy = other if is_other_greedy else prober.greedy(f"these {len(probed)} prompts", probed)
@@ -254,7 +317,8 @@ def _other_temperature(config: ProbeConfig, main: Trial) -> float:
     if config.probe.probe_temperature is not None:
         return config.probe.probe_temperature
     higher = config.sampling.temperature + 0.3
-    if main.distinct_share < 0.5 and higher <= VLLM_TEMPERATURES[1]:
+    max_temperature = VLLM_TEMPERATURES[1]
+    if main.distinct_share < 0.5 and higher <= max_temperature:
         return round(higher, 2)
     return round(config.sampling.temperature * 0.7, 2)
 
@@ -262,19 +326,23 @@ def _other_temperature(config: ProbeConfig, main: Trial) -> float:
 def _load_prompts(
     config: ProbeConfig, sampler: Sampler, agent: Agent | None
 ) -> tuple[list[Prompt], seen_prompts.Digests]:
-    """Return a run's training prompts, and the digests of its held-out prompts.
+    """Return the prompts that a run would train on, and the hashes of those that it would hold out.
 
     A sampler without a tokenizer, such as an endpoint, gets the prompts of any length.
     """
     name = config.model.model_name_or_path
-    at_start = seen_at_start(config) if names_model(name) else seen_prompts.NO_DIGESTS
-    config = with_models_split(config, {name: at_start})
+    # The split depends on the prompts that earlier training has shown the model. An endpoint has no such record.
+    seen_earlier = seen_at_start(config) if names_model(name) else seen_prompts.NO_DIGESTS
+    config = with_models_split(config, {name: seen_earlier})
     task = Task.of(config, agent)
     data = task.split({"prompt"})
     held_out = seen_prompts.digests_of_rows(task.as_asked(data.held_out), task.reading.template)
     if sampler.template:
-        located = with_flags(config, {"model_name_or_path": sampler.base_model})
-        _, prompts, _, _ = settle_prompts(located, sampler.template, task, data, at_start, needs_new=False)
+        # Tokenise the prompts and filter them as a run does, for example by length.
+        base_config = with_flags(config, {"model_name_or_path": sampler.base_model})
+        _config, prompts, _held_out, _seen = settle_prompts(
+            base_config, sampler.template, task, data, seen_earlier, needs_new=False
+        )
         sampler.check_prompts(prompts)
         return prompts, held_out
     prompts = [*map(prompt_of, task.as_asked(data.rows))]
@@ -298,19 +366,22 @@ def _score_data(
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
         candidates = [sample.as_candidate() for sample in samples]
         try:
-            with trial(), trainer_state_context(global_step=0, max_steps=config.raft.num_raft_iteration, epoch=0.0):
+            with without_warnings(), _before_first_step(config):
                 scored = rewards.score(candidates, name=f"probe/{column}", scales=scales, strict=False)
         except UserError as error:  # a reward function need not cope with a text that is not a response
             what = f"the column {column}" if column else "the last answers"
             note(f"{what} could not be scored as responses: {error}")
             continue
         assign_rewards(samples, scored, None, None)
-        trials[column] = Trial(0.0, 0, samples, scored.rewards)
+        trials[column] = Trial(temperature=0.0, max_tokens=0, samples=samples, rewards=scored.rewards)  # not sampled
     return trials
 
 
 def _call_responses(prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
-    """Format the expected tool calls as SFT would. Any other column would pass on rows that expect no call."""
+    """Format each row's expected tool calls as a response, as SFT would.
+
+    They replace all other columns, because any text would count as correct on the rows that expect no call.
+    """
     texts = {}
     for i, prompt in enumerate(prompts):
         expected = expected_in(prompt.extra.get(CALLS_COLUMN), [tool["name"] for tool in schemas_of(prompt.messages)])
@@ -346,7 +417,7 @@ def _as_response(value: object, *, is_json: bool) -> str:
 
 
 def _conversation_responses(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[str, dict[int, str]]:
-    """Read the rows of the prompts again, now with their last answers."""
+    """Read the prompts' rows again, and return each conversation's last answer or each pair's chosen response."""
     kinds, sources = {"conversation", "preference", "prompt", "text"}, {prompt.source for prompt in prompts}
     rows = Task.of(config).rows(kinds, only=sources, say=lambda _: None).rows
     answers = {

@@ -1,6 +1,8 @@
 """`raft push`: upload a run's model with its card and curve to the Hugging Face hub.
 
 The upload is staged in a temporary folder without local paths and training data. The model's folder stays unchanged.
+
+A reward model also has a *contract*: a file that records how texts must be formatted for it, and its held-out results.
 """
 
 import json
@@ -44,7 +46,8 @@ MODEL_FILES = (
     "update/factors.safetensors",
 )  # fmt: skip
 """Files to delete on the hub. An upload keeps an earlier model's files, which would be loaded with the new model."""
-# COPY_FILE has a local path. The digests of seen prompts would let others test whether a text was in the training data.
+# Never uploaded: the fp32 weights before rounding, a record with a local path, the hashes of the training prompts (they
+# would let others test whether a text was in the data), and replaced model cards.
 _LOCAL_FILES = (EXACT, COPY_FILE, seen_prompts.FILE, EARLIER_CARDS)
 _FILES_WITH_PATHS = ("config.json", TOKENIZER_CONFIG, "adapter_config.json", adapter_settings.RECORD_FILE)
 _TEXT_FILES = ("*.json", "*.jinja", CARD, "Modelfile")
@@ -161,6 +164,7 @@ def model_directory(path: Path, name: str | None) -> Path:
 def check_base_is_published(directory: Path) -> None:
     """Raise UserError for an adapter whose base model exists only on this machine, as others could not load it."""
     base = _base_of(directory)
+    # ``recorded_base`` returns the local model that the adapter was trained on, if it has a record of one.
     if base is not None and (adapter_settings.recorded_base(directory, base) or not _is_on_hub(base, directory)):
         merge = f"raft merge --adapter {shlex.quote(str(directory))} --output_dir merged"
         raise UserError(f"{directory} is an adapter for {base}, which is not on the hub. Merge it first: {merge}")
@@ -184,9 +188,11 @@ def stage(directory: Path, folder: Path, repository: str) -> None:
     """Fill ``folder`` with links to a model's files, and with cleaned copies of the files that hold private details."""
     texts = {name: _without_paths(directory / name) for name in _FILES_WITH_PATHS if (directory / name).is_file()}
     if card := read_card(directory):
+        # A card without a checksum may be from an earlier version, which copied the run's flags into it.
         public = card if has_checksum(card) else upgrade.without_private_settings(card)
         if public != card:
             note("the card is uploaded without the flags and notes that an earlier version copied into it")
+        # Name the base and the model as the hub knows them.
         texts[CARD] = edit_card(public, lambda text: with_model_name(_with_hub_base(text, directory), repository))
     for name, text in texts.items():
         (folder / name).write_text(text, encoding="utf-8")
@@ -195,7 +201,8 @@ def stage(directory: Path, folder: Path, repository: str) -> None:
         replace(contract, examples=(), base_model=base).save(folder)  # its examples are held-out pairs
     for file in directory.rglob("*"):
         relative = file.relative_to(directory)
-        if file.is_file() and str(relative) not in (*texts, CONTRACT) and not any(map(_is_local, relative.parts)):
+        has_cleaned_copy = str(relative) in (*texts, CONTRACT)
+        if file.is_file() and not has_cleaned_copy and not any(map(_stays_local, relative.parts)):
             (folder / relative).parent.mkdir(parents=True, exist_ok=True)
             (folder / relative).symlink_to(file.resolve())
 
@@ -209,6 +216,7 @@ def keep_remote_card(hub: HfApi, repository: str, folder: Path) -> None:
         remote = read_card(Path(hub.hf_hub_download(repository, CARD, cache_dir=cache)).parent)
     if would_lose_edits(remote, card):
         (folder / CARD).unlink()
+        # If an earlier version published private flags in that card, upload the same card without them.
         if upgrade.is_earlier_card(remote) and (public := upgrade.without_private_settings(remote)) != remote:
             (folder / CARD).write_text(public, encoding="utf-8")
             note(f"removing the flags that an earlier version put into {repository}'s card; its history still has them")
@@ -249,7 +257,8 @@ def _occurs(value: Any, staged: str) -> bool:
     return any(text in staged for text in (value, *escaped, *json_keys))
 
 
-def _is_local(name: str) -> bool:
+def _stays_local(name: str) -> bool:
+    """Whether a file or folder must not be uploaded: it is hidden, another program's own, or in ``_LOCAL_FILES``."""
     is_hidden = name.startswith(".") and name != ".gitattributes"  # such as .env or .git
     return is_hidden or is_leftover(name) or any(map(Path(name).match, _LOCAL_FILES))
 

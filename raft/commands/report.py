@@ -3,7 +3,8 @@
 - `raft report` writes one self-contained HTML page about one or several runs.
 - `raft watch` serves that page and keeps it current. Its server writes no file and listens only on loopback.
 - `raft plot` redraws the PNG files of the curves.
-- `raft drift` repeats the search for text patterns that training has made more frequent.
+- `raft drift` repeats the search for text patterns (*features*) that training has made more frequent. An *alarm* is a
+  feature whose rise exceeds the thresholds, which may be a sign of reward hacking.
 """
 
 import re
@@ -180,16 +181,16 @@ def _drift(config: DriftToolConfig) -> None:
         raise UserError(f"--iteration: got {config.run.iteration}, expected an integer <= {last}, the run's last.")
     detector = RunDriftDetector(RunDirectory(run), config.drift)
     for iteration in range(1, last + 1):
-        report = detector.look(iteration)
+        report = detector.look(iteration)  # analyses the iteration, and writes its drift.json
         num_alarms = len(report["alarms"])
         print(f"iteration {iteration}: {num_alarms} {'alarm' if num_alarms == 1 else 'alarms'}")
         if text := describe(report):
             print(text)
         if iteration == (config.run.iteration or last):
-            tabulated = report
-    num_tested = tabulated["num_tested"]
-    print(f"\niteration {tabulated['iteration']}: more frequent than at the start ({num_tested} features tested)")
-    print(table(tabulated))
+            shown_report = report
+    num_tested = shown_report["num_tested"]
+    print(f"\niteration {shown_report['iteration']}: more frequent than at the start ({num_tested} features tested)")
+    print(table(shown_report))
 
 
 def _watch(config: WatchConfig) -> None:
@@ -201,7 +202,7 @@ def _watch(config: WatchConfig) -> None:
         server = Server(options.port, page)
     except OSError as error:
         raise UserError(f"--port {options.port}: {error.strerror}. Choose another one.") from None
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # raises KeyboardInterrupt, like Ctrl-C
     try:
         print(f"http://127.0.0.1:{server.server_port} (stop with Ctrl-C)", flush=True)
         server.serve_forever()
@@ -224,7 +225,7 @@ class LivePage:
         self._next_time = 0.0  # the page is not rebuilt before this time
 
     def version(self) -> str:
-        """Return the version of the page that :meth:`build` returns now."""
+        """Return the version of the page that :meth:`build` returns now. The browser polls it to see changes."""
         return self._version_on_disk() if time.monotonic() >= self._next_time else self._version
 
     def build(self) -> bytes:
@@ -237,7 +238,8 @@ class LivePage:
             if version != self._version:
                 self._page = build_page(read_runs(self.runs), version=version).encode()
                 now = time.monotonic()
-                self._version, self._next_time = version, now + (now - start) / MAX_TIME_FRACTION
+                build_seconds = now - start
+                self._version, self._next_time = version, now + build_seconds / MAX_TIME_FRACTION
             return self._page
 
     def _version_on_disk(self) -> str:

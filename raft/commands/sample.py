@@ -1,4 +1,7 @@
-"""`raft sample`: run only the sampling step of one iteration, with any sampler, and write the samples to a file."""
+"""`raft sample`: run only the sampling step of one RAFT iteration, and write the samples to a file.
+
+`raft score`, `raft select` and `raft sft` are the other steps. The sampler may be a local model or an HTTP endpoint.
+"""
 
 import shutil
 from collections.abc import Sequence
@@ -24,6 +27,7 @@ from raft.rollout.length_limits import given_limits
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
+from raft.rollout.samples import Sample
 from raft.runs.files import refuse_overwriting_input, refuse_unwritable, write_jsonl
 from raft.runs.journal import Journal, use_journal
 
@@ -36,36 +40,47 @@ def main(config: SampleConfig) -> str:
     agent = load_agent(config.acting)  # runs tools or an environment, if there are any
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_overwriting_input(output, "--output_file", step.dataset_path)
-    source = config.model.model_name_or_path
-    task = _task(config, agent).as_split_by([source])  # a trained model's held-out prompts stay held out
+
+    # Choose the prompts, and k, the number of responses to each.
+    model_name = config.model.model_name_or_path
+    task = _task(config, agent).as_split_by([model_name])  # a trained model's held-out prompts stay held out
     data = _read_prompts(task)
     guide = Guide.load(config.guidance.sampling_system, config.guidance.sampling_examples)
-    sampler = load_sampler(source, MODEL_FLAG, _sampler_options(config))
+    sampler = load_sampler(model_name, MODEL_FLAG, _sampler_options(config))
     prompts, k = _iteration_prompts(_encode_prompts(task, data, sampler, config), step)
     k = sampler.responses_per_prompt(prompts, k)
-    # The guide adds a system message or examples that only sampling sees.
+
+    # The guide adds a system message or examples that only sampling sees. ``context`` has them, ``tokens`` does not.
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
     prompt_limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
-    prompt_limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)  # the tokens of the guide
+    prompt_limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
+
     journal = output.with_name(f"{output.name}.journal")
     with use_journal(Journal(journal)):
-        draw = Draw(step.seed, iteration=step.iteration)
+        draw = Draw(step.seed, iteration=step.iteration)  # seeds each sample
         samples = with_episodes(sampler, agent, prompt_limit).sample(prompts, k, config.sampling.for_training(), draw)
-        check_calls(samples, draw)
+        check_calls(samples, draw)  # raises if a tool is broken
     if not samples:
         shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again
-        raise UserError(f"{MODEL_FLAG}: {source} gave no response.")
+        raise UserError(f"{MODEL_FLAG}: {model_name} gave no response.")
     if distributed.is_main():
-        samples = [with_thoughts_as_wanted(sample, step.teacher_thoughts) for sample in samples]
-        if sampler.template is not None:  # a local model; raft sft needs to know how it was sampled
-            if record := config.sampling.sampled_with(source):
-                record = replace(record, weights=digest_of_origin(Path(model_in(source))))
-            samples = [replace(sample, sampled_with=record) for sample in samples]
-        write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
-        print(f"wrote {len(samples)} samples to {output}")
+        _write_samples(config, samples, output, is_local_model=sampler.template is not None)
     distributed.barrier()
     shutil.rmtree(journal, ignore_errors=True)  # on every rank, because nodes may have their own disks
     return str(output)
+
+
+def _write_samples(config: SampleConfig, samples: Sequence[Sample], output: Path, *, is_local_model: bool) -> None:
+    """Write the samples, with or without their reasoning as ``--teacher_thoughts`` says."""
+    samples = [with_thoughts_as_wanted(sample, config.step.teacher_thoughts) for sample in samples]
+    if is_local_model:  # the loss of raft sft can use the temperature, top-p and top-k that a model was sampled with
+        model_name = config.model.model_name_or_path
+        sampled_with = config.sampling.sampled_with(model_name)
+        if sampled_with:
+            sampled_with = replace(sampled_with, weights=digest_of_origin(Path(model_in(model_name))))
+        samples = [replace(sample, sampled_with=sampled_with) for sample in samples]
+    write_jsonl(output, (sample.as_json(standalone=True) for sample in samples))
+    print(f"wrote {len(samples)} samples to {output}")
 
 
 def _sampler_options(config: SampleConfig) -> SamplerOptions:
@@ -79,6 +94,7 @@ def _task(config: SampleConfig, agent: Agent | None) -> Task:
     task, percentage = Task.of(config, agent), config.step.held_out_percentage
     if percentage and len(task.rows({"prompt"}, max_rows=2, say=lambda _: None).rows) < 2:
         percentage = 0.0
+    # A default percentage is "open": the size of the data may raise it, as in a run.
     is_default_split = bool(percentage) and not is_given(config, "validation_split_percentage")
     return replace(task, eval_dataset_path=None, validation_split_percentage=percentage, is_split_open=is_default_split)
 
@@ -107,7 +123,7 @@ def _encode_prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleC
 def _iteration_prompts(prompts: Sequence[Prompt], step: SampleOptions) -> tuple[list[Prompt], int]:
     """Return the iteration's prompts, and the number of responses per prompt."""
     k = step.num_samples_per_prompt
-    # With "top", an iteration has the same number of samples, but each answers a different prompt.
+    # The strategy "top" ranks samples across prompts, so it takes k times as many prompts and one response to each.
     per_prompt = 1 if step.collection_strategy == "top" else k
     if step.raft_batch_size is None:
         return [*prompts], per_prompt

@@ -3,6 +3,12 @@
 A row with a response gets ``score``, a preference pair ``chosen_score`` and ``rejected_score``. Reward models expect
 dialogues, so a plain text is scored as the response to an empty user message. For pairs, the last line on stdout is a
 JSON object with the accuracy.
+
+- A *stored sample* is a row that `raft sample` or a run wrote. It has a ``sample_id``, and keeps its prompt's columns
+  under the key "columns".
+- An *episode* is a response of several turns, such as with tool calls.
+- A *checker* is a reward that marks a response as correct or wrong, usually against the column "answer".
+- A *pairwise judge* (``rewards.compares``) scores a response only against a second one, its *rival*.
 """
 
 import json
@@ -10,7 +16,7 @@ import math
 import re
 import sys
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import replace
 from itertools import compress
@@ -51,9 +57,10 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     if distributed.world_size() > 1:
         distributed.initialize()
     with redirect_stdout(sys.stderr):  # what a reward function prints must not mix with the rows
+        # Read the rows, load the rewards, and check that they suit each other.
         task = Task.of(config)
         rows = _read(config.files, task)
-        by_row = [candidates(row) for row in rows]
+        responses_by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
         if all(map(_uses_answer_as_response, rows)):
             require(
@@ -63,20 +70,17 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
             )
             _log("note: no row has a response, so the column answer is scored.")
         checking = [named for named in rewards.sources if named.source.checks_prompts]
-        Rewards(checking).check_prompts([row_responses[0] for row_responses in by_row])
+        Rewards(checking).check_prompts([row_responses[0] for row_responses in responses_by_row])
+
+        # Score all responses in one flat list.
         if rewards.compares:
-            by_row = [as_rivals(row_responses) for row_responses in by_row]
-        responses = [candidate for row_responses in by_row for candidate in row_responses]
+            responses_by_row = [as_rivals(row_responses) for row_responses in responses_by_row]
+        responses = [candidate for row_responses in responses_by_row for candidate in row_responses]
         scored = rewards.score(responses, name="score")
         accuracy = describe_accuracy(rewards, responses, scored)
-    if exclusions := scored.exclusions():
+    if exclusions := scored.exclusions():  # a line about the responses that got no score
         _log(exclusions)
-    output, index = [], 0  # the index of each row's first response
-    for row, row_responses in zip(rows, by_row, strict=True):
-        results = _pair_results if row.kind == "preference" else _response_results
-        texts_and_scores = output_row(row, scored.rewards[index : index + len(row_responses)])
-        output.append(with_columns(texts_and_scores | results(rewards, scored, index), row))
-        index += len(row_responses)
+    output = _output_rows(rows, responses_by_row, rewards, scored)
     if accuracy:
         _log(accuracy)
     if distributed.is_main() and (config.files.output_file or to_stdout):
@@ -84,7 +88,22 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     return output
 
 
+def _output_rows(
+    rows: Sequence[Row], responses_by_row: Sequence[Sequence[Candidate]], rewards: Rewards, scored: Scored
+) -> list[dict[str, Any]]:
+    """Build each row's output: its texts and scores, the details of the scores, and its other columns."""
+    output = []
+    index = 0  # of the row's first response in ``scored``
+    for row, row_responses in zip(rows, responses_by_row, strict=True):
+        details_of = _pair_results if row.kind == "preference" else _response_results
+        texts_and_scores = output_row(row, scored.rewards[index : index + len(row_responses)])
+        output.append(with_columns(texts_and_scores | details_of(rewards, scored, index), row))
+        index += len(row_responses)
+    return output
+
+
 def _read(files: FileOptions, task: Task) -> list[Row]:
+    """Check the output file, and read the rows that have something to score."""
     if files.output_file:
         refuse_unwritable(Path(files.output_file), "--output_file", is_file=True)
         refuse_overwriting_input(Path(files.output_file), "--output_file", files.dataset_path)
@@ -104,16 +123,20 @@ def _read(files: FileOptions, task: Task) -> list[Row]:
 
 
 def _without_stored_calls(row: Row) -> Row:
-    """Drop the stored tool calls of a sample without tokens. The user may have edited its text, so that is parsed."""
+    """Drop the parsed tool calls of a stored sample that has no token IDs, so that its text is parsed again.
+
+    The user may have edited that text, and the stored calls would then be outdated.
+    """
     if row.response_tokens or "sample_id" not in row.extra or not Called.from_stored_sample(row.extra):
         return row
     return replace(row, extra={name: value for name, value in row.extra.items() if name != "episode"})
 
 
 def with_responses(rows: list[Row], *, takes_lists: bool = False) -> list[Row]:
-    """If any row has a response, complete every row with its response column, or with an empty response.
+    """Append each row's response column to its prompt as the assistant's turn, unless no row has a response.
 
-    Otherwise a row without a response would have its reference answer scored instead.
+    A row whose cell is empty gets an empty response. Otherwise its column "answer" would count as the response, and
+    the reference answer would be scored.
 
     Args:
         takes_lists: whether a list without strings counts as one response, as for ``rule:json`` and ``rule:calls``.
@@ -160,8 +183,10 @@ def candidates(row: Row) -> list[Candidate]:
         return [Candidate.from_text(row.text)]
     if row.chosen is not None and row.rejected is not None:
         return Candidate.from_pair(row)
+
+    # Read a conversation like a stored sample, which also restores a real one's tokens and tool calls.
     *prompt, answer = row.messages
-    columns = row.extra.get("columns")  # stored samples keep their prompt's columns under this key
+    columns = row.extra.get("columns")
     stored: dict[str, Any] = {
         "prompt": prompt,
         "response": answer["content"],
@@ -190,6 +215,7 @@ def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
         output |= {"prompt": list(row.messages), "chosen": row.chosen, "rejected": row.rejected}
         if row.margin is not None:
             output["margin"] = row.margin
+        # Each side is (all turns before its last reply, that reply).
         for name, (before, reply) in zip(("chosen", "rejected"), row.sides(), strict=True):
             if len(before) > len(row.messages):  # a side of several turns, such as with tool calls
                 turns = structured([*before, {"role": "assistant", "content": reply}])
@@ -197,11 +223,15 @@ def output_row(row: Row, scores: Sequence[float]) -> dict[str, Any]:
         output |= {"chosen_score": scores[0], "rejected_score": scores[1]}
     else:
         output |= {"prompt": list(row.messages[:-1]), "response": row.messages[-1]["content"], "score": scores[0]}
-    if "sample_id" in row.extra and "finish_reason" in row.extra:  # a stored sample, for raft select and raft sft
+    if _is_stored_sample(row.extra):  # keep the keys that raft select and raft sft need
         passed_on = ("columns", "episode", "response_mask", "sampled_with", "whole_floats")
         output |= {key: row.extra[key] for key in passed_on if key in row.extra}
         output |= {"response_tokens": row.response_tokens and [*row.response_tokens]}
     return output
+
+
+def _is_stored_sample(columns: Mapping[str, Any]) -> bool:
+    return "sample_id" in columns and "finish_reason" in columns
 
 
 def with_columns(written: dict[str, Any], row: Row) -> dict[str, Any]:
@@ -211,13 +241,14 @@ def with_columns(written: dict[str, Any], row: Row) -> dict[str, Any]:
     """
     columns = {name: cell for name, cell in row.extra.items() if cell is not None and name not in row.columns}
     reserved = {*written}
-    if "sample_id" in columns and "finish_reason" in columns:  # a stored sample: not all keys are user columns
-        plain = {name: cell for name, cell in columns.items() if isinstance(cell, str | int | float)}
-        columns = {name: cell for name, cell in plain.items() if name not in RESULTS}
+    if _is_stored_sample(columns):  # keep only its texts and numbers, without earlier results
+        scalars = {name: cell for name, cell in columns.items() if isinstance(cell, str | int | float)}
+        columns = {name: cell for name, cell in scalars.items() if name not in RESULTS}
     elif "score" in columns and columns.get("verdict") in ("correct", "wrong", "unscored"):
-        reserved |= {"verdict", "failures"}  # they would seem to belong to the new score
+        reserved |= {"verdict", "failures"}  # rename an earlier checker's results, which would seem to be new
     has_score = "score" in row.extra or "chosen_score" in row.extra
-    if has_score and _FILE_AND_ROW.fullmatch(str(columns.get("source"))):  # the output of an earlier raft score
+    is_earlier_output = has_score and _FILE_AND_ROW.fullmatch(str(columns.get("source")))
+    if is_earlier_output:
         columns = {name: cell for name, cell in columns.items() if name not in (*RESULTS, "source")}
     return with_free_names(columns, reserved) | written
 
@@ -249,8 +280,13 @@ def describe_accuracy(rewards: Rewards, responses: Sequence[Candidate], scored: 
     """Count the correct responses, the mistakes, and the responses to prompts that cannot be checked at all."""
     if not (total := len(scored.correct)):
         return None
-    unjudged = (response for i, response in enumerate(responses) if i not in scored.correct)
-    num_skipped = sum(bool(rewards.checkers.keys() & rewards.unconditional_sources(response)) for response in unjudged)
+
+    def has_checker(response: Candidate) -> bool:
+        """Whether a checker applies to this response's row. The reward may choose its sources by a column."""
+        return any(name in rewards.checkers for name in rewards.unconditional_sources(response))
+
+    ungraded = (response for i, response in enumerate(responses) if i not in scored.correct)
+    num_skipped = sum(map(has_checker, ungraded))
     num_correct = sum(scored.correct.values())
     parts = [f"{num_correct} of {total} responses are correct ({num_correct / total:.1%})"]
     parts += [f"{count} x {why}" for why, count in count_failures(scored.failures.values()).most_common()]

@@ -1,4 +1,9 @@
-"""The rows of scored responses that `raft score` and training runs write, and `raft select` and `raft pairs` read."""
+"""The rows of scored responses that `raft score` and training runs write, and `raft select` and `raft pairs` read.
+
+`raft score` writes a ``score``, or ``chosen_score`` and ``rejected_score`` for a pair. A run writes a ``reward``.
+A *reference* is the expected answer in a row's column "answer". A *checker* is a reward that compares a response with
+it, and sets ``sample.correct``. An *episode* is a response of several turns, with tools or an environment.
+"""
 
 import json
 from codecs import BOM_UTF8
@@ -40,9 +45,14 @@ def scored_samples(file: Path) -> Iterator[list[Sample]]:
             yield [_sample(row, side, f"{side}_score", where) for side in ("chosen", "rejected")]
         elif "score" not in row and "sample_id" in row and "reward" in row:  # a row of a run's samples.jsonl
             singles.append(Sample.from_json(row, where, ("prompt", "response", "reward")))
-        elif not {"accuracy", "num_pairs"} <= row.keys():  # skips the summary line of raft score's stdout
+        elif not _is_summary_line(row):
             singles.append(_sample(row, "response", "score", where))
     yield singles
+
+
+def _is_summary_line(row: Mapping[str, Any]) -> bool:
+    """Whether a row is the last line that ``raft score`` prints to stdout for pairs."""
+    return "accuracy" in row and "num_pairs" in row
 
 
 def _rows_of(file: Path) -> Iterator[tuple[str, dict[str, Any]]]:
@@ -56,7 +66,8 @@ def _rows_of(file: Path) -> Iterator[tuple[str, dict[str, Any]]]:
 
 
 def _is_array(file: Path) -> bool:
-    with suppress(OSError), file.open("rb") as stream:  # reading the lines reports the error
+    """Whether a file has one JSON array. An unreadable file counts as JSONL, whose reader then reports the error."""
+    with suppress(OSError), file.open("rb") as stream:
         return file.suffix != ".jsonl" and stream.read(1024).removeprefix(BOM_UTF8).lstrip().startswith(b"[")
     return False
 
@@ -68,9 +79,11 @@ def _sample(row: dict[str, Any], text_key: str, score_key: str, where: str) -> S
         if key not in row or not isinstance(row[key], expected_type):
             actual = f"{key} {brief(row[key])}" if key in row else f"no field {key}"
             raise UserError(f"{where}: found {actual}, expected {', '.join(types)} as raft score writes them.")
+
+    # Translate the row to the keys of a run's samples.jsonl. There, low_reward is the reward of a discarded sample.
     fields = {"response": row[text_key], "reward": row[score_key], "low_reward": None}
     fields["columns"] = row.get("columns") or row
-    if text_key != "response":
+    if text_key != "response":  # one side of a pair
         fields |= {"episode": row.get(f"{text_key}_episode"), "response_tokens": None}
     sample, prompt = Sample.from_json(row | fields, where), row["prompt"]
     messages = (user(prompt),) if isinstance(prompt, str) else tuple(prompt)  # as the file has them
@@ -90,11 +103,14 @@ def contradicted(samples: Sequence[Sample]) -> list[list[int]]:
 
 
 def _contradict(samples: Sequence[Sample]) -> bool:
-    """Whether the same response is both correct and wrong, or two correct responses have different references."""
+    """Whether the samples of one prompt were graded against contradicting references."""
+    # They were if the same response is once correct and once wrong.
     checked = [sample for sample in samples if sample.correct is not None]
     correct_texts = {(sample.response, sample.finish_reason) for sample in checked if sample.correct}
     if any((sample.response, sample.finish_reason) in correct_texts for sample in checked if not sample.correct):
         return True
+
+    # They also were if the correct responses have references that are not equivalent.
     correct = [sample for sample in checked if sample.correct]
     if not checked and {sample.known_reward for sample in samples} == {0, 1}:  # a reward of 1 means correct
         correct = [sample for sample in samples if sample.known_reward]
@@ -103,7 +119,8 @@ def _contradict(samples: Sequence[Sample]) -> bool:
     answers = {answer for answer in answers if len(answer) <= _MAX_ANSWER_LENGTH}
     if len(answers) < 2:
         return False
-    # The file does not name its checker. This guess lets "0.5" and "1/2" count as the same answer.
+    # The file does not name its checker, so guess one: rule:math lets "0.5" and "1/2" count as the same answer.
+    # The rows share a dummy prompt, so that only their references are compared.
     rule = "rule:math" if any(map(str.isdigit, "".join(answers))) else "rule:exact"
     rows = [Row("", (user("?"),), extra={"answer": answer}) for answer in answers]
     return bool(contradicting_rows(rows, parse_specs([rule], "--reward")))
@@ -112,7 +129,8 @@ def _contradict(samples: Sequence[Sample]) -> bool:
 def with_free_names(columns: Mapping[str, Any], reserved: Collection[str]) -> dict[str, Any]:
     """Rename the user's columns that have a reserved name: ``score`` becomes ``original_score``."""
     renamed = dict(columns)
-    for name in sorted(renamed.keys() & {*reserved}):
+    clashing = renamed.keys() & {*reserved}
+    for name in sorted(clashing):
         new_name = name
         while new_name in renamed:
             new_name = f"original_{new_name}"

@@ -4,6 +4,10 @@
 - `raft pairs` pairs a better with a worse response to each prompt, for `raft dpo` and `raft reward`.
 
 Both read the output of `raft score`, whose rows have a ``score``, or a run's samples.jsonl, whose rows do not.
+
+A *discarded* sample cannot be selected: ``discarded`` has the reason, and ``reward`` is None. Its reward may move to
+``low_reward``, and ``known_reward`` returns whichever of the two is set. A *cut-off* response reached the length limit.
+An *episode* is a response of several turns, with tools or an environment.
 """
 
 import json
@@ -27,7 +31,7 @@ from raft.core.flags import Group, argument
 from raft.core.settings import CommandConfig
 from raft.data.messages import assistant
 from raft.data.rows import format_counts
-from raft.functional.selection import select, select_pairs
+from raft.functional.selection import PairSelection, select, select_pairs
 from raft.rewards.discard_rules import BELOW, NO_EOS, WRONG, discard_reason
 from raft.rewards.references import CONTRADICTION
 from raft.rollout.discards import (
@@ -88,24 +92,31 @@ def _select(config: SelectConfig) -> str:
     step, output = config.step, Path(config.step.output_file)
     refuse_unwritable(output, "--output_file", is_file=True)
     refuse_overwriting_input(output, "--output_file", step.dataset_path)
+
+    # Read the samples. Discard those of prompts that occur with contradicting reference answers.
     files = [Path(name.strip()) for name in step.dataset_path.split(",")]
     lines = [line for file in files for line in text_files.read_json_lines(file)]
     rows = [row for _, row in lines]
     samples = [_read_scored_sample(row, where, config) for where, row in lines]
     for i in chain.from_iterable(contradicted(samples)):
         samples[i] = replace(samples[i], reward=None, low_reward=None, discarded=CONTRADICTION)
+
+    # Apply the discard rules that compare samples with each other.
     prompts = [_prompt_key(sample, is_single_file=len(files) == 1) for sample in samples]
     strategy, batch_size = step.collection_strategy, step.raft_batch_size or len(samples)
     per_prompt = num_kept(step.keep_per_prompt, strategy)
-    if config.discard.discard_unfinished is None:
+    if config.discard.discard_unfinished is None:  # the flag's default
         _discard_cut_off(samples, rows)
-        if any("score" in row for row in rows):
+        if not all(map(_is_from_run, rows)):
+            # A group without a finished response gets its cut-off ones back. A far worse finished one is discarded.
             resolve_cut_off(samples, prompts, strategy, batch_size, per_prompt)
     if config.discard.discards_wrong(strategy):
         if strategy == "top":  # all responses compete with each other
             _discard_ties(samples, rows, [None] * len(samples), batch_size)
         else:
             _discard_ties(samples, rows, prompts, per_prompt)
+
+    # Select the best of the rest. Duplicates are dropped within a prompt, or with the flag across all prompts.
     texts = [sample.text for sample in samples]
     selected = select(
         strategy,
@@ -123,28 +134,36 @@ def _select(config: SelectConfig) -> str:
     return str(output)
 
 
+def _is_from_run(row: dict[str, Any]) -> bool:
+    """Whether a row comes from a run's samples.jsonl, and not from ``raft score``."""
+    return "score" not in row
+
+
 def _prompt_key(sample: Sample, *, is_single_file: bool) -> str:
     """Return a key that is equal for the samples that compete for selection."""
     # An environment may add another text to each episode of a prompt, so an episode's ID counts instead.
     prompt = sample.prompt.prompt_id if sample.episode and sample.prompt.prompt_id else sample.prompt.messages
-    # A run may draw a prompt twice in an iteration. But several files number their prompts differently.
+    # The index separates two draws of the same prompt in an iteration. It is comparable only within one file.
     return json.dumps([prompt, sample.prompt_index if is_single_file else None])
 
 
 def _as_selected(row: dict[str, Any], sample: Sample) -> dict[str, Any]:
     """Add the selection keys to a row. Clashing user columns are renamed; keys that raft wrote are overwritten."""
-    result = {"reward": sample.reward, "discarded": None, "selected": True}
-    is_raft_row = {"sample_id", "finish_reason"} <= row.keys() or result.keys() <= row.keys()
-    return (row if is_raft_row else with_free_names(row, result)) | result
+    selection = {"reward": sample.reward, "discarded": None, "selected": True}
+    is_stored_sample = "sample_id" in row and "finish_reason" in row
+    was_selected_before = all(key in row for key in selection)
+    if is_stored_sample or was_selected_before:
+        return row | selection
+    return with_free_names(row, selection) | selection
 
 
 def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) -> None:
-    """Apply the default of ``--discard_unfinished``. Rows from a run's samples.jsonl keep that run's decision."""
+    """Discard the cut-off responses, if the model usually ends its responses. A run's rows keep that run's decision."""
     num_finished = sum(not is_cut_off(sample) for sample in samples)
     model_ends_responses = ends_responses(num_finished, len(samples), is_raw=False)
     for sample, row in zip(samples, rows, strict=True):
-        is_from_run = "score" not in row
-        if is_from_run and row.get("discarded") in (NO_EOS, OUTDONE):
+        is_from_run = _is_from_run(row)
+        if is_from_run and row.get("discarded") in (NO_EOS, OUTDONE):  # cut off, or far worse than a cut-off response
             sample.discarded = sample.discarded or row["discarded"]
             sample.reward = sample.low_reward = None
         elif model_ends_responses and not is_from_run:
@@ -154,10 +173,13 @@ def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) 
 def _discard_ties(
     samples: Sequence[Sample], rows: Sequence[dict[str, Any]], groups: Sequence[str | None], kept_per_group: int
 ) -> None:
-    """Discard the responses that tie at a low score. Rows from a run's samples.jsonl keep that run's decision."""
+    """Discard the responses that tie at a low score, such as all 0: the best of them would be an arbitrary bad one.
+
+    A run's rows keep that run's decision. Responses with the same entry in ``groups`` compete with each other.
+    """
     scores = []
     for sample, row in zip(samples, rows, strict=True):
-        if "score" not in row and row.get("discarded") == LOW_TIE and not sample.discarded:
+        if _is_from_run(row) and row.get("discarded") == LOW_TIE and not sample.discarded:
             sample.discarded, sample.low_reward, sample.reward = LOW_TIE, sample.reward, None
         score = math.nan if row.get("score") is None else row["score"]
         # A penalty's best score is 0. Adding 1 keeps that score from counting as low, as in a run.
@@ -169,11 +191,14 @@ def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -
     """Read a scored row as a sample, and set either its reward or the reason why it is discarded."""
     sample = Sample.from_json(row | {"columns": row.get("columns") or row}, where)
     score = row.get("score", sample.known_reward)
+    # A score of None is valid if raft score could not score the row, or if a run discarded it.
     is_scored = isinstance(score, int | float) or (score is None and ("score" in row or sample.discarded))
     if not (is_scored and isinstance(row.get("response"), str) and sample.prompt.messages):
         raise UserError(f'{where}: expected "prompt", "response" and "score". Run raft score on the samples first.')
     if score is None:
         return replace(sample, reward=None, low_reward=None, discarded=sample.discarded or "no score")
+
+    # Apply the discard rules that need only this sample, and the penalty for a missing EOS.
     is_wrong = sample.correct is False and config.discard.discards_wrong(config.step.collection_strategy)
     reason = discard_reason(config.discard, sample.as_candidate(), score, is_wrong=is_wrong)
     is_cut = sample.finish_reason == "length"
@@ -198,18 +223,14 @@ def _pairs(config: PairsConfig) -> str:
     generator = np.random.default_rng(options.seed) if options.pairing == "best-random" else None
     pairs, num_ties, num_unscored, num_contradicted = [], 0, 0, 0
     for scored in scored_samples(source) if source.is_file() else samples_by_iteration(source):
-        contradictions = contradicted(scored)
+        contradictions = contradicted(scored)  # the samples of each prompt that has contradicting reference answers
         skipped = {*chain.from_iterable(contradictions)}
         samples = [sample for i, sample in enumerate(scored) if i not in skipped]
         num_contradicted += len(contradictions)
-        # A file of pairs cannot hold an empty response, unless it calls a tool.
-        rewards = [sample.known_reward if sample.response.strip() or sample._called else None for sample in samples]
-        prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
-        ranked = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
-        texts = [sample.text if sample._called else sample.response for sample in samples]
-        selection = select_pairs(ranked, prompts, texts, generator)
+        selection = _choose_pairs(samples, generator)
         pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in selection.pairs]
         num_ties, num_unscored = num_ties + selection.num_ties, num_unscored + selection.num_unscored
+
     counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
     if num_contradicted:
         counts += f", {num_contradicted} with contradicting references"
@@ -221,6 +242,17 @@ def _pairs(config: PairsConfig) -> str:
     write_jsonl(Path(options.output_file), kept_pairs)
     print(f"{len(kept_pairs)} pairs in {options.output_file}; {counts}")
     return options.output_file
+
+
+def _choose_pairs(samples: Sequence[Sample], generator: np.random.Generator | None) -> PairSelection:
+    """Pair the best response to each prompt with its worst one, or with a random worse one if there is a generator."""
+    # A file of pairs cannot hold an empty response, unless it has tool calls (``_called``).
+    rewards = [sample.known_reward if sample.response.strip() or sample._called else None for sample in samples]
+    prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
+    # A response that was cut off during its reasoning must not beat one with an answer.
+    rewards_to_rank = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
+    texts = [sample.text if sample._called else sample.response for sample in samples]  # ``text`` includes the calls
+    return select_pairs(rewards_to_rank, prompts, texts, generator)
 
 
 def _with_only_messages(sample: Sample) -> Sample:

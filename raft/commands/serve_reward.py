@@ -18,7 +18,7 @@ from raft.core.errors import UserError
 from raft.core.requirements import install_command
 from raft.models.pretrained import silence_libraries
 from raft.rewards.remote_scorer import build_app, read_token
-from raft.rewards.rewards import load_rewards
+from raft.rewards.rewards import Rewards, load_rewards
 from raft.rewards.source import Candidate, NoScore, Scores
 from raft.rewards.spec import TOKEN_VARIABLE
 from raft.runs.provenance import digest
@@ -30,10 +30,11 @@ MAX_CONNECTIONS = 512  # beyond it, clients get status 503
 
 def main(config: ServeRewardConfig) -> None:
     """Load the sources and serve them until a signal arrives."""
-    uvicorn = _uvicorn()
+    uvicorn = _import_uvicorn()
     silence_libraries()
     token = read_token()
     check_token_for_remote_hosts(config.server.host, token)
+    # A server's batches mix requests, so a score must not depend on the other responses in its batch.
     if "batch" in config.reward.normalizations():
         raise UserError("--reward_normalization: got batch, which a server does not support. Set it in raft align.")
     for spec in config.reward.specs():
@@ -43,20 +44,18 @@ def main(config: ServeRewardConfig) -> None:
 
     def score(candidates: Sequence[Candidate]) -> Scores:
         scored = rewards.score(candidates, name="serve", progress=None, strict=False)
-        pairs = zip(scored.rewards, scored.excluded, strict=True)
+        pairs = zip(scored.rewards, scored.excluded, strict=True)  # ``excluded`` says why a response has no score
         return [reward if reason is None else NoScore(reason) for reward, reason in pairs]
 
     names = [source.name for source in rewards.sources]
-    parts: list[object] = [[reward.name, reward.identity, reward.weight, reward.scale] for reward in rewards.sources]
-    combination = config.reward.reward_combination
     app = build_app(
         score,
         names=names,
-        identity=digest(parts if combination == "sum" else [*parts, combination]),  # clients notice a changed reward
+        identity=_identity(rewards, config.reward.reward_combination),
         batch_size=config.reward.scoring_batch_size(on_gpu=distributed.device().type == "cuda"),
         max_bytes=round(config.server.max_request_mb * 1e6),
         token=token,
-        is_learned=has_learned_reward(vars(config.reward)),
+        is_learned=has_learned_reward(vars(config.reward)),  # tells clients whether a model rates the responses
     )
     with listen(config.server.host, config.server.port) as sock:
         print(f"serving {', '.join(names)} at {address(sock)}", flush=True)
@@ -75,7 +74,13 @@ def main(config: ServeRewardConfig) -> None:
     print("stopped", flush=True)
 
 
-def _uvicorn() -> Any:
+def _identity(rewards: Rewards, combination: str) -> str:
+    """Hash everything that decides the scores, so that clients notice if the server's reward changes."""
+    parts: list[object] = [[reward.name, reward.identity, reward.weight, reward.scale] for reward in rewards.sources]
+    return digest(parts if combination == "sum" else [*parts, combination])
+
+
+def _import_uvicorn() -> Any:
     try:
         import starlette  # noqa: F401
         import uvicorn
@@ -104,7 +109,8 @@ def impatient_protocol() -> Any:
             super().connection_lost(exc)
 
         def _update_timer(self) -> None:
-            if self.cycle is not None and not self.cycle.response_complete:  # all headers have arrived
+            # uvicorn creates ``cycle``, its state of a request and response, when all headers have arrived.
+            if self.cycle is not None and not self.cycle.response_complete:
                 self._cancel_timer()
             elif self._header_timer is None:
                 self._header_timer = self.loop.call_later(SECONDS_TO_ASK, self.transport.close)
