@@ -109,7 +109,7 @@ def _proposals(results: ProbeResults, known_responses: KnownResponses | None) ->
     if proposal.step == "align" and "sampling_examples" not in proposal.flags and not names_model(probed):
         # An endpoint cannot be trained. It can only be a teacher, whose responses are candidates for the user's model.
         flags = {**proposal.flags, "model_name_or_path": "YOUR_MODEL"}
-        if config.needs.pool:  # the algorithm accepts --candidates
+        if config.needs.pool:  # the algorithm selects from a pool of responses, as RAFT does
             flags["candidates"] = [*config.pool.candidates, probed]
         proposal = replace(proposal, flags=flags)
     return with_known_responses(proposal, known_responses, config)
