@@ -6,6 +6,9 @@ date strings into dates and class names into indices, and a float32 0.1 is read 
 A column's ``Role`` decides how it is decoded. For example, the CSV cell ``['Ulm', 'Bonn']`` is a list of accepted
 answers for ``rule:exact``, but stays text as a response to train on. The user's code gets each cell undecoded, because
 that code may parse the string or look up the index itself.
+
+A *rule* is a built-in reward, such as ``rule:exact``. In the methods of :class:`Cells`, ``column`` is a column's name
+in the file, ``name`` is its name after ``--columns``, and ``source`` is the row's location for errors.
 """
 
 import json
@@ -93,7 +96,7 @@ _ANY_SPEAKER = {*ROLES, *TOOL_ROLES, "tool_call", "tool_response"}
 _CONTENT_KEYS = {"content", "value", "tool_calls", "function_call"}
 ROLE_KEY = re.compile(r"""['"](role|from)\\?['"]""")  # in the text of messages, perhaps with escaped quotes
 _WHOLE_FLOAT = re.compile(r"-?\d+\.0")
-_AS_JSONL = "the original data as JSONL"
+_AS_JSONL = "the original data as JSONL"  # the remedy in most warnings
 
 
 class _Form(Enum):
@@ -111,7 +114,8 @@ class _Form(Enum):
     OBJECT = "{'a': 1}"
 
 
-_LIST_FORMS = {*_Form} - {_Form.TEXT, _Form.JSON_STRINGS, _Form.OBJECT}  # of a column of lists that pandas has saved
+# The forms that occur in a column of lists that pandas has saved.
+_LIST_FORMS = {*_Form} - {_Form.TEXT, _Form.JSON_STRINGS, _Form.OBJECT}
 
 
 class WholeFloat(str):
@@ -163,22 +167,28 @@ class Cells:
         Returns:
             The decoded row before and after renaming.
         """
-        if not self.stores_strings:
+        if not self.stores_strings:  # Arrow, or rows in memory
             types = getattr(raw, "types", {})
             raw = {name: self._decode_typed(str(name), value, types.get(name), rename) for name, value in raw.items()}
             return raw, rename(raw)
+
+        # Check the columns in use for truncation by Excel.
         for name, text in raw.items():
             is_renamed = name not in undecoded
             if self._role(name, raw) or plain_name(name) in KNOWN_COLUMNS or is_renamed or self.readers.names(name):
                 self._check_length(name, text, source)
+
+        # Decode the parts of the prompt before renaming, which may concatenate them.
         in_prompt = [name for name in raw if plain_name(name) in self.shown]
         before_renaming = raw | {name: self._decode_for_prompt(name, name, raw[name], source) for name in in_prompt}
         row = dict(rename(before_renaming))
+
+        # Decode the remaining cells. Renaming a row whose values are its own column names maps new names to old ones.
         name_in_file = rename({name: name for name in raw})
         for name, column in name_in_file.items():
             if column not in raw:  # the name joins several columns
                 continue
-            if row.get(name) is raw[column]:
+            if row.get(name) is raw[column]:  # not decoded yet
                 row[name] = self._decode_text(name, column, row, source)
             if plain_name(name) not in (*NEVER_TEXT_COLUMNS, *_ANY_PAIR_COLUMNS, "prompt", "tools", "functions"):
                 self._warn_of_lists_as_text(name, column, raw[column])
@@ -194,7 +204,7 @@ class Cells:
             if name not in undecoded or value is undecoded[name] or _is_same(value, undecoded[name]):
                 continue
             role = self._role(str(name), undecoded)
-            is_needed = self._declared_role(str(name)) or role is Role.STORED
+            is_needed = self._declared_role(str(name)) or role is Role.STORED  # built-in code needs the decoded value
             only_spelling_changed = self.stores_strings and role in (Role.STRUCTURE, None)
             if is_needed and self._is_read_by_user_code(str(name)):
                 self._warn_undecoded_for_user_code(name)
@@ -219,7 +229,7 @@ class Cells:
         return cells
 
     def _has_only(self, column: str, forms: set[_Form]) -> bool:
-        """Whether every cell in a column of the file has one of these forms."""
+        """Whether every cell in a column of the file has one of these forms. The first call rereads the file."""
         if column not in self._forms:
             self._forms[column] = {*map(_form_of, self._distinct_cells.pop(column, ()))}
         return self._forms[column] <= forms
@@ -245,14 +255,19 @@ class Cells:
         if role is Role.NUMBER:
             is_pair = any(plain_name(other).startswith(_ANY_PAIR_COLUMNS) for other in row)
             return _with_decimal_point(text, name, source) if is_pair else text
-        if role is Role.SHOWN and not (plain_name(name) == "context" and "instruction" in row):  # plain text in Dolly
+        is_dolly_context = plain_name(name) == "context" and "instruction" in row  # always plain text in that data set
+        if role is Role.SHOWN and not is_dolly_context:
             return self._decode_for_prompt(name, column, text, source)
+
+        # Reference answers and recorded responses.
         if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):
             if role is Role.INDEX:
                 return text.removesuffix(".0")
             return text if self._is_read_by_user_code(name) else WholeFloat(text)
         if role in (Role.ANSWER, Role.ANSWERS, Role.INDEX, Role.RESPONSES):
             return self._decode_answers(name, column, text, role, source)
+
+        # Lists and objects. Most stay text, in a syntax that later steps can parse.
         if role in (Role.SETTING, Role.STORED, Role.STRUCTURE, Role.JSON) or self._has_objects(name, text):
             _refuse_abridged(name, text, source)
             text = as_python_literal(text)
@@ -293,13 +308,16 @@ class Cells:
             return text
         if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
             return value
+
+        # A column holds alternatives if some cell has a clear list form, and all others have that or an ambiguous form.
         ambiguous_forms = {_Form.BLANK, _Form.EMPTY_LIST, _Form.NUMBERS}  # [1, 3] may be an interval
         list_forms = {_Form.STRINGS}
         if role is not Role.ANSWER:  # in mathematics, [1 2 3] is one vector
             list_forms |= {_Form.NUMPY_NUMBERS, _Form.ABRIDGED}
         if role in (Role.ANSWER, Role.ANSWERS):  # a recorded response may be a JSON list
             list_forms.add(_Form.JSON_STRINGS)
-        if self._has_only(column, ambiguous_forms) or not self._has_only(column, ambiguous_forms | list_forms):
+        is_all_ambiguous = self._has_only(column, ambiguous_forms)
+        if is_all_ambiguous or not self._has_only(column, ambiguous_forms | list_forms):
             if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact prints a warning itself
                 self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
@@ -309,7 +327,10 @@ class Cells:
         return [*value, text] if value and role is Role.ANSWERS else value  # rule:exact accepts the whole text too
 
     def _decode_typed(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
-        """Decode a typed cell. ``column_type`` is its entry in ``raft.data.files.raw_rows.ColumnTypes``."""
+        """Decode a cell of a typed table such as Arrow: dates and class indices become text, and float32 is rounded.
+
+        ``column_type`` is "float16", "float32", a list of class names, a dict of such types by field, or None.
+        """
         if isinstance(value, list | dict) and not self._is_used(name):  # skip large cells such as embeddings
             return value
         if isinstance(value, datetime) and value.time() == time():
@@ -334,7 +355,9 @@ class Cells:
                 self._warn_undecoded_for_user_code(name)
             return True
         roles = {self._role(new_name, renamed) or self._declared_role(new_name) for new_name in renamed}
-        if roles <= {None} or (self._is_scored_later and roles <= {None, Role.RESPONSE}):
+        has_no_role = roles <= {None}
+        may_be_checked_later = self._is_scored_later and roles <= {None, Role.RESPONSE}
+        if has_no_role or may_be_checked_later:
             self._warn_undecoded_in_samples(name, "the numbers of its classes")
             return True
         self._warn(name, "is read as the names of its classes. For their numbers, cast it to int64")
@@ -381,6 +404,7 @@ class Cells:
 
 
 def _form_of(text: str) -> _Form:
+    """Classify a string cell. ``is_printed``: pandas or NumPy would print a list or an object exactly like this."""
     if not text.strip():
         return _Form.BLANK
     if not is_printed(text):
@@ -466,7 +490,7 @@ def as_text(name: str, value: Any) -> str:
 
 def cell_text(name: str, value: Any) -> str:
     """Format a table cell like :func:`as_text`, but write NaN as "" and 3.0 as "3"."""
-    if value is None or value != value:
+    if value is None or value != value:  # only NaN differs from itself
         return ""
     is_whole_number = isinstance(value, float) and value.is_integer()
     return as_text(name, int(value) if is_whole_number else value)

@@ -2,6 +2,8 @@
 
 Both flags take paths with commas between them. A path may name a column of the prompt, as in ``database/{db_id}``. If
 the path is only a column, as in ``{sql_context}``, that column may also hold the SQL that creates the database.
+
+Lookups are cached, and ``until_next_command`` clears those caches between commands.
 """
 
 import glob
@@ -55,9 +57,9 @@ def databases_of(places: str, column: Callable[[str], object]) -> tuple[Database
 
     databases = list[Database]()
     for path in places.split(","):
-        if (placeholder := COLUMN_PLACEHOLDER.fullmatch(path)) and _CREATE_TABLE.search(
-            script := column_value(placeholder)
-        ):
+        placeholder = COLUMN_PLACEHOLDER.fullmatch(path)
+        script = column_value(placeholder) if placeholder else ""
+        if placeholder and _CREATE_TABLE.search(script):  # the column holds SQL, and not a path
             databases.append(Database(f"the column {placeholder[1]}", script))
         else:
             databases += databases_at(COLUMN_PLACEHOLDER.sub(column_value, path))
@@ -69,7 +71,8 @@ def databases_of(places: str, column: Callable[[str], object]) -> tuple[Database
 def databases_at(place: str) -> tuple[Database, ...]:
     """List a file, the databases in a folder, or the files that match a pattern; raise UserError if there are none."""
     path = Path(place).expanduser()
-    if path.is_dir():  # Spider's folders also have the scripts from which their databases were made
+    if path.is_dir():
+        # Scripts count only in a folder without databases, because the data set Spider has each database in both forms.
         files = [file for file in path.iterdir() if file.suffix.lower() in SUFFIXES] or [*path.glob("*.[sS][qQ][lL]")]
     elif path.is_file():
         files = [path]
@@ -100,6 +103,7 @@ def schema_of(places: str, row: Mapping[str, Any], source: str) -> str:
 @until_next_command
 @lru_cache(maxsize=1024)
 def _schema(database: Database) -> str:
+    """Return the CREATE statements of a database as one text; raise UserError if it has none."""
     statements = (
         _statements_in_file(database.name) if database.script is None else _statements_in_script(database.script)
     )
@@ -122,7 +126,7 @@ def _statements_in_script(script: str) -> Iterator[str]:
     statement = ""
     for part in script.split(";"):
         statement += part + ";"
-        if sqlite3.complete_statement(statement):
+        if sqlite3.complete_statement(statement):  # false if the semicolon is inside a string or a comment
             if create := _CREATE.match(statement):
                 yield create[1]
             statement = ""

@@ -2,6 +2,10 @@
 
 :func:`standardized` gives a row the standard column names and structure. :func:`with_openai_messages` then converts the
 messages in those columns to OpenAI's format.
+
+Capitalised names in comments, such as ShareGPT, Alpaca, LMFlow and LLaMA-Factory, are data sets or training tools with
+a format of their own, as is ms-swift. A *reply* is a response column, and ``source`` is a row's location for errors.
+``parse_nested`` parses a list or an object that is stored as a string, and returns any other value unchanged.
 """
 
 import re
@@ -76,6 +80,7 @@ def standardized(
     def rename(old: str, new: str) -> None:
         row[new], origins[new] = row.pop(old), origins.pop(old, old)
 
+    # Each step changes `row` in place.
     _standardize_names(row, rename, source)
     _parse_text_columns(row, source, parses_tool_messages)
     for name in (*DIALOGUE_COLUMNS, "prompt", *PAIR_REPLY_COLUMNS, *(REPLY_COLUMNS if trains else ())):
@@ -83,7 +88,7 @@ def standardized(
             row[name] = [message for turn in row[name] for message in _messages_of(turn, parses_tool_messages(name))]
     if not _has_prompt(row) and isinstance(turns := parse_nested(row.get("turns")), list) and turns:
         row["prompt"] = turns[0]  # MT-bench: later questions need answers that the file does not have
-    if _prompt_includes_output(row):
+    if _prompt_includes_output(row):  # it would give the answer away, so the column instruction becomes the prompt
         rename("prompt", "full_text")
     _standardize_reply(row, rename, trains=trains, has_renamed_rejected="rejected" in origins)
     if trains:
@@ -111,7 +116,11 @@ def _standardize_names(row: Columns, rename: Callable[[str, str], None], source:
 def _standardize_reply(
     row: Columns, rename: Callable[[str, str], None], *, trains: bool, has_renamed_rejected: bool
 ) -> None:
-    """Move a row's reply to a column where ``FORMATS`` finds it."""
+    """Move a row's reply to a column where the parser finds it, in place.
+
+    Args:
+        has_renamed_rejected: whether ``rejected`` had another name in the file, such as ``rejected_response``.
+    """
     dialogue_column = next((name for name in DIALOGUE_COLUMNS if isinstance(row.get(name), list) and row[name]), None)
     ends_with_answer = dialogue_column is not None and role_of(row[dialogue_column][-1]) == "assistant"
     reply_column = next((name for name in (*REPLY_COLUMNS, "solution") if not is_missing(row.get(name))), None)
@@ -125,7 +134,8 @@ def _standardize_reply(
         row["text"] = message.get("content") or message.get("value") or ""
     elif reply_column and (trains or reply_column in ("response", "completion")) and not ends_with_answer:
         layout = format_of(row)
-        if layout and not layout.replies and layout.prompt != "text":  # a mix, such as question + solution
+        # The known formats find a prompt but not this reply, as for the columns question and solution.
+        if layout and not layout.replies and layout.prompt != "text":
             if dialogue_column:
                 rename(dialogue_column, "prompt")
             rename(reply_column, "response")
@@ -154,18 +164,24 @@ def _parse_text_columns(row: Columns, source: str, parses_tool_messages: ColumnT
 def _text_or_messages(name: str, row: Columns, source: str, parses_tool_messages: bool) -> Any:
     """Parse a string cell as messages if it clearly holds some; otherwise return the string."""
     text = row[name]
-    start, value = _MESSAGES_START.match(text), parse_nested(text)
+    start = _MESSAGES_START.match(text)
+    value = parse_nested(text)
+
     # A plain question may ask for a conversation in JSON, so the response to such a question stays a string.
     may_be_text = name in REPLY_COLUMNS and not isinstance(row.get("prompt"), list)
     are_plain_messages = start and all(map(role_of, value if isinstance(value, list) else [value]))
     if (turns := messages_in(value)) and (parses_tool_messages or are_plain_messages):
         is_reply = isinstance(value, list) and ROLES.get(speaker(turns[0])) == "assistant"
         return turns if is_reply or not may_be_text else text
+
+    # LMFlow stores each side of a pair as {"messages": [...]}.
     is_lmflow_side = name in PAIR_REPLY_COLUMNS and isinstance(value, dict) and "prompt" not in row
     if parses_tool_messages and is_lmflow_side:
         return value if messages_in(value.get("messages")) else text
+
+    is_unparsed = value is text
     looks_like_list = start and "[" in start[0] and re.search(r"""['"](role|from)['"]""", text)
-    if value is text and looks_like_list and not may_be_text:
+    if is_unparsed and looks_like_list and not may_be_text:
         raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
     return text
 
@@ -180,7 +196,11 @@ def _openai_input(value: Any, source: str) -> Columns:
 
 
 def _messages_of(turn: Any, parses_tool_messages: bool) -> list[Any]:
-    """Split an exchange such as ``{"human": ..., "assistant": ...}`` into messages; convert LLaMA-Factory v1's keys."""
+    """Return the messages that one item of a conversation stands for.
+
+    An exchange such as ``{"human": ..., "assistant": ...}`` gives several. In a single message, the keys
+    ``loss_weight`` and ``value`` of LLaMA-Factory v1 are copied to ``weight`` and ``text``.
+    """
     if isinstance(turn, str) and isinstance(parsed := parse_nested(turn), dict) and "role" in parsed:
         # `datasets` saves a list of its Json type as one string per message.
         turn = parsed if parses_tool_messages or str(parsed["role"]) in ROLES else turn
@@ -243,6 +263,7 @@ def with_openai_messages(
     Args:
         has_added_nulls: whether the row comes from Arrow: see :func:`_with_restored_arguments`.
     """
+    # Plain strings have no messages to convert.
     if "text" in names and isinstance(row["text"], str):
         if "role" in row and row.keys() & _THREAD_KEYS:
             raise UserError(
@@ -252,6 +273,8 @@ def with_openai_messages(
         return _with_decoded_tools(row)
     if not row.keys() & {"functions", "tools"} and all(isinstance(row[name], str) for name in names):
         return row
+
+    # Convert the tools. Their schemas are needed to restore the arguments of calls.
     is_json_file = bool(re.search(r"\.(json|jsonl|ndjson)\b", source))
     converted_row, schemas = dict(row), list[Columns]()
     for name in ("functions", "tools"):
@@ -267,6 +290,7 @@ def with_openai_messages(
         return _with_decoded_tools(_with_restored_arguments(message, schemas, is_json_file, has_added_nulls))
 
     def converted(value: Any) -> Any:
+        """Convert the messages in one column. Invalid values stay unchanged, for the parser to report."""
         if isinstance(value, list) and all(map(is_plain_message, value)):
             return value
         if isinstance(value, dict):  # an object with a list of messages, or a single message
@@ -378,6 +402,7 @@ def _with_reasoning_in_content(message: Columns) -> Columns:
 
 
 def _is_trained(message: Columns) -> bool:
+    """Whether no loss flag, such as ``"train": false``, excludes a message from training."""
     return all(message.get(key) in (None, True) for key in LOSS_KEYS) and message.get("masked") is not True
 
 
@@ -401,6 +426,7 @@ def _as_one_turn(first: Columns, second: Columns) -> Columns | None:
     content = second.get(content_key_of(second))
     if isinstance(first_calls, list) and isinstance(second_calls, list) and second_calls and not content:
         return first | {"tool_calls": [*first_calls, *second_calls]}
+    # In gpt-oss's format, the channel "analysis" holds the thoughts for the next message.
     if first.get("channel") == "analysis" and not first_calls and isinstance(text := _joined_text(content), str):
         first_thoughts, _ = leading_thoughts(first["content"])
         second_thoughts, answer = leading_thoughts(text)
@@ -414,8 +440,11 @@ def _with_restored_arguments(
     """Undo the changes that Arrow makes to the arguments of a message's tool calls.
 
     Arrow adds missing keys as null, and turns integers into floats if their field also has floats. Any file may have
-    been exported from Arrow. A null stays if the model probably wrote it: in a JSON file, for any argument that the
-    tool declares; and without ``has_added_nulls``, for any argument whose default it overrides.
+    been exported from Arrow, so null arguments are removed, except where the model probably wrote the null:
+
+    * In a JSON file, every argument that the tool declares is kept as it is.
+    * A null is kept for an argument that is required and nullable.
+    * Unless the row comes directly from Arrow (``has_added_nulls``), a null is kept if it overrides a default.
     """
 
     def restored(call: Any) -> Any:
@@ -458,7 +487,8 @@ def _sort_tool_results(messages: list[Columns]) -> list[Columns]:
         results = {str(result.get("tool_call_id")): result for result in messages[i + 1 : end]}
         ids = [str(call.get("id")) for call in calls]
         ids_are_unique = len({*ids}) == len(ids) and len(results) == end - i - 1
-        if ids_are_unique and results.keys() <= {*ids} - {"None"}:
+        each_result_has_call = results.keys() <= {*ids} - {"None"}  # "None" is a missing ID
+        if ids_are_unique and each_result_has_call:
             messages[i] = message | {"tool_calls": sorted(calls, key=lambda call: str(call.get("id")) not in results)}
             messages[i + 1 : end] = [results[call_id] for call_id in ids if call_id in results]
     return messages

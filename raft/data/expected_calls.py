@@ -5,6 +5,9 @@ Expected calls are the reference answer of a tool-use row. They may be in the fo
 * xLAM lists a tool's arguments directly, not as a JSON Schema, with types such as ``List[int], optional``.
 * BFCL (the Berkeley Function Calling Leaderboard) lists the accepted values of each argument, as in
   ``{"tide": {"port": ["Ayr", "AYR"], "unit": ["m", ""]}}``. Its schemas have types such as ``dict`` and ``any``.
+
+``resolved(schema)`` looks through a schema's references and unions, and ``narrowed(value)`` picks the member of each
+union that fits a value. Arrow (Parquet, the hub) gives every object the keys of all others, as *added nulls*.
 """
 
 import json
@@ -113,6 +116,8 @@ def _parse_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] 
     if isinstance(name, str) and (key or (name in tools and item.keys() <= _CALL_KEYS)):
         arguments = parse_nested(item[key] or {}) if key else {}
         return [Expected(name, arguments if isinstance(arguments, dict) else str(arguments))]
+
+    # BFCL's form.
     if len(item) != 1:
         return None
     [(name, arguments)] = item.items()
@@ -150,7 +155,8 @@ def misfit_of(call: Call, tools: Sequence[Schema], *, is_data: bool = False) -> 
     """Find why a call does not fit its tool's schema; None if it fits. An optional argument may be null.
 
     Args:
-        is_data: the call is from a data set, whose tools may omit their arguments and whose tables add nested nulls.
+        is_data: be lenient, because the call is from a data set and not from the model. A tool that declares no
+            arguments then accepts any, and nulls that Arrow may have added are ignored.
     """
     tool = next((tool for tool in tools if tool["name"] == call.name), None)
     if tool is None:
@@ -174,7 +180,7 @@ def without_added_nulls(value: Any, schema: ResolvedSchema, *, keeps_overrides: 
     """Remove the null keys that Arrow may have added, at any depth. Keep the keys that are required and nullable.
 
     Args:
-        keeps_own: also keep a null that overrides a default, as for ``limit: int | None = 10``.
+        keeps_overrides: also keep a null that overrides a default, as for ``limit: int | None = 10``.
     """
     if not isinstance(value, dict | list):
         return value
@@ -196,6 +202,7 @@ def without_added_nulls(value: Any, schema: ResolvedSchema, *, keeps_overrides: 
 
 
 def _validation_error(arguments: dict[str, Any], schema: Schema, name: str) -> str:
+    """Describe how the arguments violate the schema of the tool ``name``; "" if they are valid."""
     try:
         json.dumps(arguments, allow_nan=False, default=str)
     except ValueError:
@@ -226,6 +233,7 @@ def as_json_schema(tool: Schema, source: str) -> Schema:
 
 
 def _converted(tool: Schema) -> Schema:
+    """Convert a tool's ``parameters`` to JSON Schema: translate the type names, and wrap xLAM's list of arguments."""
     parameters = tool.get("parameters")
     if not (isinstance(parameters, dict) and parameters):
         return tool
@@ -237,7 +245,10 @@ def _converted(tool: Schema) -> Schema:
 
 
 def _lists_arguments(parameters: dict[str, Any]) -> bool:
-    """Whether every value describes an argument, which may itself be named ``type`` or ``properties``."""
+    """Whether ``parameters`` maps names directly to arguments, as in xLAM, instead of being a JSON Schema.
+
+    The values decide and not the keys, because an argument may itself be named ``type`` or ``properties``.
+    """
     specs = parameters.values()
     return all(isinstance(spec, dict) and isinstance(spec.get("type", spec.get("description")), str) for spec in specs)
 

@@ -2,6 +2,14 @@
 
 ``raft.data.rows`` lists the known sets of columns. A row with an invalid *structure* is a ``UserError`` that names
 the field. A valid row with *nothing to train on*, such as a pair of identical replies, is skipped and counted.
+
+* A *layout* (``ColumnFormat``) is such a set: a prompt column, and up to two *reply* columns with responses.
+* ``source`` is a row's location for errors, such as ``rows.jsonl:12``.
+* *Markup* is a dialogue in one string, such as "Human: ... Assistant: ...".
+* A *side* is one of the two responses of a pair. If the sides differ in several turns, a side's *branch* is its turns
+  between the shared prompt and its last answer.
+* A *vote* is a row with two responses and a winner, such as ``response_a``, ``response_b`` and ``winner``. The last
+  part of this module, from :class:`VoteColumns` on, converts votes to ``chosen`` and ``rejected``.
 """
 
 import difflib
@@ -168,6 +176,7 @@ def _describe_unknown(raw: Columns) -> str:
 
 @lru_cache(maxsize=64)  # the search for similar names is slow, and every row of a file may be unknown
 def _describe_keys(keys_and_nulls: tuple[tuple[str, bool], ...], likely_prompt: str) -> str:
+    """Build the error for unknown columns from (name, is null) pairs: the names, likely typos and known formats."""
     listing = ", ".join(quote(key) + (" (null)" if is_null else "") for key, is_null in keys_and_nulls)
     keys = [key[:100] for key, _ in keys_and_nulls]
     names = sorted({name for layout in FORMATS for name in layout.columns} | {"instances"})
@@ -198,7 +207,7 @@ def _parse_text(columns: Columns, source: str) -> Row:
     turns = parse_markup(text)
     if turns is not None:
         check_text_only(columns, source)
-        turns = _with_system_column(turns, columns, source)
+        turns = _with_conversation_columns(turns, columns, source)
         return replace(_conversation(turns, source, columns), is_dialogue=True, columns=("text",))
     if not text.strip():
         raise SkipRow("empty text")
@@ -210,11 +219,15 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) 
     check_text_only(columns, source)
     messages = _parse_prompt_column(layout, columns, source)
     tokens = error = None
+
     is_dialogue = layout.prompt in DIALOGUE_COLUMNS
     # A prompt column whose messages end with an assistant turn gives the start of the answer.
     may_have_prefill = not is_dialogue and isinstance(columns.get(str(layout.prompt)), list)
     roles = [message["role"] for message in messages[-2:]]
     prefill = messages[-1]["content"] if may_have_prefill and roles == ["user", "assistant"] else ""
+
+    # Append the reply. A reference answer such as 42 is an error only for a caller that trains on it, so the error is
+    # stored in the row instead of being raised.
     if layout.replies:
         name = layout.replies[0]
         if _is_reference(columns[name]):
@@ -225,11 +238,13 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) 
         else:
             messages = parse_reply(columns[name], source, name, messages, is_marked_up=_is_markup(layout, columns))
             tokens = _token_ids(columns, "response_tokens", source)
+
+    # Apply the columns that switch the loss of each turn. A single false switches off all turns.
     for name in LOSS_FLAG_COLUMNS:
         flags = columns.get(name)
         if flags is False or isinstance(flags, list):
             messages = with_loss_flags(messages, flags or [False] * len(messages), source, name)
-    messages = _with_system_column(messages, columns, source)
+    messages = _with_conversation_columns(messages, columns, source)
     row = _conversation(messages, source, _extra_columns(layout, columns, source), tokens)
     return fast_replace(
         row,
@@ -256,7 +271,7 @@ def _conversation(
     last = messages[-1] if messages else user("")
     if last["role"] == "assistant" and not last["content"].strip() and not tokens:
         messages = messages[:-1]
-    elif messages[-2:-1] and messages[-2]["role"] == "assistant" and not last["content"].strip():
+    elif len(messages) >= 2 and messages[-2]["role"] == "assistant" and not last["content"].strip():
         messages = messages[:-1]  # an empty turn after the last answer
     questions = [message["content"] for message in messages if message["role"] == "user"]
     if not questions:
@@ -270,7 +285,10 @@ def _conversation(
 
 
 def _parse_preference(layout: ColumnFormat, columns: Columns, source: str) -> Row:
+    """Parse a pair: build a whole dialogue for each side, then split them into the shared prompt and two replies."""
     check_text_only(columns, source)
+
+    # Find the prompt: in its own column, or as the words with which both replies start.
     better, worse = (columns[name] for name in layout.replies)
     if layout.prompt is None and isinstance(better, str) and isinstance(worse, str):
         texts = [require_string(columns[name], source, name) for name in layout.replies]
@@ -279,13 +297,16 @@ def _parse_preference(layout: ColumnFormat, columns: Columns, source: str) -> Ro
         prompt, better, worse = split_common_words(*texts)
     else:
         prompt = [] if layout.prompt is None else _parse_prompt_column(layout, columns, source)
+
     is_marked_up = _is_markup(layout, columns)
     dialogues = []
     for name, value in zip(layout.replies, (better, worse), strict=True):
         # Some files repeat the prompt in each reply, others do not.
         turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_candidate=True)
-        dialogues.append(pop_loss_flags(_with_system_column(turns, columns, source))[0])
-    branches = take_branches(dialogues)
+        dialogue, _ = pop_loss_flags(_with_conversation_columns(turns, columns, source))  # pairs ignore loss flags
+        dialogues.append(dialogue)
+
+    branches = take_branches(dialogues)  # also removes the branches from `dialogues`
     messages, chosen, rejected = split_common_turns(*dialogues, has_branches=any(branches))
     margin = _parse_margin(columns.get("margin"), source)
     extra = _extra_columns(layout, columns, source)
@@ -372,7 +393,7 @@ def _is_markup(layout: ColumnFormat, columns: Columns) -> bool:
     return isinstance(prompt, str) and parse_markup(prompt) is not None
 
 
-def _with_system_column(messages: list[Message], columns: Columns, source: str) -> list[Message]:
+def _with_conversation_columns(messages: list[Message], columns: Columns, source: str) -> list[Message]:
     """Attach the columns that apply to a whole conversation: system message, tools and chat template settings."""
     name = "system" if "system" in columns else "system_prompt"
     messages = with_tool_column(with_system(messages, columns.get(name), source, name), columns, source)
@@ -439,6 +460,7 @@ def take_branches(dialogues: list[list[Message]]) -> tuple[tuple[Message, ...], 
 
     The dialogues are changed in place, so that they differ only in their last answer.
     """
+    # From the first difference on, spell each side's roles by their initials, such as "aua".
     start = next((i for i, (left, right) in enumerate(zip(*dialogues, strict=False)) if left != right), None)
     role_strings = ["".join(turn["role"][0] for turn in turns[start:]) for turns in dialogues]
 
@@ -462,7 +484,7 @@ def split_common_words(chosen: str, rejected: str) -> tuple[list[Message], str, 
     if chosen == rejected:
         raise SkipRow(SKIPPED_IDENTICAL)
     num_shared = common_prefix_length([chosen, rejected])
-    end = next((i for i in range(num_shared - 1, 0, -1) if chosen[i].isspace()), 0)
+    end = next((i for i in range(num_shared - 1, 0, -1) if chosen[i].isspace()), 0)  # the last shared space
     if not chosen[:end].strip():
         raise SkipRow(SKIPPED_NO_COMMON_PROMPT)
     return [user(chosen[:end])], chosen[end:], rejected[end:]
@@ -475,7 +497,8 @@ class VoteColumns:
     Attributes:
         sides: the two columns with the responses, as the file spells them.
         suffixes: the endings of those columns, such as ``a`` and ``b``.
-        verdicts: one column that names the winner, or a flag for each side. Empty if the row has neither.
+        verdicts: the columns that say who won: one that names the winner, or a true/false column for each side. Empty
+            if the row has neither.
     """
 
     sides: tuple[str, str]
@@ -521,7 +544,10 @@ class VoteColumns:
 
 
 def _up_to_judged_turn(turn: object, side: Any, source: str) -> Any:
-    """End a dialogue with the exchange that was judged. MT-Bench stores both exchanges with a vote on the first."""
+    """Cut a side's dialogue after the exchange (question and answer) that the column ``turn`` names, counted from 1.
+
+    MT-Bench stores both exchanges, even if the vote is on the first.
+    """
     if turn is None:
         return side
     messages, number = messages_in(side), _plain_value(turn)
@@ -529,12 +555,16 @@ def _up_to_judged_turn(turn: object, side: Any, source: str) -> Any:
     exchange_starts = [i for i, role in enumerate(roles) if role == "user" and (i == 0 or roles[i - 1] != "user")]
     if messages and number == "0":  # the other votes of this file would go to the wrong exchange
         raise_field_error(source, "turn", "0", "the number of the judged exchange, counted from 1")
+    # An exchange ends where the next one starts. The last exchange needs no cut.
     ends = {str(exchange): end for exchange, end in enumerate(exchange_starts[1:], 1)}
     return messages[: ends[number]] if number in ends else side
 
 
 def rival_response_columns(columns: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Group the columns of rival responses, as in ``{"response": {"a": "Response A", "b": "Response B"}}``."""
+    """Find the columns with alternative responses to one prompt, and group them by the stem of their names.
+
+    For example: ``{"response": {"a": "Response A", "b": "Response B"}}``.
+    """
     by_stem: dict[str, dict[str, str]] = {}
     for column in columns:
         if match := _SIDE.fullmatch(plain_name(str(column))):
@@ -548,7 +578,7 @@ def vote_columns_in(columns: tuple[str, ...]) -> VoteColumns | None:
     names = {plain_name(str(column)): column for column in columns}
     verdicts = tuple(names[name] for name in _WINNER_COLUMNS if name in names)[:1]
     by_stem = rival_response_columns(columns)
-    for stem in sorted(by_stem, key=lambda stem: stem != "response"):  # first the names that --columns gives
+    for stem in sorted(by_stem, key=lambda stem: stem != "response"):  # "response" first: --columns gives that name
         sides = by_stem[stem]
         if "".join(sorted(sides)) not in ("ab", "01", "12"):
             continue
@@ -572,6 +602,7 @@ def _interleaved(questions: Any, answers: Any) -> list[Any]:
 
 
 def _plain_value(value: object) -> str:
+    """Normalise a cell for comparison: "Model A" becomes ``model_a``, and 1.0 becomes ``1``."""
     return plain_name(str(value)).removesuffix(".0")
 
 

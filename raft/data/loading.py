@@ -1,4 +1,14 @@
-"""Load ``--dataset_path`` as rows of the kinds that a stage uses; skipped rows are counted by reason."""
+"""Load ``--dataset_path`` as rows of the kinds that a stage uses; skipped rows are counted by reason.
+
+A row can drop out in three ways:
+
+* An *invalid* row cannot be parsed. It is an error, unless ``--invalid_rows skip`` is set.
+* A row with nothing to train on, such as a prompt without a response, is skipped.
+* A *wrong* row has a ``fault``: the data itself marks it as bad, as with ``correct: false``. It is skipped too, but
+  stays available in ``Dataset.wrong``.
+
+A row's *source* is its location, such as ``data.jsonl:12``. A *remark* counts rows that are used in a changed form.
+"""
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -51,7 +61,8 @@ class Dataset:
     files: list[str]  # paths and hub names that were read
     skipped: Tally  # skipped rows, and remarks on the others
     held_out: list[Row] = field(default_factory=list)  # set only by load_split
-    ambiguity: str = ""  # error for a new run: a column next to "text" may hold the responses
+    # An error for a new run to raise: the rows were read as plain texts, but another column may hold their responses.
+    ambiguity: str = ""
     held_out_percentage: float | None = None  # set if load_split has split the rows
     num_trained: int = 0  # held-out rows that were skipped, because the model is trained on them
     wrong: list[Row] = field(default_factory=list)  # the rows that load_rows skipped because of their Row.fault
@@ -66,8 +77,8 @@ class Dataset:
 class HeldOutConfig(Protocol):
     """The flags that name held-out rows.
 
-    The config may also have ``is_split_open``. If that is true, the user has not set the percentage, and a small file
-    raises it to hold out enough rows.
+    The config may also have ``is_split_open``, which is true if the user has not set the percentage. For a small file,
+    :func:`load_split` then increases the percentage to hold out enough rows.
     """
 
     @property
@@ -118,7 +129,7 @@ def load_rows(
             files.append(path)
             yield from reader.raw_rows(path, flag, splits)
 
-    # Only --dataset_path must have all the columns that --columns names.
+    # Parse the files. Only --dataset_path must have all the columns that --columns names.
     checked_path = dataset_path if flag == "--dataset_path" and not only else None
     try:
         with without_full_gc():
@@ -128,15 +139,20 @@ def load_rows(
         if files and "train" in splits and (advice := advice_on_unsplit_file(str(error), dataset_path, flag)):
             raise UserError(f"{advice} The invalid file: {error}") from error
         raise
+
+    # Skip the rows that the data marks as bad.
     rows = reader.without_bad_labels(rows)
     wrong = [row for row in rows if row.fault]
     for row in wrong:
         reader.skipped.add(row.fault, row.source)
     rows = _without_faults(rows)[:max_rows]
-    if not rows and max_rows and len(parsed) >= max_rows:  # the first rows are wrong, but later ones may be usable
+
+    # If all of the first max_rows rows were bad, later ones may be usable: read ten times as many.
+    if not rows and max_rows and len(parsed) >= max_rows:
         options: dict[str, Any] = {"flag": flag, "splits": splits, "say": say, "only": only, "readers": readers}
         larger_load = load_rows(dataset_path, kinds=kinds, reading=reading, max_rows=10 * max_rows, **options)
         return replace(larger_load, rows=larger_load.rows[:max_rows])
+
     ambiguity = _report_columns(reader, rows, named(dataset_path), say)
     if not rows:
         _refuse_empty(f"{flag} {dataset_path}", kinds, reader.skipped)
@@ -206,7 +222,11 @@ def _without_faults(rows: Iterable[Row]) -> list[Row]:
 def _apply_file_fixes(
     parsed: Sequence[tuple[Row, Row]], reader: RowReader, kinds: Collection[str], say: Callable[[str], object]
 ) -> list[Row]:
-    """Apply the reader's whole-file fixes, convert the changed rows to ``kinds`` again, and add the system message."""
+    """Apply the checks that need a whole file, such as removing a literal ``</s>``, and add the system message.
+
+    ``parsed`` is the result of :func:`_parse_all`. The checks see each row as it was parsed, so a row that they change
+    is converted to ``kinds`` again.
+    """
     fixed_rows = reader.with_checked_responses([original for original, _ in parsed], say)
     rows = []
     for (original, converted), row in zip(parsed, fixed_rows, strict=True):
@@ -221,6 +241,7 @@ def _apply_file_fixes(
 def _report_columns(reader: RowReader, rows: Sequence[Row], name: str, say: Callable[[str], object]) -> str:
     """Report how the other columns were used. Return the value of ``Dataset.ambiguity``."""
     is_bundled = all(part.startswith(PREFIX) for part in name.split(","))  # such as raft:sums
+    # Reading the column "text" as documents is only a guess, unless the user confirms it with --columns text=...
     is_guess = reader.takes_documents and not is_bundled and not reader.reading.renames_to("text")
     for line in reader.other_columns.notes(lists_unused=not is_bundled):
         say(f"{name}: {line}")
@@ -243,7 +264,7 @@ def _refuse_invalid(invalid: Mapping[str, UserError], *, has_valid: bool) -> NoR
     first, *others = invalid
     message = str(invalid[first])
     count = f"at least {len(others)}" if len(others) >= MAX_INVALID else len(others)
-    if len(others) > 10 and not has_valid:  # the fault is in the header or the format, and not in single rows
+    if len(others) > 10 and not has_valid:  # the problem is in the header or the format, and not in single rows
         message += f"; {count} more invalid rows, and no valid one"
     elif others:
         message += f"; {count} more invalid rows: {', '.join(others[:10])}"
@@ -293,7 +314,9 @@ def load_split(
     all_rows, percentage = data.all_rows_in_order, held_out.validation_split_percentage
     if getattr(held_out, "is_split_open", False):
         whole_file = data
-        if max_rows == len(all_rows) < ROWS_THAT_SUFFICE:  # the percentage must not depend on max_rows
+        # The percentage depends on the size of the file, up to ROWS_THAT_SUFFICE rows. If max_rows has stopped the
+        # reading before that, read on, so that the percentage does not depend on max_rows.
+        if max_rows == len(all_rows) < ROWS_THAT_SUFFICE:
             skipping = replace(reading, invalid_rows="skip")
             whole_file = load(dataset_path, reading=skipping, max_rows=ROWS_THAT_SUFFICE, say=lambda line: None)
         percentage = enough_to_hold_out(whole_file.all_rows_in_order, percentage)
@@ -317,7 +340,7 @@ def _as_kind(row: Row, kinds: Collection[str], skipped: Tally) -> Row | None:
     if kind == "preference" and "conversation" in kinds:
         skipped.remark(CHOSEN_ONLY, source=row.source)
         return _as_kind(row.as_chosen(), kinds, skipped)
-    if row.reply_error:
+    if row.reply_error:  # the reply is a reference answer, such as 42, and not a text to train on
         raise UserError(row.reply_error)
     if kind == "prompt" and "conversation" in kinds and (answered := row.as_conversation()):
         usable = _as_kind(answered, kinds, skipped)

@@ -7,6 +7,9 @@ one stays plain text.
 
 Most functions take ``source``, the location of the row, and ``field``, a path such as ``messages[2].content``. They use
 both only for errors.
+
+A *reply* is the value of a response column. A *loss flag*, such as ``"train": false``, says whether a turn is trained
+on. Every field of a parsed message is a string, so tool schemas and template settings are stored as JSON text.
 """
 
 import difflib
@@ -85,7 +88,7 @@ def check_encodable(columns: dict[str, Any], source: str) -> dict[str, Any]:
     """Return ``columns``; raise UserError for invalid Unicode or deep nesting, which break HTTP and files."""
     for column, value in columns.items():
         require_string(column, source, quote(column).strip('"'))
-        level = [value]
+        level = [value]  # the values at one depth
         for _ in range(MAX_DEPTH):
             next_level: list[Any] = []
             for item in level:
@@ -166,7 +169,7 @@ def parse_markup(text: str) -> list[Message] | None:
         body = "\n\n" + body
     else:
         return None
-    pieces = marker.split(body)
+    pieces = marker.split(body)  # ["", speaker, content, speaker, content, ...]
     turns = zip(pieces[1::2], pieces[2::2], strict=True)
     return [{"role": ROLES[name.lower()], "content": content.strip()} for name, content in turns]
 
@@ -195,12 +198,14 @@ def parse_reply(
         is_marked_up: the prompt column is a dialogue with markup, so the reply may have markup as well.
         is_candidate: the reply belongs to a preference pair, whose replies may be dialogues that repeat the prompt.
     """
+    # A string is the assistant's text, unless it is a dialogue with markup that continues the prompt.
     if isinstance(value, str):
         text = require_string(value, source, field)
         turns = parse_markup(text) if is_marked_up or is_candidate else None
         dialogue = None if turns is None else _continued(prompt, turns, is_marked_up)
         # Any other dialogue is text that the assistant was asked to write.
         return dialogue or [*prompt, assistant(text.strip() if is_marked_up else text)]
+
     try:
         turns = _reply_messages(value, source, field)
     except UserError as error:
@@ -209,9 +214,12 @@ def parse_reply(
         raise UserError(f"{error}. {JSON_REMEDY}") from None
     if turns[0]["role"] == "assistant":
         return [*prompt, *turns]
-    if is_candidate:  # the reply repeats the prompt, or only the prompt's last turns
+
+    # The reply does not start with an answer, so it should repeat the prompt. A pair may repeat only its last turns.
+    if is_candidate:
         start = next((i for i in range(len(prompt)) if _repeats(prompt[i:], turns)), 0)
         return [*prompt[:start], *turns]
+    # Keep the prompt's system message, unless the reply has its own.
     system = [message for message in prompt if message["role"] == "system" and turns[0]["role"] != "system"]
     if not _repeats(prompt, system + turns):
         expected = "the assistant's turn, or the prompt repeated and then the assistant's turn"
@@ -241,6 +249,7 @@ def _continued(prompt: list[Message], turns: list[Message], is_marked_up: bool) 
 
 
 def _reply_messages(value: object, source: str, field: str) -> list[Message]:
+    """Parse a reply that is a list of messages, an object with such a list, or one message."""
     if isinstance(value, list):
         return parse_messages(value, source, field)
     if not isinstance(value, dict):
@@ -275,7 +284,8 @@ def parse_message(value: object, source: str, field: str) -> Message:
     content_key = content_key_of(value)
     if tool_message := _tool_message(value, role_key, content_key, source, field):
         return tool_message
-    for key in ("reasoning_content", "reasoning", "thinking"):  # valid reasoning has been moved into the content
+    # raft.data.dialects has already moved valid reasoning into the content, so any that remains is invalid.
+    for key in ("reasoning_content", "reasoning", "thinking"):
         if not is_blank(value.get(key)):
             raise_field_error(source, f"{field}.{key}", describe_value(value[key]), "a string, from the assistant")
     for key in (role_key, content_key):
@@ -293,22 +303,27 @@ def parse_message(value: object, source: str, field: str) -> Message:
 def _tool_message(value: dict[str, Any], role_key: str, content_key: str, source: str, field: str) -> Message | None:
     """Parse a message with tool calls, a tool's result or a list of tools. Return None for any other message.
 
-    Calls become a part of the content, and the key "tools" marks that the conversation uses tools: see
-    ``raft.data.chat.tool_calls``.
+    Calls become ``<tool_call>`` tags in the content. The key "tools", even with the empty list "[]", marks that the
+    conversation uses tools, so that those tags are not taken for plain text. See ``raft.data.chat.tool_calls``.
     """
     role, content = str(value.get(role_key)).strip().lower(), value.get(content_key)
     calls = next((value[name] for name in ("tool_calls", "function_call") if not is_blank(value.get(name))), None)
     other_fields = {name: item for name, item in value.items() if name not in ("tool_calls", "function_call", "tools")}
-    if role in ("function_call", "tool_call"):
+    if role in ("function_call", "tool_call"):  # the content is the calls
         calls, content = content or "", ""
-    elif role in (*TOOL_ROLES, "tool_response"):
-        if isinstance(content, str) or (isinstance(content, list) and "'type': 'text'" in str(content)):
+    elif role in (*TOOL_ROLES, "tool_response"):  # a result
+        has_text_parts = isinstance(content, list) and "'type': 'text'" in str(content)
+        if isinstance(content, str) or has_text_parts:
             return {"role": "tool", "content": parse_content(content, source, field)}
         return {"role": "tool", "content": json.dumps(content, ensure_ascii=False, default=str)}
     if calls is None:
         if value.get("tools") is None:
             return None
-        return with_tool_column([parse_message(other_fields, source, field) | {"tools": "[]"}], value, source)[0]
+        # An ordinary message that lists tools.
+        message = parse_message(other_fields, source, field) | {"tools": "[]"}
+        return with_tool_column([message], value, source)[0]
+
+    # An answer with calls.
     try:
         text = with_calls(parse_content(content, source, f"{field}.{content_key}"), calls_in(calls))
     except json.JSONDecodeError as error:  # training skips the row, and a reward marks the call as wrong

@@ -5,6 +5,8 @@ Tables store a list as the text that JSON, Python or NumPy printed for it: ``["a
 
 Stored runs depend on the inputs that :func:`parse_nested` accepts, so it must not become more lenient. Only
 ``raft.data.cells`` uses the more lenient :func:`parse_printed`.
+
+The parsers return the very same object if they cannot parse it, so ``parse_nested(text) is text`` means failure.
 """
 
 import ast
@@ -63,14 +65,22 @@ def is_printed(text: str) -> bool:
             return False
     except TypeError, ValueError, RecursionError:
         return False
-    if repr(value) == text:
+    if repr(value) == text:  # pandas prints Python's repr
         return True
+    # Like Python, NumPy uses double quotes only for a string that contains a single quote.
     has_python_quotes = all(string[0] == "'" or "'" in string for string in re.findall(_STRING, text))
-    looks_like_numpy = _NUMPY_SYNTAX.search(re.sub(_STRING, "''", text))
+    without_strings = re.sub(_STRING, "''", text)
+    looks_like_numpy = _NUMPY_SYNTAX.search(without_strings)
     return has_python_quotes and bool(looks_like_numpy) and text.endswith(("]", "}"))
 
 
 def _parsed(value: Any, item_end: re.Pattern[str], transformer: ast.NodeTransformer) -> Any:
+    """Parse a string as JSON, or else as a Python literal; return ``value`` itself if both fail.
+
+    Args:
+        item_end: finds the places where NumPy has omitted a comma.
+        transformer: replaces calls such as ``array([...])`` by plain literals.
+    """
     if not isinstance(value, str) or not value.lstrip().startswith(("[", "{")):
         return value
     with suppress(ValueError, RecursionError):
@@ -204,6 +214,7 @@ def json_value(cell: object) -> dict[str, Any] | list[Any]:
     """
     try:
         value = _parse_leniently(cell) if isinstance(cell, str) else cell
+        # A round trip through JSON leaves only plain values.
         value = json.loads(json.dumps(value, default=_from_library_type), parse_constant=_null_for_nan)
         text_files.parse_json(json.dumps(value, ensure_ascii=False).encode(), "")  # checks the Unicode and the depth
     except (RecursionError, UnicodeError, TypeError, UserError) as error:
@@ -226,6 +237,7 @@ def without_nulls(value: Any, keep: tuple[str, ...] = ()) -> Any:
 
 
 def _parse_leniently(text: str) -> Any:
+    """Parse JSON, perhaps in a code fence, or else a Python literal; raise ValueError if it is neither."""
     text = text.strip().removeprefix("```json").strip("`")
     try:
         return json.loads(text, object_pairs_hook=_with_unique_keys)
@@ -260,7 +272,8 @@ def _refuse_constant(name: str) -> NoReturn:
 
 
 def _null_for_nan(name: str) -> None:
-    if name != "NaN":  # a missing value of pandas
+    """Read NaN, which pandas writes for a missing value, as null. Refuse Infinity."""
+    if name != "NaN":
         _refuse_constant(name)
 
 

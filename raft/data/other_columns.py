@@ -2,6 +2,10 @@
 
 For example, the prompt of ``{"question": "Which?", "context": "...", "choices": ["Mars", "Io"], "id": 7}`` becomes the
 context, the question and the lines "A. Mars" and "B. Io". A note says that the model does not see ``id``.
+
+A *reference* is a column that a reward checks responses against, so it stays out of the prompt. ``origins`` maps the
+standard name of a column to its name in the file, such as ``question`` -> ``Problem``. ``readers`` tells which columns
+the rewards read: ``reads(name)`` in any way, and ``names(name)`` by asking for that very name.
 """
 
 import re
@@ -83,6 +87,7 @@ class OtherColumns:
             raw: the row before parsing.
             origins: new name -> name in the file, for each column that ``raft.data.dialects`` has renamed.
         """
+        # Find the other columns: those that are not empty, and that the parser, --columns and the template do not use.
         template, references = self._reading.template, self._reading.references(raw)
         used = {*row.columns, *(as_spelled_in(row.extra, name) for name in self._reading.joined)}
         if template:
@@ -91,16 +96,21 @@ class OtherColumns:
         others = {name: value for name, value in row.extra.items() if name not in used and not _is_empty(value)}
         if isinstance(others.get("history"), list) and len(row.messages) > 2 * len(others["history"]):
             del others["history"]  # its turns are in the prompt
+
+        # Add context, choices and the like to the prompt, unless a template defines the prompt.
         if others and row.messages:
             _refuse_media(row, others)
             if not template:
                 row, in_prompt = self._with_visible_parts(row, others, origins, references)
                 others = {name: value for name, value in others.items() if name not in in_prompt}
+
+        # Record the remaining columns as unused, except for the toolkit's own keys and for copies of the response.
         self._record_label(row, others)
         added_by_raft = _keys_added_by_raft(raw)
-        response = row.messages[-1]["content"] if row.kind == "conversation" else None  # a column may have two names
+        response = row.messages[-1]["content"] if row.kind == "conversation" else None
         unused = [name for name, value in others.items() if name not in added_by_raft and value != response]
         self._record_unused(row, unused, origins, references)
+
         # Reward functions also get a renamed column by its name in the file, unless parsing has consumed it.
         under_old_names = {
             old: raw[old] for new, old in origins.items() if new not in row.columns or new in (*row.extra, "rejected")
@@ -120,7 +130,8 @@ class OtherColumns:
 
         reward_columns = {*filter(is_read_by_reward, others)}
         hidden = {*references, *reward_columns.intersection(_AMBIGUOUS_COLUMNS)}
-        if "input?" in self._reading.reference_columns:  # in stored configs: input may be the prompt, but never a part
+        # Stored configs may have the entry "input?": that column may be the whole prompt, but is never added to one.
+        if "input?" in self._reading.reference_columns:
             hidden.add("input")
         if hidden:
             wanted = [name for part in _prompt_parts(row, others) for name in part.columns]
@@ -134,6 +145,7 @@ class OtherColumns:
         return row, added + already_present
 
     def _record_label(self, row: Row, others: Collection[str]) -> None:
+        """Collect the responses for each value of the column ``label``, for :attr:`labels_are_classes`."""
         if row.kind == "conversation" and "label" in others:
             responses = self._responses_by_label[label_of(row)]
             if len(responses) < 2:
@@ -143,6 +155,7 @@ class OtherColumns:
     def _record_unused(
         self, row: Row, others: Iterable[str], origins: Mapping[str, str], references: Collection[str]
     ) -> None:
+        """Add columns to ``unused``, except those that the model is not meant to see anyway."""
         if row.is_dialogue and row.kind == "conversation":
             self._has_dialogues = True
         expected = {*_NEVER_REPORTED}
@@ -157,7 +170,11 @@ class OtherColumns:
 
     @property
     def labels_are_classes(self) -> bool:
-        """Whether ``label`` is a class, not a quality flag: it is not boolean, or each value has one fixed response."""
+        """Whether the column ``label`` is a class to predict, and does not mark responses as good or bad.
+
+        That is the case if a label is not boolean, or if each label always has the same response, such as 0 with
+        "negative" and 1 with "positive".
+        """
         labels = self._responses_by_label
         is_one_text_each = 1 < len(labels) < self._num_labelled and all(len(texts) == 1 for texts in labels.values())
         return is_one_text_each or bool(labels.keys() - {"0", "1", "true", "false"})
@@ -192,6 +209,7 @@ class OtherColumns:
             remedy = f"--reference_columns {name} hides it" if name in self.added else "remove it from the template"
             yield f"warning: the prompt shows the column {name}. If that is the answer, {remedy}"
         literal_text = "".join(self._reading.template.texts) if self._reading.template else ""
+        # A placeholder with special characters, such as {price ($)}, is not recognised, and would stay as literal text.
         for name in self.unused:
             if f"{{{name}}}" in literal_text and not name.isidentifier() and any(map(str.isalpha, name)):
                 raise UserError(
@@ -204,6 +222,7 @@ class OtherColumns:
             yield from self._note_on_unused()
 
     def _note_on_unused(self) -> Iterator[str]:
+        """Yield one note that lists the columns which neither the model nor a reward gets, if there are any."""
         unused = []
         for in_file, name in self.unused.items():
             is_passage = name in (*PASSAGE_COLUMNS, "passage", "story", "text") and in_file not in self.withheld
@@ -265,6 +284,8 @@ def _prompt_parts(row: Row, others: Mapping[str, Any]) -> Iterator[_PromptPart]:
     """Yield the context, choices and similar columns that belong in a row's prompt."""
     prompt_column = row.columns[0]
     is_question = prompt_column in ("question", "query")  # a bare question takes more columns, of any type
+
+    # Choose the columns that go before and after the question. They depend on which column is the prompt.
     before, after = ["context", "passage"], list[str]()
     if is_question or prompt_column == "instruction":
         before += PASSAGE_COLUMNS
@@ -275,9 +296,12 @@ def _prompt_parts(row: Row, others: Mapping[str, Any]) -> Iterator[_PromptPart]:
         after = ["question", "query", "problem", "input"]
         if "db_id" in others:  # in Spider, "query" is the SQL to write
             after.remove("query")
+
     for name in (*before, *after):
         if name in others and (is_question or is_text(others[name])):
             yield _PromptPart([name], as_text(name, others[name]), is_before_question=name in before)
+
+    # Choices come last: from a column with a list, or from one column per letter.
     for name in CHOICE_COLUMNS:
         if name in others and (is_question or is_text(others[name]) or choices_by_letter(others[name])):
             yield _PromptPart([name], as_text(name, others[name]), is_before_question=False)
@@ -290,7 +314,7 @@ def _prompt_parts(row: Row, others: Mapping[str, Any]) -> Iterator[_PromptPart]:
 def _with_parts(row: Row, parts: Iterable[_PromptPart]) -> tuple[Row, list[str], list[str]]:
     """Add parts to a row's prompt. Return the row, the added columns, and the columns that it already contained."""
     messages = list(row.messages)
-    questions = [i for i, message in enumerate(messages) if message["role"] == "user"]
+    questions = [i for i, message in enumerate(messages) if message["role"] == "user"]  # indices
     added, already_present = list[str](), list[str]()
     before, after = list[str](), list[str]()
     for columns, text, is_before_question in parts:

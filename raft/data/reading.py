@@ -1,6 +1,9 @@
 """The flags that adapt data to the known formats: ``--columns``, ``--reference_columns`` and ``--prompt_template``.
 
 A *reference* is a column that a reward checks responses against, and that the model must therefore not see.
+
+A *path* names a column, or a field inside one, such as ``reward_model.ground_truth`` or ``tests.0``. ``plain_name``
+normalises the spelling of a column's name, and ``as_spelled_in`` finds the spelling that the data uses.
 """
 
 import re
@@ -18,7 +21,7 @@ from raft.data.nested_values import AS_JSON, MAX_NAMED, as_spelled_in, describe_
 from raft.data.rows import CHOICE_COLUMNS, KNOWN_COLUMNS, PROMPT_COLUMNS, REPLY_COLUMNS, Columns, plain_name
 
 _WITH_RESPONSES = ("solution", "messages", "conversations", "conversation", "chosen", "rejected")
-"""Columns with responses, which never leak into the prompt and so need not be hidden as references."""
+"""Columns that hold responses. The parser never adds them to the prompt as context, so they need no hiding."""
 TEMPLATE_FLAG = "--prompt_template"
 # A column or a path between braces, such as {question}, {tests.0}, {tests[0]} or {2nd}, but not a number such as {2}.
 _PLACEHOLDER = r"\{\s*([^\W\d][\w .-]*(?:\[\d+\][\w.-]*)*|\d+[^\W\d][\w .-]*)\s*\}"
@@ -83,7 +86,7 @@ class ReadingConfig(Group):
 
     def check(self) -> None:
         check_encoding(self.encoding)
-        _ = self.template
+        _ = self.template  # parsing raises UserError for an invalid template
         for text in self.columns:
             require(all(text.partition("=")), f"--columns: got {text}, expected NAME=COLUMN, such as prompt=question.")
 
@@ -115,13 +118,14 @@ class ReadingConfig(Group):
         return [text.removesuffix(AS_JSON) for text in self.reference_columns]
 
     def holds_json(self, name: str) -> bool:
-        """Whether ``reference_columns`` marks a column as JSON, by any name that ``columns`` gives to it."""
+        """Whether ``--reference_columns NAME:json`` marks a column as JSON, under any of the column's names."""
         if not self.reference_columns:
             return False
-        sources = dict(self.renames)
-        in_file = sources.get(name, name)
-        names = {name, in_file, *(other for other, source in sources.items() if source == in_file)}
-        return not {plain_name(alias + AS_JSON) for alias in names}.isdisjoint(map(plain_name, self.reference_columns))
+        old_by_new = dict(self.renames)
+        in_file = old_by_new.get(name, name)
+        aliases = {name, in_file, *(new for new, old in old_by_new.items() if old == in_file)}
+        declared = {*map(plain_name, self.reference_columns)}
+        return any(plain_name(alias + AS_JSON) in declared for alias in aliases)
 
     def references(self, row: Mapping[str, Any]) -> list[str]:
         """List the reference columns of a row that could be mistaken for a part of its prompt."""
@@ -140,7 +144,7 @@ class ReadingConfig(Group):
             if len(paths) == 1:
                 new_columns[name] = values[paths[0]]
                 moved.add(paths[0])
-            elif paths:  # joined columns also stay under their names
+            elif paths:  # several columns are concatenated, and also stay under their own names
                 texts = (cell_text(path if path in row else path.rpartition(".")[2], values[path]) for path in paths)
                 new_columns[name] = "\n\n".join(filter(str.strip, texts))
         others = {name: value for name, value in row.items() if name not in moved and name not in new_columns}
@@ -153,7 +157,7 @@ class ReadingConfig(Group):
 
     @property
     def header_names(self) -> frozenset[str]:
-        """The names by which the header of a table is recognised."""
+        """The column names by which the header line of a table is recognised: the known ones, and those in flags."""
         parts = {part for _, text in self.renames for part in (text, *text.split("+"))}
         parts |= {*(self.template.paths if self.template else ()), *self.reference_paths}
         return KNOWN_COLUMNS | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
@@ -164,10 +168,12 @@ class ReadingConfig(Group):
         return {part for _, text in self.renames if "+" in text for part in text.split("+")}
 
     def check_found(self, columns: Iterable[str], path: str, examples: Mapping[str, Any] | None = None) -> None:
-        """Raise UserError if no row has one of the columns or fields to rename.
+        """Raise UserError if ``--columns`` names a column or a field that no row has.
 
         Args:
-            examples: a value of each column, to name the fields that it has.
+            columns: the columns and fields that occur in the data.
+            path: the data set, for the error.
+            examples: a value of each column, so that the error can list its fields.
         """
         present = set(columns)
         for column in (part for _, text in self.renames for part in _split_at_plus(text, present)):
@@ -197,11 +203,11 @@ class ReadingWithSystem(ReadingConfig):
 
 
 class ForEnvironments(ReadingConfig):
-    """Reading for an environment, whose ``reset`` gives the prompt of a row that has none."""
+    """Reading for a run with an environment, whose ``reset`` can supply the prompt of a row that has none."""
 
     def with_placeholder_prompt(self, row: Columns) -> Columns:
         """Insert ``PROMPT_PLACEHOLDER`` if a row's prompt is missing or empty."""
-        if row.get("instances"):
+        if row.get("instances"):  # not a row, but LMFlow's container of rows
             return row
         prompt = row.get("prompt")
         if isinstance(prompt, list) and prompt and isinstance(last := prompt[-1], dict):
@@ -247,13 +253,15 @@ class PromptTemplate:
     def column_texts_in(self, prompt: str) -> list[str]:
         """Recover the column values from a prompt that this template built; [] for any other prompt.
 
-        Returns two strings: the prompt without the template's first and last text, and without any of its texts.
+        Returns two strings: the prompt without the template's first and last text, and without any of its texts. For
+        ``Q: {a} Hint: {b} Be brief.``, these are roughly "A Hint: B" and "A B". They serve to recognise the same prompt
+        in data that was read without the template.
         """
         start, *between, end = map(str.strip, self.texts)
         prompt = prompt.strip()
         if start not in prompt or not prompt.endswith(end):
             return []
-        schema, _, rest = prompt.partition(start) if start else ("", "", prompt)  # --sql_schema comes first
+        schema, _, rest = prompt.partition(start) if start else ("", "", prompt)  # --sql_schema prepends text
         rest = rest.removesuffix(end)
         inner, values = f"{schema} {rest}", [schema]
         for text in filter(None, between):
@@ -277,7 +285,7 @@ def parse_template(text: str) -> PromptTemplate:
     for match in re.finditer(pattern, text):
         texts[-1] += text[end : match.start()]
         end = match.end()
-        if match[1]:
+        if match[1]:  # a placeholder; tests[0] is stored as tests.0
             paths.append(re.sub(r"\[(\d+)\]", r".\1", match[1].strip()))
             texts.append("")
         else:  # a doubled brace

@@ -1,10 +1,18 @@
 """Check the responses of a whole file for signs that they should not be trained on as they are.
 
 * A *fault* is a reason why the data itself calls a row wrong: a label such as ``correct: false``, scores that favour a
-  pair's rejected response, or the same pair in the opposite order. The loader skips rows with a fault.
+  pair's rejected response, or the same pair in the opposite order. :func:`with_faults` marks such rows, and the loader
+  skips them.
 * A *leftover* is an artefact of another tool: an end token written as text, such as ``</s>``, or a copy of the prompt.
-  One row cannot show whether it has a leftover, since an answer may quote a token or repeat its question. So a file's
-  rows decide together. Clear leftovers are removed with a note, and doubtful ones get a warning.
+  One row cannot show whether it has a leftover, since an answer may quote a token or repeat its question. So
+  :func:`without_leftovers` decides per file: it removes clear leftovers with a note, and warns of doubtful ones.
+  A row keeps its removed end tokens in ``_typed_ends`` ("as typed in the file"), because ``--template raw`` needs them.
+* A *thumb* is a user's feedback on one response: up or down. It causes only a warning.
+* A *vote* says which of two responses is better, as in the columns ``response_a``, ``response_b`` and ``winner``. This
+  module only advises on votes that could not be read as a preference pair.
+
+Labels and scores are in ``Row.extra``, which has a row's remaining columns. ``plain_name`` normalises a column's name,
+as in "User feedback" -> ``user_feedback``.
 """
 
 import math
@@ -28,17 +36,18 @@ _THUMBS = {"up": True, "👍": True, "+1": True, "down": False, "👎": False, "
 _NUMBER = re.compile(r"-?\d+([.,]\d+)?")
 _SCORE_WORDS = [start + word for start in ("", "avg_", "mean_") for word in ("score", "rating", "reward")]
 _SCORE_NAMES = [form for word in _SCORE_WORDS for form in (f"{word}_{{}}", f"{{}}_{word}")]  # {} is chosen or rejected
-# In the column "correct", 0 may be the index of a choice.
+# Column -> the cells that mark a response as wrong. In "correct", 0 is not one, since it may be the index of a choice.
 _FALSE_VALUES = {"is_correct": ("false", "0", "0.0"), "correct": ("false",)}
 SCORE_FAULT_PREFIX = "pair whose "  # prefix of every fault that a pair's scores reveal
 OUTVOTED = "pair that the data has at least as often in the opposite order"
-# A fixed list, because a file may have been prepared for another model, and a reward may have no tokenizer.
+# The end tokens of common models. The list is fixed, because a file may have been prepared for another model, and a
+# reward may have no tokenizer.
 _END_TOKENS = (
     *("<|im_end|>", "<|endoftext|>", "<|eot_id|>", "<|end_of_text|>", "<|eot|>", "<|end|>", "<|return|>", "</s>"),
     *("<eos>", "<end_of_turn>", "<turn|>", "<｜end▁of▁sentence｜>", "<|EOT|>", "<|end_of_turn|>"),
     "<|END_OF_TURN_TOKEN|>",
 )
-_OPENING_TAG = re.compile(r"<s(\s[^<>]*)?>")  # of HTML, XML or SSML
+_OPENING_TAG = re.compile(r"<s(\s[^<>]*)?>")  # <s> in HTML, XML or SSML, whose </s> is not an end token
 _MIN_COPIES = 3  # rows; fewer copies may be a coincidence
 _MIN_PROMPT_CHARS = 10  # characters; a response starts with a shorter prompt by chance
 
@@ -50,12 +59,13 @@ def thumb_of(cell: object) -> bool | None:
 
 
 def _feedback_columns(row: Row) -> list[str]:
-    """List the columns that may be thumbs. A checker's score is not one: 0 can mean correct."""
+    """List the columns that may hold a thumb. A checker's ``score`` is excluded, because its 0 can mean correct."""
     names = [name for name in row.extra if plain_name(str(name)) in _FEEDBACK_COLUMNS]
     return [name for name in names if name != "score" or not _has_checker_verdict(row)]
 
 
 def _has_checker_verdict(row: Row) -> bool:
+    """Whether ``raft score`` has judged the row with a checker, which is a reward that says correct or wrong."""
     return "score" in row.extra and row.extra.get("verdict") in ("correct", "wrong", "unscored")
 
 
@@ -85,18 +95,21 @@ def warn_of_thumbs(rows: Sequence[Row], report: Report) -> None:
 
 
 def advice_on_votes(row: Row) -> str:
-    """Say how to use a row that has a vote but is not a pair; an empty string if it has none."""
-    if (vote := vote_columns_in(tuple(row.extra))) and not vote.verdicts:
-        first, second = vote.suffixes
+    """Advise how to use a row with a vote, a thumb or a score, when a command has refused it; "" for other rows."""
+    vote = vote_columns_in(tuple(row.extra))
+    if vote and not vote.verdicts:  # two responses, but no column that names the winner
+        first, second = vote.suffixes  # such as "a" and "b"
         return (
             f"to pair {' and '.join(vote.sides)}, add --columns winner=COLUMN for a column with {first}, {second} "
             "or tie, or --columns chosen=COLUMN rejected=COLUMN"
         )
     for sides in rival_response_columns(row.extra).values():
-        if len(sides) > 2:
+        if len(sides) > 2:  # such as response_a, response_b and response_c
             return f"to pair {', '.join(sides.values())}, write a row with chosen and rejected for each loser"
     if row.kind != "conversation":
         return ""
+
+    # The row has a single response, perhaps with a thumb or a score.
     pairing = "raft pairs makes pairs from JSON rows with prompt, response and score, if a prompt has several responses"
     if _is_labelled(row):
         command = "raft sft"
@@ -120,7 +133,11 @@ def with_faults(rows: Sequence[Row], *, as_pairs: bool) -> list[Row]:
 
 
 def _row_fault(row: Row, as_pairs: bool) -> str:
-    """Return the fault that a pair's scores, or the columns from ``raft score`` or a run, reveal; "" without one."""
+    """Return the fault that a single row shows; "" if it has none.
+
+    A pair is judged by its scores. Other rows are judged by the columns that the toolkit itself writes: ``raft score``
+    adds ``score`` and ``verdict`` (correct or wrong), and a run's samples have ``sample_id`` and ``discarded``.
+    """
     if row.chosen is not None:
         return _fault_of_scores(row, rejects_ties=as_pairs)
     is_scored, is_sample = "score" in row.extra, "sample_id" in row.extra
@@ -134,18 +151,21 @@ def _row_fault(row: Row, as_pairs: bool) -> str:
 def _marked_incorrect(rows: Sequence[Row]) -> Iterator[tuple[int, str]]:
     """Yield (index, fault) for responses whose ``correct`` or ``is_correct`` is false.
 
-    If a file has one fixed response for true and one for false, the column is the class to predict, and not a label.
+    The exception is a classification task, in which every true row has one response, such as "Yes", and every false row
+    has another. There the column is the class to predict, and says nothing about the quality of the response.
     """
-    is_false_by_column: dict[str, dict[int, bool]] = defaultdict(dict)
+    is_false_by_column: dict[str, dict[int, bool]] = defaultdict(dict)  # column -> row index -> is false
     for i, row in enumerate(rows):
         for column in _correctness_columns(tuple(row.extra)):
-            if row.kind == "conversation" and column not in row.columns:
+            is_prompt_or_response = column in row.columns
+            if row.kind == "conversation" and not is_prompt_or_response:
                 cell = str(row.extra[column]).strip().lower()
                 is_false_by_column[column][i] = cell in _FALSE_VALUES[plain_name(column)]
     for column, is_false in is_false_by_column.items():
         labelled_responses = {(label, rows[i].messages[-1]["content"]) for i, label in is_false.items()}
         has_both_labels = len({*is_false.values()}) == 2
-        is_class = has_both_labels and len(labelled_responses) == 2 and len(is_false) > 2
+        has_one_response_per_label = has_both_labels and len(labelled_responses) == 2
+        is_class = has_one_response_per_label and len(is_false) > 2  # two rows would always look like classes
         if not is_class:
             yield from ((i, f"response whose {column} is false") for i in is_false if is_false[i])
 
@@ -167,10 +187,14 @@ def score_columns(columns: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _fault_of_scores(pair: Row, rejects_ties: bool) -> str:
+    """Return a fault if a pair's scores favour the rejected response or, with ``rejects_ties``, are equal; else ""."""
     if rejects_ties and str(pair.extra.get("status")).strip().lower() == "tie":
         return f"{SCORE_FAULT_PREFIX}status is tie"
-    if not (columns := score_columns(tuple(pair.extra))):  # a margin of 0 is the plain loss, and not a tie
-        return "pair with a negative margin" if (pair.margin or 0) < 0 else _fault_of_ratings(pair, rejects_ties)
+    columns = score_columns(tuple(pair.extra))
+    if not columns:
+        if (pair.margin or 0) < 0:  # a margin of 0 selects the plain loss, and does not mean a tie
+            return "pair with a negative margin"
+        return _fault_of_ratings(pair, rejects_ties)
     chosen, rejected = (_number(pair.extra[name]) for name in columns)
     if chosen < rejected:
         return f"{SCORE_FAULT_PREFIX}{columns[0]} is below its {columns[1]}"
@@ -178,7 +202,11 @@ def _fault_of_scores(pair: Row, rejects_ties: bool) -> str:
 
 
 def _fault_of_ratings(pair: Row, rejects_ties: bool) -> str:
-    """Check a column such as ``rating: [3, 9]``. It is unordered, so ``chosen_score`` must identify the sides."""
+    """Like :func:`_fault_of_scores`, for a pair that has both scores in one column, such as ``rating: [3, 9]``.
+
+    The list does not say which rating belongs to which response. The column ``chosen_score`` repeats the rating of the
+    chosen response, so the pair is wrong if that is the lower one.
+    """
     ratings = parse_nested(pair.extra.get("rating"))
     if not (isinstance(ratings, list) and len(ratings) == 2):
         return ""
@@ -189,6 +217,7 @@ def _fault_of_ratings(pair: Row, rejects_ties: bool) -> str:
 
 
 def _number(cell: object) -> float:
+    """Parse a number, also with a decimal comma. Any other cell gives NaN, for which all comparisons are false."""
     try:
         return float(str(cell).replace(",", "."))
     except ValueError:
@@ -199,10 +228,14 @@ def _outvoted_pairs(pairs: dict[int, Row]) -> list[int]:
     """List the pairs that occur at least as often with chosen and rejected swapped, as when annotators disagree."""
     texts = {i: ((row.chosen or "").strip(), (row.rejected or "").strip()) for i, row in pairs.items()}
     orders = {*texts.values()}
-    # Keys are slow to build, so only pairs whose replies also occur swapped get them.
+    # A key is (chosen side, rejected side). It is slow to build, so only pairs whose replies occur swapped get one.
     keys = {i: _side_keys(pairs[i]) for i, replies in texts.items() if replies[::-1] in orders}
-    votes = Counter(keys.values())
-    return [i for i, key in keys.items() if key[0] != key[1] and votes[key] <= votes[key[::-1]]]
+    counts = Counter(keys.values())
+    return [
+        i
+        for i, (chosen, rejected) in keys.items()
+        if chosen != rejected and counts[chosen, rejected] <= counts[rejected, chosen]
+    ]
 
 
 def _side_keys(pair: Row) -> tuple[Hashable, ...]:
@@ -217,7 +250,8 @@ def _side_keys(pair: Row) -> tuple[Hashable, ...]:
 def without_leftovers(rows: Sequence[Row], report: Report) -> list[Row]:
     """Remove the leftovers from the rows of one or more files. A row without any stays the same object."""
     cleaned_by_id: dict[int, Row] = {}
-    for _, file_rows in groupby(rows, key=lambda row: row.source.rstrip("0123456789[]:")):  # the file's name
+    for _, file_rows in groupby(rows, key=lambda row: row.source.rstrip("0123456789[]:")):  # "a.jsonl:12" -> "a.jsonl"
+        # A stored sample is exactly what a model wrote, so it has no leftovers.
         unsampled = [row for row in file_rows if row.kind in ("conversation", "preference") and not row.is_sample]
         cleaned = _strip_if_most_have_end(unsampled, report)
         _warn_of_copies(cleaned, report)
@@ -273,6 +307,7 @@ def _end_tokens_of(row: Row) -> str:
 
 
 def _without_end_tokens(row: Row) -> Row:
+    """Strip the end tokens from a row's answers. ``Row._typed_ends`` keeps the removed texts, to restore them later."""
     if not _end_tokens_of(row):
         return row
     ends: list[str] = []
@@ -283,12 +318,14 @@ def _without_end_tokens(row: Row) -> Row:
         ends.append(text[len(body) :])
         return body
 
-    return fast_replace(_with_answers(row, strip_end), _typed_ends=tuple(ends))
+    stripped = _with_answers(row, strip_end)  # fills `ends`, with one text per assistant turn
+    return fast_replace(stripped, _typed_ends=tuple(ends))
 
 
 def had_only_an_end_token(row: Row) -> bool:
     """Whether a response is empty without its end token."""
-    return bool(row._typed_ends) and not all(_responses(row))
+    had_end_tokens = bool(row._typed_ends)
+    return had_end_tokens and not all(_responses(row))
 
 
 def with_end_tokens_restored(rows: Iterable[Row], template: str) -> Iterable[Row]:
@@ -297,6 +334,7 @@ def with_end_tokens_restored(rows: Iterable[Row], template: str) -> Iterable[Row
 
 
 def _with_end_tokens(row: Row) -> Row:
+    """Undo :func:`_without_end_tokens`."""
     if not row._typed_ends:
         return row
     ends = iter(row._typed_ends)
@@ -306,7 +344,8 @@ def _with_end_tokens(row: Row) -> Row:
 def _with_answers(row: Row, change: Callable[[str], str]) -> Row:
     """Apply ``change`` to every assistant turn, the rejected side last.
 
-    With this order, the ``_typed_ends`` of a pair still line up with its turns after ``Row.as_chosen``.
+    Removed end tokens are stored and restored in this order. They therefore still line up with the turns after
+    ``Row.as_chosen`` has dropped the rejected side.
     """
 
     def change_turns(turns: Sequence[Message]) -> tuple[Message, ...]:
@@ -317,6 +356,7 @@ def _with_answers(row: Row, change: Callable[[str], str]) -> Row:
     messages = change_turns(row.messages)
     if row.chosen is None:
         return fast_replace(row, messages=messages)
+    # The branches are the turns between the shared prompt and each side's last response. Most pairs have none.
     before_chosen, chosen = change_turns(row.branches[0]), change(row.chosen)
     before_rejected, rejected = change_turns(row.branches[1]), change(row.rejected or "")
     return fast_replace(

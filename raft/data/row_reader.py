@@ -7,6 +7,15 @@ Take the row ``{"Question": "2+2?", "gold": "4", "id": 7}`` with ``--columns ans
 3. The rest is *standardized*, which turns ``Question`` into ``question`` (``raft.data.dialects``).
 4. It is *parsed* into messages (``raft.data.formats``).
 5. Other columns, such as a context, may join the prompt (``raft.data.other_columns``), and tool calls are checked.
+
+Other terms:
+
+* A *source* is the location of a row, such as ``rows.jsonl:12``.
+* A *vote* is a row with two responses and a winner, such as ``response_a``, ``response_b`` and ``winner``. It is
+  converted to ``chosen`` and ``rejected``.
+* *Expected calls* are the tool calls that a row has as its reference answer.
+* A *fault* is a reason to skip a well-formed row, such as an invalid tool call.
+* *Added nulls* come from Arrow (Parquet, the hub), which gives every object the keys of all others, as null.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -74,6 +83,9 @@ _TURN_COLUMNS = ("messages", "conversations", "prompt", "chosen")
 class RowReader:
     """The reader of one data set, for a caller that wants rows of the given ``kinds``.
 
+    Args:
+        readers: tells which columns the task's rewards and samplers read.
+
     Attributes:
         trains: whether the caller trains on the responses of the data. Otherwise it samples from the prompts.
         takes_pairs: whether the caller uses the responses of preference pairs.
@@ -89,12 +101,13 @@ class RowReader:
         self.takes_documents = self.trains and "text" in kinds and not reading.template
         self._only_pairs = {*kinds} == {"preference"}
         self._only_prompts = {*kinds} == {"prompt"}
+        # The same questions are asked for every row, so the answers are cached.
         self._readers = replace(
             readers, reads=cache(readers.reads), names=cache(readers.names), is_own=cache(readers.is_own)
         )
         self.skipped = Tally()
         self.other_columns = OtherColumns(reading, self._readers, trains=self.trains)
-        self._winner_columns: dict[str, None] = {}  # the columns that have decided a vote so far
+        self._winner_columns: dict[str, None] = {}  # an ordered set: the columns that have decided a vote so far
         self._has_added_nulls = False  # whether the current file is from Arrow, which adds missing keys as null
         self._cells: Cells | None = None  # the decoder of the current file
 
@@ -106,6 +119,7 @@ class RowReader:
         for source, value in values:
             raw = self._cells.with_reachable_fields(value) if self._cells else value
             try:
+                # One raw value has several rows if it is an LMFlow container, {"instances": [...]}.
                 yield from ((location, item) for item, location in instances_of(raw, source))
             except UserError:  # parsing raises it again, so that --invalid_rows applies
                 yield source, raw
@@ -119,6 +133,8 @@ class RowReader:
             return self._parse(raw, source)  # raises the error for a value that is not an object
         if not self._cells:
             return self._rows_with_schema(renamed, raw, source)
+
+        # Decode the cells of a table for the parser. Rewards get most of them back as the file has them.
         if self._cells.stores_strings:
             _check_size(renamed, source)
         in_file, decoded = self._cells.decoded(raw, renamed, self.reading.renamed, source)
@@ -127,7 +143,9 @@ class RowReader:
 
     def with_checked_responses(self, rows: list[Row], report: Report) -> list[Row]:
         """Apply the checks that need a whole file: see ``raft.data.response_checks``. Return one row per input row."""
-        if not self.takes_pairs:  # the earlier answers in a prompt must equal those that other stages train on
+        if not self.takes_pairs:
+            # Only prompts are wanted. The earlier answers in them still lose their leftovers, such as a literal "</s>",
+            # so that they equal the answers that other stages train on.
             return without_leftovers(rows, lambda line: None)
         if self._winner_columns:
             columns, num_ties = " and ".join(self._winner_columns), self.skipped[SKIPPED_NO_WINNER]
@@ -138,7 +156,7 @@ class RowReader:
         return with_faults(without_leftovers(rows, report), as_pairs=self._only_pairs)
 
     def without_bad_labels(self, rows: list[Row]) -> list[Row]:
-        """Skip the responses whose ``label`` is false. Only all rows together show whether the labels are classes."""
+        """Skip the responses whose ``label`` is false, unless all rows together show that it is a class to predict."""
         if not self.trains or self.other_columns.labels_are_classes:
             return rows
         good_rows = []
@@ -168,7 +186,16 @@ class RowReader:
 
         in_template = {*map(plain_name, reading.template.paths)} - {"prompt"} if reading.template else set()
         shown = {*map(plain_name, reading.joined), *in_template}
-        return Cells(path, suffix, self._readers, shown, self.trains, reading.header_names, reading.holds_json, reread)
+        return Cells(
+            path,
+            suffix,
+            self._readers,
+            shown=shown,
+            trains=self.trains,
+            named=reading.header_names,
+            holds_json=reading.holds_json,
+            reread=reread,
+        )
 
     def _rows_with_schema(self, row: Columns, in_file: Columns, source: str) -> list[Row]:
         """Parse a row, and apply ``--sql_schema``.
@@ -185,20 +212,27 @@ class RowReader:
         return [_with_schema(parsed, schema) for parsed in self._rows(row, in_file | {"schema": schema}, source)]
 
     def _rows(self, row: Columns, in_file: Columns, source: str) -> list[Row]:
-        """Set the references aside, build the prompt, and parse the row."""
+        """Run steps 2 to 5 of the module docstring on one renamed row."""
         _check_size(row, source)
+
+        # Convert special layouts to ordinary columns: expected calls, votes and ranked outputs.
         row, expected_calls = self._resolve_expected_calls(row, source)
         if self._has_added_nulls and self.reading.reference_columns:
             row = {name: self._without_added_nulls(value, str(name)) for name, value in row.items()}
-        if (voted_row := self._with_vote_as_pair(row, in_file, source)) is None:
+        voted_row = self._with_vote_as_pair(row, in_file, source)
+        if voted_row is None:  # a tie
             return []
-        row, json_texts = voted_row, self._json_replies(voted_row, source)
+        row = voted_row
+        json_texts = self._json_replies(row, source)
         if self.takes_pairs and "output" not in json_texts:
             row = _with_ranked_outputs_as_pair(row)
+
+        # Set the references aside, and standardise the rest. `origins` maps new column names to those in the file.
         references = {name: row[name] for name in self._reference_columns(row, expected_calls)}
         visible = {name: value for name, value in row.items() if name not in references}
         columns, origins = self._standardized(visible, json_texts, source)
 
+        # Find the prompt, or build it from the template. A list of turns gets the template only after parsing.
         template = self.reading.template
         has_turns = any(isinstance(columns.get(name), list) for name in _TURN_COLUMNS)
         if not template:
@@ -212,6 +246,7 @@ class RowReader:
             is_blank = template.is_blank_for(in_file | row, source)  # the parser then skips an empty prompt
             columns["prompt"] = "" if is_blank else template.filled(in_file | row, source)
 
+        # Parse the row, and give it back its references and the columns that rewards read.
         is_unwanted = any(thumb_of(columns[name]) is False for name in QUALITY_COLUMNS if name in columns)
         may_skip = self.reading.invalid_rows == "skip"
         json_for_rewards = json_texts if self.trains else row  # a reward gets the columns as the file has them
@@ -221,13 +256,16 @@ class RowReader:
             if template and has_turns and not _was_built_by(template, parsed):
                 parsed = _with_template(parsed, template, in_file | row)
             extra = {**parsed.extra, **references}
-            for name in extra:
+            for name in extra:  # replace each JSON reply, which the parser got wrapped in a message
                 if (name_in_file := origins.get(name, name)) in json_texts:
                     extra[name] = json_for_rewards[name_in_file]
             parsed = fast_replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
-            parsed = self.other_columns.with_full_prompt(parsed, row, origins)
-            if expected_calls:
+            parsed = self.other_columns.with_full_prompt(parsed, row, origins)  # adds context and choices
+
+            if expected_calls:  # their column must not be reported as unused
                 self.other_columns.unused.pop(expected_calls.column, None)
+
+            # Check the tool calls.
             if tools:
                 parsed = with_standard_tools(parsed, tools, expected_calls)
                 parsed = self._with_checked_calls(parsed, columns, replies_are_json=bool(json_texts))
@@ -266,10 +304,11 @@ class RowReader:
         return row
 
     def _with_calls_as_reply(self, row: Columns, name: str, calls: CallsCell, source: str) -> Columns:
+        """Put a message with the calls into the column ``name``, unless the user has declared them as plain JSON."""
         if self.reading.holds_json(calls.column):
             self.skipped.remark(CALLS_AS_JSON, source=source)
             return row
-        if self.trains and not calls.expected:
+        if self.trains and not calls.expected:  # the reply will be a fixed sentence that declines
             self.skipped.remark(DECLINED, source=source)
         return row | {name: calls.reply()}
 
@@ -286,7 +325,10 @@ class RowReader:
         return fast_replace(row, fault=fault_of_responses(row, tools, as_pair=self._only_pairs))
 
     def _without_added_nulls(self, value: object, path: str) -> object:
-        """Remove the null keys that Arrow has added to declared JSON, unless only the user's code reads that JSON."""
+        """Remove Arrow's added nulls from the column or field at ``path``, if it is declared as JSON.
+
+        They are kept if only the user's own reward code reads the JSON, since that code may expect every key.
+        """
         if self.reading.holds_json(path):
             is_needed = self.trains or not self._readers.has_rewards or Role.JSON in self._readers.roles.values()
             return without_nulls(value) if is_needed else value
@@ -297,13 +339,16 @@ class RowReader:
     def _with_vote_as_pair(self, row: Columns, in_file: Columns, source: str) -> Columns | None:
         """Convert two responses and a vote to ``chosen`` and ``rejected``. Count a tie, and return None for it."""
         with_winner = row
-        if path := dict(self.reading.renames).get("winner"):  # even if it is null, no other column may decide
+        # Renaming omits nulls. Restore a null from --columns winner=..., so that no other column decides the vote.
+        if path := dict(self.reading.renames).get("winner"):
             with_winner = row | {"winner": field_at(in_file, as_spelled_in(in_file, path))}
         vote = vote_columns_in(tuple(with_winner))
+        # `verdicts` are the columns that name the winner.
         if not (vote and vote.verdicts and self._needs_vote(with_winner, vote)):
             return row
         self._winner_columns |= dict.fromkeys(vote.verdicts)
-        winner = vote.winner(with_winner, source) if self.takes_pairs else 0  # a tie has a prompt too
+        # A caller that wants only prompts can use a tie too, so either side may stand in as the winner.
+        winner = vote.winner(with_winner, source) if self.takes_pairs else 0
         if winner is None:
             self.skipped.add(SKIPPED_NO_WINNER, source)
             return None
@@ -313,6 +358,7 @@ class RowReader:
         """Whether a row with a vote must become a pair, because the caller cannot use it in another way."""
         reading, template = self.reading, self.reading.template
         filled = _with_plain_names({name: value for name, value in row.items() if not is_missing(value)})
+        # If the prompt shows the responses, the task is to judge them, and the winner is the answer.
         model_is_judge = any(side in reading.joined or (template and template.reads(side)) for side in vote.sides)
         if model_is_judge or "chosen" in filled or reading.renames_to(*PAIR_REPLY_COLUMNS):
             return False

@@ -1,6 +1,8 @@
 """``Row``, the common form of all examples, with the column names that identify a row, and the count of skipped rows.
 
 A *reply* is a response as a data set stores it: the text to train on, one side of a pair, or a reference answer.
+
+A *raw row* is the dict of columns that a file has, before ``raft.data.formats`` parses it into a ``Row``.
 """
 
 import functools
@@ -32,7 +34,7 @@ class Row:
     rejected_tokens: tuple[int, ...] | None = None
     extra: Mapping[str, Any] = field(default_factory=dict)  # the other columns, for reward functions
     no_loss: frozenset[int] = frozenset()  # indices of assistant messages without a loss
-    columns: tuple[str, ...] = field(default=(), compare=False)  # the columns that identified the format
+    columns: tuple[str, ...] = field(default=(), compare=False)  # the columns of the prompt and the replies
     is_unwanted: bool = False  # a column such as "desirable" labels the response as bad
     fault: str = field(default="", compare=False)  # why the row is wrong; the loader skips such rows
     reply_error: str | None = None  # why a reply column, such as the reference answer 42, cannot be trained on
@@ -42,10 +44,12 @@ class Row:
     branches: tuple[tuple[Message, ...], ...] = ((), ())
     prefill: str = ""  # the start of an answer, if the prompt column ends with one
     number: int | None = field(default=None, compare=False)  # index among all rows read, including skipped ones
-    _typed_ends: tuple[str, ...] = ()  # end tokens such as "</s>" that were removed from the answers' texts
-    # For a prompt that was cut from a conversation with tools (see raft.data.tool_rows.prompts_per_turn):
+    # For each answer, the end token that the file had typed out as text, such as "</s>", and that loading removed.
+    _typed_ends: tuple[str, ...] = ()
+    # A prompt that was cut from a conversation with tools remembers the rest, so that every answer in which the model
+    # decides whether to call a tool can become a prompt of its own (raft.data.tool_rows.prompts_per_turn).
     _later: tuple[Message, ...] = ()  # the turns after the prompt
-    _steps: tuple[int, ...] = ()  # negative indices in messages + _later of the answers that decide whether to call
+    _steps: tuple[int, ...] = ()  # the positions of those answers, as negative indices into messages + _later
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return (preceding turns, reply) for the chosen and for the rejected side of a pair."""
@@ -76,12 +80,13 @@ class Row:
         return "conversation" if self.messages[-1]["role"] == "assistant" else "prompt"
 
     def as_prompt(self) -> Row:
-        """Return the messages up to the last user turn; plain text becomes a user message."""
+        """Return the row as a prompt: its messages up to the last user turn. Plain text becomes a user message."""
         if self.kind == "prompt":
             return self
         if self.text is not None:
             return replace(self, text=None, messages=(user(self.text),))
         last = max(i for i, message in enumerate(self.messages) if message["role"] == "user")
+        # The last user message carries the start of the answer, which the model will continue.
         prefill = {PREFILL: self.prefill} if self.prefill.strip() else {}
         prompt = (*self.messages[:last], self.messages[last] | prefill)
         return replace(
@@ -110,7 +115,7 @@ class Row:
 
     @property
     def trained_answers(self) -> list[int]:
-        """The indices of the assistant turns that have a loss."""
+        """The indices of the assistant turns that have a loss. A greeting before the first user turn has none."""
         roles = [turn["role"] for turn in self.messages]
         first_user = roles.index("user") if "user" in roles else 0
         return [i for i, role in enumerate(roles) if role == "assistant" and i >= first_user and i not in self.no_loss]
@@ -140,7 +145,7 @@ def fast_replace(row: Row, **fields: Any) -> Row:
 
 @dataclass(frozen=True)
 class ColumnFormat:
-    """A known set of columns."""
+    """A known combination of a prompt column and reply columns, such as ``question`` with ``answer``."""
 
     prompt: str | None  # column of the prompt or the full conversation; None: the replies contain it
     replies: tuple[str, ...] = ()  # one: the response; two: the better and the worse reply
@@ -163,9 +168,11 @@ PAIR_PROMPT_COLUMNS = (
     "context",
 )
 FORMATS = (  # the first match wins
+    # Preference pairs.
     *(ColumnFormat(name, _PAIR) for name in PAIR_PROMPT_COLUMNS),
     ColumnFormat(None, _PAIR),
     ColumnFormat(None, ("positive", "negative")),
+    # Conversations, prompts with or without one reply, and plain texts.
     ColumnFormat("messages"),
     ColumnFormat("conversations"),
     *(ColumnFormat("prompt", (reply,)) for reply in ("completion", "response", "output")),
@@ -175,13 +182,14 @@ FORMATS = (  # the first match wins
     *(ColumnFormat("query", (reply,)) for reply in ("response", "answer")),
     ColumnFormat("input", ("output",)),
     *map(ColumnFormat, ("instruction", "question", "query", "text")),
-    *(ColumnFormat("input", (reply,)) for reply in ("response", "answer")),  # a config may have renamed output
+    *(ColumnFormat("input", (reply,)) for reply in ("response", "answer")),  # --columns may have renamed output
 )
 DIALOGUE_COLUMNS = ("messages", "conversations")
 PAIR_REPLY_COLUMNS = ("chosen", "rejected", "positive", "negative")
 QUALITY_COLUMNS = ("kto_tag", "desirable", "is_desirable")  # label a response as good or bad
 RESPONSE_COLUMNS = ("response", "completion", "output")
 REPLY_COLUMNS = (*RESPONSE_COLUMNS, "answer")
+# Columns with material that a question is about, which may be added to the prompt.
 PASSAGE_COLUMNS = (
     "contexts",
     "passages",

@@ -5,6 +5,9 @@ of the models that it was trained from. ``raft.data.split`` decides which prompt
 message is also stored as ``prompt_digest ^ system_digest``. Fine-tuning that left no record is stored as the special
 digest ``UNRECORDED``, which later models inherit.
 
+A *matcher* (``SamePrompts``) computes several digests per prompt, such as with and without an instruction that many
+rows share. Any one of them in the record counts as a match. The record also has a digest of each trained answer.
+
 A run also records its split, because the split goes by row numbers. Otherwise a run that resumes on shuffled or
 extended data would hold out prompts that it has trained on.
 """
@@ -39,8 +42,9 @@ _SPLIT_FILE = "split.digests"  # a digest of each prompt, whose lowest bit is 1 
 _FILE_DTYPE = "<u8"  # the file has the number of digests, and then the digests
 Digests = NDArray[np.uint64]  # sorted, without duplicates
 NO_DIGESTS: Digests = np.empty(0, np.uint64)
-UNRECORDED = 0  # marks fine-tuning without a record
-FIVE_PERCENT = 1  # marks that the unrecorded fine-tuning was a run whose default held out only 5%
+# Two special values in a record, which are not digests of any prompt.
+UNRECORDED = 0  # the model has had fine-tuning without a record
+FIVE_PERCENT = 1  # that fine-tuning was a run of an earlier version, whose default held out only 5% of the rows
 _FINE_TUNING_FILES = ("adapter_config.json", "training_args.bin", "trainer_state.json")
 
 
@@ -57,7 +61,7 @@ def digests_of(conversations: Sequence[Sequence[Message]], matcher: SamePrompts)
             all_digests.extend(digests)
             if system:
                 all_digests.extend(prompt_digest ^ system for prompt_digest in digests)
-            last_prompt = digests[0]
+            last_prompt = digests[0]  # the digest without shared instructions
         distinct.add(last_prompt ^ matcher.distinctive_system_digest(messages))
     return union(np.asarray(all_digests, np.uint64)), len(distinct)
 
@@ -69,9 +73,10 @@ def digests_of_rows(rows: Iterable[Row], template: PromptTemplate | None = None)
 
 
 def digests_of_training(rows: Sequence[Row], template: PromptTemplate | None) -> Digests:
-    """Digest the prompts of rows, and each answer with its prompt.
+    """Build the record of training on these rows: the digests of the prompts, and of each answer with its prompt.
 
-    SFT prompts also get the digest of an empty answer, which marks that all their answers are in the record.
+    Each SFT prompt also gets the digest of an empty answer, as a marker. It tells a later check that the record has all
+    answers to this prompt, so an answer that is missing was not trained on.
     """
     matcher = SamePrompts([*map(conversation_of, rows)], template)
     digests = array("Q", matcher.instruction_digests())
@@ -80,9 +85,9 @@ def digests_of_training(rows: Sequence[Row], template: PromptTemplate | None) ->
         for prompts, answer in chain.from_iterable(_exchanges(row, matcher)):
             for prompt in {*prompts}:
                 digests.extend((prompt, prompt ^ system) if system else (prompt,))
-                if row.text is None:
+                if row.text is None:  # a plain text has no answer
                     digests.append(_answer_digest(answer, prompt))
-                if row.text is None and row.chosen is None:
+                if row.text is None and row.chosen is None:  # an SFT conversation
                     digests.append(_answer_digest("", prompt))
     return union(np.asarray(digests, np.uint64))
 
@@ -98,9 +103,12 @@ def _were_answers_seen(rows: Sequence[Row], template: PromptTemplate | None, see
         last_question = sum(message["role"] == "user" for message in row.messages) - 1
         exchanges = [side[last_question] for matcher in matchers for side in _exchanges(row, matcher) if side]
         answers = [(prompt, answer) for prompts, answer in exchanges for prompt in prompts]
-        if row.text is not None or any(_contains(seen, _answer_digest(answer, prompt)) for prompt, answer in answers):
-            return True  # a plain text is its own answer
-        return False if any(_contains(seen, _answer_digest("", prompt)) for prompt, _ in answers) else None
+        if row.text is not None:  # a plain text is its own answer
+            return True
+        if any(_contains(seen, _answer_digest(answer, prompt)) for prompt, answer in answers):
+            return True
+        has_sft_marker = any(_contains(seen, _answer_digest("", prompt)) for prompt, _ in answers)
+        return False if has_sft_marker else None
 
     return [*map(was_seen, rows)]
 
@@ -114,9 +122,11 @@ def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Dig
     by_prompt = were_seen(prompts, template, seen)
     if not any(by_prompt) or rows[0].chosen is None:
         return by_prompt
-    per_row = zip(
-        by_prompt, were_seen(prompts, template, this_run), _were_answers_seen(rows, template, seen), strict=True
-    )
+
+    # The rows are preference pairs.
+    by_this_run = were_seen(prompts, template, this_run)
+    by_answer = _were_answers_seen(rows, template, seen)
+    per_row = zip(by_prompt, by_this_run, by_answer, strict=True)
     return [in_this_run or (is_seen and answer_seen is not False) for is_seen, in_this_run, answer_seen in per_row]
 
 
@@ -130,8 +140,10 @@ def are_new(
     """
     seen = union(earlier, this_run)
     are_trained = were_trained(rows, template, seen, this_run)
-    if all(are_trained) and len({spelling_key(row.as_prompt().messages) for row in rows}) < min(MIN_PAIRS, len(rows)):
-        are_trained = [*map(bool, _were_answers_seen(rows, template, seen))]
+    if all(are_trained):
+        num_distinct_prompts = len({spelling_key(row.as_prompt().messages) for row in rows})
+        if num_distinct_prompts < min(MIN_PAIRS, len(rows)):  # too few for a statistical comparison, and repeated
+            are_trained = [*map(bool, _were_answers_seen(rows, template, seen))]
     return [not is_trained for is_trained in are_trained]
 
 
@@ -228,7 +240,7 @@ def _without_record(model: str) -> Digests:
         return np.array([UNRECORDED], np.uint64)
     if upgrade.held_out_five_percent(folder, run_of(str(folder))):
         return np.array([UNRECORDED, FIVE_PERCENT], np.uint64)
-    # Many published models come with the files of their trainer.
+    # A trainer's files show fine-tuning only if the model was not downloaded, since many published models include them.
     is_downloaded = folder.parent.name == "snapshots" or any(
         (folder / name).exists() for name in (".gitattributes", ".cache/huggingface")
     )
@@ -251,7 +263,8 @@ def with_stable_split(data: Dataset, run: RunDirectory) -> Dataset:
     if not data.held_out_percentage:
         return data
     recorded = from_rank_0(lambda: recorded_in(run.path, _SPLIT_FILE) if run.resumes else NO_DIGESTS)
-    data, split_record = _restore_split(split_again(data, run.kept.split), recorded)
+    data = split_again(data, run.kept.split)  # a run of an earlier version keeps that version's method of splitting
+    data, split_record = _restore_split(data, recorded)
     run.records[_SPLIT_FILE] = as_bytes(union(recorded, split_record))
     return data
 
@@ -277,6 +290,7 @@ def _restore_split(data: Dataset, recorded: Digests) -> tuple[Dataset, Digests]:
     digests = np.fromiter(map(_split_digest, rows), np.uint64, len(rows))
     is_held_out = np.arange(len(rows)) >= len(data.rows)
     was_training, was_held_out = (np.isin(digests | np.uint64(side), recorded) for side in (0, 1))
+    # A prompt that was on both sides, or on neither, keeps its current side.
     held_out_mask = np.where(was_training == was_held_out, is_held_out, was_held_out)
     # If a side would be empty, the new split applies, and the run skips the prompts that it has seen.
     if (held_out_mask != is_held_out).any() and 0 < held_out_mask.sum() < len(rows):

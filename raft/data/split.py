@@ -26,12 +26,12 @@ from raft.data.rows import Row
 FLAG = "--validation_split_percentage"
 _ENOUGH_HELD_OUT = 200  # rows; a paired comparison on them shows a gain in accuracy of about 7 points
 _MAX_PERCENT = 20.0  # the most that a default holds out
-ROWS_THAT_SUFFICE = 4000  # 5% of this is _ENOUGH_HELD_OUT
+ROWS_THAT_SUFFICE = 4000  # from this size on, the default of 5% holds out _ENOUGH_HELD_OUT rows
 _MIN_ROWS_TO_RAISE = 100  # in a smaller file, even _MAX_PERCENT would be too few rows
-_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 divided by the golden ratio
+_GOLDEN = 0x9E3779B97F4A7C15  # 2^64 divided by the golden ratio, for Fibonacci hashing
 _NUM_SURVEYED = 1000  # prompts in which to look for shared sentences
 _MIN_SHARED_FRACTION, _MIN_SHARED_ROWS = 0.1, 5  # a shared sentence must reach both
-_MAX_ALTERNATIVES = 3  # more sentences in one place are content, such as passages or schemas
+_MAX_ALTERNATIVES = 3  # if more shared sentences compete for one position, they are content, such as passages
 _MAX_WORDS = 200  # only the first N words of a sentence are compared
 _SENTENCE_END = re.compile(r"(?<=[.?!:])\s|(?<=[。？！：])|\n")
 _SIGNS = [(sign, f" {sign}", f"{sign} ") for sign in ".,?!:;+-*/=()。，？！："]
@@ -98,12 +98,14 @@ def split_rows(
         )
     if from_end or not count:
         return rows[: len(rows) - count], rows[len(rows) - count :]
+
+    # Hold out the row numbers with the lowest shuffle keys. Rows with the same prompt follow their group's first row.
     numbers = _row_numbers(rows)
     total = max(numbers) + 1
     max_held_out_key = sorted(map(_shuffle_key, range(total)))[math.ceil(fraction * total) - 1]
     leaders = _group_leaders(rows, numbers, count, whole_dialogues=whole_dialogues)
     held_out = {i for i, number in enumerate(leaders) if _shuffle_key(number) <= max_held_out_key}
-    if not 0 < len(held_out) < len(rows):  # few rows, of which some are skipped or have the same prompt
+    if not 0 < len(held_out) < len(rows):  # with few rows one side can be empty, so ignore numbers and groups
         held_out = {*spread(range(len(rows)), count)}
     return [row for i, row in enumerate(rows) if i not in held_out], [rows[i] for i in sorted(held_out)]
 
@@ -117,7 +119,7 @@ def _group_leaders(rows: Sequence[Row], numbers: Sequence[int], max_size: int, *
     matcher = SamePrompts(conversations)
     # A row has one key for each of its user messages. The last key identifies its whole prompt.
     row_keys = [keys if whole_dialogues else keys[-1:] for keys in map(matcher.keys, conversations)]
-    sizes = Counter(chain.from_iterable(row_keys))
+    sizes = Counter(chain.from_iterable(row_keys))  # the number of rows that have each key
     group_keys = {keys[-1] for keys in row_keys if keys and sizes[keys[-1]] <= max_size}
     leaders, leader_by_key = list[int](), dict[int, int]()
     for keys, number in zip(row_keys, numbers, strict=True):
@@ -140,7 +142,8 @@ class SamePrompts:
 
     Args:
         template: the prompt template, whose fixed text is ignored too.
-        is_recorded: whether a digest is in the model's record (``raft.data.seen_prompts``) to compare against.
+        is_recorded: whether a digest is among those that a model has saved of its training prompts
+            (``raft.data.seen_prompts``). Only needed to compare this data set with such a record.
         fold: removes the differences in spelling that do not count.
     """
 
@@ -151,25 +154,25 @@ class SamePrompts:
         is_recorded: Callable[[int], bool] = lambda digest: False,
         fold: Callable[[str], str] = folded,
     ) -> None:
+        # In a sample of the prompts, find the sentences that many start or end with, and the shared system messages.
         surveyed = random.Random(0).sample(conversations, min(len(conversations), _NUM_SURVEYED))
         questions = {next((turn["content"] for turn in turns if turn["role"] == "user"), "") for turns in surveyed}
         prompts = {tuple(filter(None, map(fold, _SENTENCE_END.split(text)))) for text in questions}
         openings = _shared_openings(prompts, is_recorded)
         endings = _shared_openings({sentences[::-1] for sentences in prompts}, is_recorded)
         systems = Counter(fold(_system_of(turns)) for turns in surveyed)
+
         self.fold, self._template = fold, template
         self._instructions = openings | endings
         # Endings are matched in the reversed text, so that one kind of pattern serves both ends.
-        self._opening, self._reversed_ending = (
-            _leading_sentences_pattern(openings),
-            _leading_sentences_pattern({text[::-1] for text in endings}),
-        )
+        self._opening = _leading_sentences_pattern(openings)
+        self._reversed_ending = _leading_sentences_pattern({text[::-1] for text in endings})
         self._shared_systems = {*systems} if len(systems) == 1 else _shared_texts(systems, len(surveyed))
 
     def keys(self, messages: Sequence[Message]) -> list[int]:
         """Identify the prompt that ends at each user message. Within a data set, equal keys mean the same prompt."""
         system = self.distinctive_system_digest(messages)
-        return [digests[0] ^ system for digests in self.digests(messages)]
+        return [without_instructions ^ system for without_instructions, *_ in self.digests(messages)]  # ^ combines them
 
     def digests(self, messages: Sequence[Message]) -> Iterator[list[int]]:
         """Yield the digests of the prompt that ends at each user message, without its system message.
@@ -177,7 +180,8 @@ class SamePrompts:
         Each list has the digest without shared instructions, the digest of the full text, and the digests without the
         template's fixed text. Across data sets, any equal digest means the same prompt.
         """
-        full_digest = core_digest = 0  # the core of a prompt is its text without the instructions
+        # Both digests are chained from turn to turn. The core of a prompt is its text without the instructions.
+        full_digest = core_digest = 0
         for role, text in _turns_of_prompt(messages):
             content, digest_before = self.fold(text), full_digest
             full_digest = digest(content, digest_before)
@@ -206,6 +210,7 @@ class SamePrompts:
         return [key for text in self._instructions for key in (_instruction_digest(text), *_variant_digests(text))]
 
     def _without_instructions(self, text: str) -> str:
+        """Strip the shared sentences from both ends of a folded text, unless at most one word would remain."""
         without_opening = self._opening.sub("", text, 1)
         core = self._reversed_ending.sub("", without_opening[::-1], 1)[::-1]
         return text if _ONE_WORD.fullmatch(core) else core
@@ -255,13 +260,18 @@ def _shared_openings(prompts: Collection[tuple[str, ...]], is_recorded: Callable
 
 
 def _shared_texts(counts: Counter[str], total: int) -> set[str]:
-    """Select the texts that many rows share, except those that differ from another in only one word or in numbers."""
+    """Select the texts that many of the ``total`` rows share, and that therefore do not identify a prompt.
+
+    Texts that differ from each other in only one word or in numbers are excluded, because that difference matters:
+    "Translate into French:" and "Translate into German:".
+    """
     common = [
         text for text, count in counts.items() if text and count >= max(_MIN_SHARED_ROWS, _MIN_SHARED_FRACTION * total)
     ]
     if len(common) > _MAX_ALTERNATIVES:
         return set()
     by_words = {_instruction_digest(text): text for text in common}
+    # Two texts with a common variant differ in only one word or in numbers.
     num_texts = Counter(variant for text in by_words.values() for variant in _variant_digests(text))
     return {text for text in common if all(num_texts[variant] == 1 for variant in _variant_digests(text))}
 

@@ -8,6 +8,12 @@ Before a row is parsed, :func:`in_openai_layout` converts the layouts of three p
 
 After parsing, a row for sampling is cut before the answer that the model must give, and that answer's calls become the
 *expected calls* (see ``raft.data.expected_calls``). A row for training gets a ``fault`` if it would teach a bad call.
+The fault is a short reason, by which the loader skips and counts the row.
+
+An *answer* is an assistant turn. A *structured* call is one in the toolkit's own ``<tool_call>`` tags, as opposed to a
+call that the data has as plain text in some other format. A *decision turn* is an answer in which the model decides
+whether to call a tool. A prompt keeps the positions of these in ``Row._steps``, and the turns that were cut off in
+``Row._later``.
 """
 
 import ast
@@ -126,15 +132,20 @@ def _from_hermes(row: Columns, name: str) -> Columns:
     if not (turns := _turns_in(row[name])):
         return row
     roles = [ROLES.get(speaker(turn), "tool") for turn in turns]
-    keys = ["value" if isinstance(turn.get("value"), str) else "content" for turn in turns]
+    keys = ["value" if isinstance(turn.get("value"), str) else "content" for turn in turns]  # where each text is
+
+    # Find the tools: in their own column, or else in the system message.
     system = turns[0].get(keys[0]) if roles[0] == "system" else None
     system_tools = (
         _tools_in_system(system, has_calls="<tool_call>" in str(turns[1:])) if isinstance(system, str) else []
     )
     tools = _tools_in_columns(row) or system_tools
-    has_flags = any(isinstance(row.get(flags), list) for flags in LOSS_FLAG_COLUMNS)  # these would no longer line up
+    # A column with one loss flag per message would no longer line up with the converted messages.
+    has_flags = any(isinstance(row.get(flags), list) for flags in LOSS_FLAG_COLUMNS)
     if not tools or has_flags:
         return row
+
+    # Convert the turns, and remove the tools from the system message.
     names, converted = [tool["name"] for tool in tools], list[Columns]()
     for turn, role, key in zip(turns, roles, keys, strict=True):
         converted += _untagged(turn, role, key, names) if isinstance(turn.get(key), str) else [turn]
@@ -211,12 +222,14 @@ def _calls_in_lines(text: str, tools: Sequence[Schema]) -> list[dict[str, Any]] 
     """Parse OLMo's lines of Python, evaluating only constants. Return None unless all calls can be read."""
     with suppress(*_PARSE_ERRORS):
         return [*map(_call_in, ast.parse(_as_python(text.strip())).body)]
-    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())  # invalid Python, as in get-time(): parse by the schemas
-    calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)[1]
+    # The text is not valid Python, as in get-time(). Rewrite it as Llama's list of calls, whose parser is lenient.
+    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())
+    _, calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)
     return [*map(vars, calls)] if calls and all(call.name != UNREADABLE for call in calls) else None
 
 
 def _call_in(line: ast.stmt) -> dict[str, Any]:
+    """Convert a statement such as ``tide(port='Ayr')`` to a name and arguments; raise ValueError for any other."""
     call = line.value if isinstance(line, ast.Expr) else None
     if not isinstance(call, ast.Call) or call.args or not all(argument.arg for argument in call.keywords):
         raise ValueError("not a call with named arguments")
@@ -298,7 +311,7 @@ def _calls_in_cell(cell: Any, name: str, tools: Collection[str]) -> list[Expecte
     is_reply = name in (*REPLY_COLUMNS, *PAIR_REPLY_COLUMNS)
     expected = None if is_reply and _is_text_or_message(cell) else expected_in(cell, tools)
     if is_reply and any(call.has_choices and call.name not in tools for call in expected or ()):
-        return None  # an ordinary JSON answer whose values are lists looks like a BFCL call
+        return None  # ordinary JSON such as {"a": {"b": [1]}}, which only looks like BFCL's lists of accepted values
     is_unparsed_text = expected is None and isinstance(parse_nested(cell), str)
     if is_unparsed_text and name in EXPECTED_CALL_COLUMNS and _LIKE_CALLS.match(cell):
         expected = [Expected("", cell)]  # an unreadable call, which later becomes the row's fault
@@ -363,12 +376,13 @@ def as_prompt_with_expected_calls(row: Row, columns: Columns) -> Row:
     is cut after the user's last turn. ``columns`` is the standardised raw row that ``row`` was parsed from.
     """
     tools = schemas_of(row.messages)
-    if row.kind in ("prompt", "text") or row.prefill:
+    if row.kind in ("prompt", "text") or row.prefill:  # there is no final answer to cut off
         is_unanswered = row.is_dialogue and row.messages[-1]["role"] == "user" and CALLS_COLUMN not in row.extra
         if is_unanswered and any(_calls_of(turn, tools) for turn in row.messages if _is_answer(turn)):
             return replace(row, _steps=_decision_turns(row.messages, row))  # the earlier calls can be checked
         return row.as_prompt()
 
+    # Find the answer that the model must give. If it follows a tool result, the prompt extends up to that result.
     messages, prompt = _chosen_messages(row), row.as_prompt()
     num_prompt_messages = _num_prompt_messages(row, columns)
     search_from = max(len(prompt.messages), num_prompt_messages)
@@ -377,12 +391,15 @@ def as_prompt_with_expected_calls(row: Row, columns: Columns) -> Row:
     answer_index = next(i for i in range(search_from, len(messages)) if _is_answer(messages[i]))
     if answer_index > len(prompt.messages) and messages[answer_index - 1]["role"] == "tool":
         prompt = replace(prompt, messages=messages[:answer_index])
+
+    # Expect that answer's calls, unless the row has its own expected calls or only a final answer.
     calls = _calls_of(messages[answer_index], tools)
     is_final_answer = row.columns[-1:] == ("answer",) and not calls  # such as 42, after any calls
     if CALLS_COLUMN in row.extra or is_final_answer:
         return prompt
     steps = () if num_prompt_messages else _decision_turns(messages, row)
-    return _with_expected(replace(prompt, _later=messages[len(prompt.messages) :], _steps=steps), expecting(calls))
+    prompt = replace(prompt, _later=messages[len(prompt.messages) :], _steps=steps)
+    return _with_expected(prompt, expecting(calls))
 
 
 def _chosen_messages(row: Row) -> tuple[Message, ...]:
@@ -425,12 +442,12 @@ def _decision_turns(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
     """
     tools = schemas_of(row.messages)
 
-    def is_step(i: int) -> bool:
+    def is_decision(i: int) -> bool:
         before = messages[i - 1]["role"]
         return before == "user" or (before == "tool" and bool(_calls_of(messages[i], tools)))
 
     answers = (i for i in range(1, len(messages)) if _is_answer(messages[i]) and i not in row.no_loss)
-    return tuple(i - len(messages) for i in answers if is_step(i))
+    return tuple(i - len(messages) for i in answers if is_decision(i))
 
 
 def _calls_of(message: Message, tools: Sequence[Schema]) -> list[Call]:
@@ -465,14 +482,14 @@ def with_repaired_calls(row: Row, tools: Sequence[Schema]) -> Row:
 
 
 def _repair_calls(content: str, tools: Sequence[Schema]) -> str:
+    """Apply :func:`with_repaired_calls` to the content of one answer."""
     text, tagged_calls = split_calls(content)
     calls = [repaired(call, tools) for call in tagged_calls]
     # Convert only a text that ends with its calls, because parsing drops any words after them.
     if not tagged_calls and text.rstrip().endswith(_ENDS_OF_CALLS) and (called := _parse_leniently(text, tools)):
         prose_before_calls = split_calls(called.text)[0].rpartition("</think>")[2].strip()
-        is_example = prose_before_calls and not CALL_OPENER.search(
-            text
-        )  # the answer shows a call, and does not make it
+        # After prose, a call without markup is only shown as an example, and not made.
+        is_example = prose_before_calls and not CALL_OPENER.search(text)
         return content if is_example or any(call.name == UNREADABLE for call in called.calls) else called.text
     return content if calls == tagged_calls else with_calls(text, calls)
 
@@ -485,6 +502,8 @@ def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> s
     """
     if "response_mask" in row.extra:  # a stored episode, in which the tools have judged the calls
         return ""
+
+    # Select the answers that training would teach.
     turns = _chosen_messages(row)
     if row.response_tokens and (called := Called.from_stored_sample(row.extra)):
         answers = [assistant(called.text)]
@@ -492,6 +511,7 @@ def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> s
         answers = _answers_with_loss(row, start=len(row.messages))
     else:
         answers = _answers_with_loss(row, start=len(turns) - 1 if row.is_sample else 0)
+
     expects_calls = answers and not row.is_sample and _expected_examples(row, tools)
     if expects_calls and not any(_calls_of(turn, tools) for turn in turns if _is_answer(turn)):
         return "response without the calls that its reference has"
@@ -526,7 +546,8 @@ def fault_of_reference(prompt: Row, tools: Sequence[Schema]) -> str:
         *(call for step in prompt._steps for call in _calls_of(turns[step], tools)),
     ]
     faults = (_fault_of(call, tools) for call in calls)
-    return next((fault for fault in faults if fault not in ("", WRONG_VALUE)), "")  # the checker converts its values
+    # A value that the schema does not allow is tolerated, because the checker converts expected values.
+    return next((fault for fault in faults if fault not in ("", WRONG_VALUE)), "")
 
 
 def _expected_examples(row: Row, tools: Sequence[Schema]) -> list[Call]:
@@ -535,6 +556,7 @@ def _expected_examples(row: Row, tools: Sequence[Schema]) -> list[Call]:
 
 
 def _fault_of(call: Call, tools: Sequence[Schema]) -> str:
+    """Say why a call is invalid, such as a missing argument; "" if it is valid."""
     if call.name in ("", UNREADABLE):
         return UNREADABLE_CALL
     if isinstance(call.arguments, str):

@@ -13,6 +13,9 @@ writes a made-up *probe* tool. ``raft.data.chat.strict_calls`` then decides whet
 
 A model may loop, so every reader must run in linear time. No pattern has two parts that can match the same long text,
 and a search for a closing tag also accepts the end of the text. ``benchmarks/checks/fuzz.py`` tests the running time.
+
+An *opener* is markup that announces a call, such as ``<tool_call>``. A *head* is the match at the start of one call,
+with the tool's name, and its *body* is the text up to the next head. A turn's *words* are its text before the calls.
 """
 
 import ast
@@ -82,7 +85,9 @@ def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) 
 
     Something that is marked as a call but cannot be read becomes a call named ``UNREADABLE``.
     """
-    for pattern in [CALL_OPENER, re.compile(syntax.head)] if syntax else [CALL_OPENER]:
+    # Give up on a model that loops.
+    opener_patterns = [CALL_OPENER, re.compile(syntax.head)] if syntax else [CALL_OPENER]
+    for pattern in opener_patterns:
         openers = [*islice(pattern.finditer(text), MAX_OPENERS + 1)]
         if len(openers) > MAX_OPENERS:
             return text[: openers[0].start()], [Call(UNREADABLE, text[openers[0].start() :])]
@@ -91,17 +96,19 @@ def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) 
     tools = {schema["name"]: schema for schema in schemas}
     readings = [[*reader(text, tools)] for reader in _READERS]
     located = min(filter(None, readings), key=lambda reading: reading[0].start, default=[])
+
+    # The reader for the template's own syntax competes in the same way.
     words, calls = syntax.read(text, schemas) if syntax else (text, [])
     if calls and located and text.find(calls[0].name, len(words)) < located[0].start:
         located = []
 
-    if located:
+    if located:  # a general reader has won
         words = text[: located[0].start]
         if syntax and "{" in syntax.opening and not CALL_OPENER.search(words):  # remove the markup before the JSON
             words = words.removesuffix(common_end(words, syntax.opening.partition("{")[0]))
         calls = [repaired(call, schemas) for _, call in located]
         calls += [Call(UNREADABLE, part) for part in _unparsed_parts(text, located)]
-    elif not calls:
+    elif not calls:  # no reader has found a call, but the model may have started one
         opener = _first_opener(text) or _first_template_opener(text, syntax)
         if not opener:
             return text, []
@@ -190,7 +197,7 @@ def _without_trailing_markup(words: str) -> str:
     if opener := _first_opener(words):
         words = words[: opener.start()]
     words = words.rstrip()
-    words = words[:-120] + _CHANNEL.sub("", words[-120:])
+    words = words[:-120] + _CHANNEL.sub("", words[-120:])  # a window at the end keeps the search fast
     end = len(words)
     while (markup := _TRAILING_MARKUP.search(words, max(0, end - 60), end)) and not markup[0].startswith("</"):
         end = markup.start()
@@ -216,7 +223,8 @@ def _read_json(text: str, tools: _Tools) -> Iterator[_Located]:
     all_calls, calls_in_markup = list[_Located](), list[_Located]()
     first_opener = CALL_OPENER.search(text)
     is_in_markup = has_markup = False
-    consumed, chars_to_parse = 0, _MAX_PASSES * len(text)
+    consumed = 0  # the end of the last call; braces before it are skipped
+    chars_to_parse = _MAX_PASSES * len(text)  # a budget for failed attempts, which keeps the time linear
     starts = (brace.start() for brace in re.finditer(r'\{\s*"', text) if brace.start() >= consumed)
     for start in islice(starts, MAX_OBJECTS):
         try:
@@ -229,6 +237,8 @@ def _read_json(text: str, tools: _Tools) -> Iterator[_Located]:
             if chars_to_parse < 0:
                 break
             continue
+
+        # The last tag before this call tells whether it stands within call markup.
         for tag in _CALL_TAG.finditer(text, consumed, start):
             is_in_markup = not tag["closing"]
             has_markup = has_markup or is_in_markup
@@ -297,7 +307,7 @@ _FUNCTION_END = re.compile(rf"</{_PREFIX}(?:function|invoke|tool_call(?::\w+)?)>
 def _read_xml(text: str, tools: _Tools) -> Iterator[_Located]:
     """Read calls that have one tag for the function, and one for each argument."""
     for head, raw_body in _with_bodies(_find_tags(_FUNCTION, text), text):
-        name = head[head.lastindex or 0]
+        name = head[head.lastindex or 0]  # the group of the family that has matched
         body = raw_body.replace("]<]minimax[>[", "")  # MiniMax M3 writes this token before every tag
         if body.lstrip().startswith("{"):
             continue  # its arguments are JSON
@@ -355,6 +365,7 @@ def _read_gemma(text: str, tools: _Tools) -> Iterator[_Located]:
 
 
 def _gemma_part_as_json(part: re.Match[str]) -> str:
+    """Rewrite one match of ``_GEMMA_PART`` as JSON: a string, a bare key or a bare value."""
     if part["quote"]:
         return json.dumps(part["string"])
     if part["key"]:
@@ -380,7 +391,7 @@ def _read_pythonic(text: str, tools: _Tools) -> Iterator[_Located]:
 def _python_calls(text: str, tools: _Tools) -> list[Call]:
     """Parse the list of calls with which a text starts. A string may contain ``)]``, so several ends are tried."""
     ends = [match.end() for match in _PYTHON_LIST_END.finditer(text.partition("<|tool_call_end|>")[0])]
-    for end in ends[:-1][:_MAX_PASSES] + ends[-1:]:
+    for end in ends[:-1][:_MAX_PASSES] + ends[-1:]:  # the first few, and the last
         with suppress(*PARSE_ERRORS, AttributeError):
             call_list: Any = _JsonConstants().visit(ast.parse(text[:end], mode="eval")).body
             return [_python_call(node, tools) for node in call_list.elts]
@@ -396,6 +407,7 @@ class _JsonConstants(ast.NodeTransformer):
 
 
 def _python_call(node: ast.Call, tools: _Tools) -> Call:
+    """Convert a call in Python's syntax tree. Positional arguments get their names from the tool's schema."""
     name = ast.unparse(node.func)
     arguments = [*zip(properties_of(tools.values(), name), node.args, strict=False)]  # the positional ones
     if len(arguments) < len(node.args):
@@ -449,18 +461,20 @@ class CallSyntax:
         json_end = 0
         for head, body in _with_bodies(heads, text):
             name, end = head[1], head.end() + len(body)
-            if self.argument:
+            if self.argument:  # each argument has its own markup
                 declared = properties_of(schemas, name)
                 # The pattern looks ahead for the end of the last value, which may overlap the next call's head.
                 matches = re.findall(self.argument, text[head.end() : end + 4], re.DOTALL)
                 calls.append(
                     Call(name, {key: parse_argument("".join(value), declared.get(key, {})) for key, *value in matches})
                 )
-            elif head.start(1) >= json_end:  # else it lies within the arguments of the last call
+            elif head.start(1) >= json_end:  # JSON arguments; a head within the previous call's JSON is skipped
                 start = max(text.find("{", head.end()), head.end())
                 with suppress(ValueError, RecursionError):
                     json_end = end = json.JSONDecoder().raw_decode(text, start)[1]
                 calls.append(Call(name, as_arguments(text[start:end])))
+
+        # The words are the text before the first name, without the markup that opens the call.
         before, opening = text[: heads[0].start(1)], self.opening.replace(PROBE_NAME, heads[0][1])
         return before.removesuffix(common_end(before, opening)).strip(), calls
 
@@ -471,6 +485,7 @@ def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
     Args:
         write: renders calls as the template does; raises ValueError if the template rejects them.
     """
+    # Render one call with strings and one with numbers, and find the text before and after the tool's name.
     text_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_TEXTS, strict=True)))
     number_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_NUMBERS, strict=True)))
     with_texts, with_numbers = write([text_call]), write([number_call])
@@ -483,6 +498,7 @@ def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
         openings.add(before_second_name.rpartition("}")[2] or opening)
     before_name = "|".join(sorted(map(_opening_pattern, openings)))
 
+    # Build the patterns for the text after the name, and for an argument.
     without_arguments = write([Call(PROBE_NAME, {})]).rpartition(PROBE_NAME)[2]
     if re.search(rf'"{PROBE_KEYS[0]}":\s*"{_PROBE_TEXTS[0]}"', with_texts):  # the arguments are JSON
         after_name, argument = _loose_pattern(name_to_key.partition("{")[0]) + "[{]", None
@@ -491,6 +507,7 @@ def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
         argument = _argument_pattern(with_texts, with_numbers)
     syntax = CallSyntax(opening, rf"(?:{before_name})([\w.-]{{1,128}})(?={after_name})", argument)
 
+    # Accept the reader only if it can read back a new call.
     test = Call(PROBE_NAME, {PROBE_KEYS[0]: "2 * (3 + 4), please", "zz": 5})
     return syntax if syntax.read(write([test]), [PROBE_TOOL])[1] == [test] else None
 

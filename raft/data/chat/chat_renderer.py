@@ -7,7 +7,9 @@ that the template reads, and merges a system message that the template would rej
 
     <tool_call>\\n{"name": "calc", "arguments": {"expression": "2 * 3"}}\\n</tool_call><|im_end|>
 
-Its ``find_`` methods render test calls (see ``raft.data.chat.probes``) to learn how the template marks and ends calls.
+Its ``find_`` methods render test calls, or *probes*, to learn how the template marks and ends calls. A probe contains
+the words ``MARKER`` and ``PROBE``, which no template has, so the output around them is the template's own text.
+*Thoughts* are the reasoning before an answer, and a turn's *words* are its text other than thoughts and calls.
 """
 
 import json
@@ -53,7 +55,8 @@ class ChatRenderer:
         texts: escapes (*protects*) the control tokens in message contents, so that they are encoded as plain text.
         thoughts: moves thoughts into the template's fields; None: they are ordinary text.
         merges_system: whether the system message joins the first user message.
-        calls_as_text, time: see ``apply_template``.
+        calls_as_text: whether calls are passed as tags in the content, for a template that ignores ``tool_calls``.
+        time: the time that the template sees; None: the run's time.
         call_tags: the control tokens that stay tokens in the text of an answer, such as ``<tool_call>``.
         serves_tools: whether the template gets only the fields of a tool that a server would pass.
     """
@@ -81,7 +84,7 @@ class ChatRenderer:
                 calls_as_text=self.calls_as_text,
             )
         except (TemplateError, ValueError, TypeError) as error:
-            # Many templates require the user to start. The assistant's greeting is only context.
+            # Many templates require the user to start. Retry without the assistant's greeting, which is only context.
             shorter = _without_greetings(messages)
             if len(shorter) < len(messages):
                 return self.render(shorter, add_generation_prompt=add_generation_prompt)
@@ -90,6 +93,7 @@ class ChatRenderer:
             raise UserError(f"the chat template rejects a conversation of {roles}: {reason}") from error
 
     def _prepared(self, messages: Sequence[Message]) -> list[Message]:
+        """Apply the changes that the template needs: see the attributes of this class."""
         has_tools = uses_tools(messages)
         if self.merges_system:
             messages = _with_system_merged(messages)
@@ -158,7 +162,7 @@ class CallWriter:
         end: the text that ends an answer, without white space around it.
         end_may_close_thoughts: whether ``end`` can also close the thoughts before a turn's calls.
         end_of_calls: the text that takes the place of ``end`` after calls; None: ``end`` itself.
-        has_json_values: see :class:`raft.data.chat.tokenizing.Rendering`.
+        has_json_values: whether to write JSON, such as ``null``, where the template would print Python's spelling.
     """
 
     renderer: ChatRenderer
@@ -172,6 +176,7 @@ class CallWriter:
         """Render an answer with calls, from the generation prompt after ``messages`` to its end token."""
         text = self._render_with_json_values(messages, content).rstrip()
         ending = self.end if self.end_of_calls is None else self.end_of_calls
+        # Cut the text at the template's last end token, and close it with the ending for calls.
         if self.end in text and not self._has_calls_after_end(text, content):
             return text[: text.rindex(self.end)] + ending
         if self.answer.end is not None and text.endswith(tuple(self.renderer.texts.control_tokens)):
@@ -225,30 +230,38 @@ class CallWriter:
 
         prompt = self.renderer.render(messages, add_generation_prompt=True) + self.answer.header
         full_text = render(assistant(content))
-        if full_text.endswith(prompt[-60:]):
+        if full_text.endswith(prompt[-60:]):  # it ends with another generation prompt
             raise UserError("the chat template opens another turn after every call")
+
+        # Remove any long instructions that the template appends to every conversation.
         ending = common_end(full_text, self.renderer.render(messages))
         if len(ending) > _MAX_TURN_ENDING_CHARS:
             full_text = full_text.removesuffix(ending)
         if full_text.startswith(prompt):
             return full_text[len(prompt) :]
 
-        # The template drops the thoughts that its prompt opens. The calls then start at the first tag or character in
-        # which this text differs from that of a plain answer.
+        # The text does not start with the prompt, because the template drops the thoughts that its prompt opens. So
+        # take the calls from where the text differs from that of a plain answer. Before them, put the *lead* that a
+        # model writes before any answer, such as "</think>", without the part that only plain answers have.
         plain_text = render(assistant(PROBE))
-        calls_start = len(re.sub(r"<[^<>]*\Z", "", common_start([plain_text, full_text])))
+        shared_start = common_start([plain_text, full_text])
+        calls_start = len(re.sub(r"<[^<>]*\Z", "", shared_start))  # do not cut within a tag
         only_before_answers = plain_text[calls_start:].rpartition(PROBE)[0]
         return find_lead(render, prompt).removesuffix(only_before_answers) + full_text[calls_start:]
 
     def write_bare_calls(self, calls: list[Call], stops: Sequence[str]) -> str:
         """Render calls without the markup of a turn's thoughts and words, and without the token that ends it."""
         text = self._write_after_thoughts(calls)
+
+        # Render the turn with words too, and keep only the text that both versions have on the side of the calls.
         with suppress(ValueError):  # some templates allow either words or calls
             before_words, _, after_words = self._write_after_thoughts(calls, words=PROBE).partition(PROBE)
             has_words_first = calls[0].name in after_words
             text = common_end(text, after_words) if has_words_first else common_start([text, before_words])
         if split := split_thoughts(text):
             text = split.rest or text
+
+        # Cut at the first stop token after the last call.
         last_call = max(text.rfind(call.name) for call in calls)
         ends = [text.index(end, last_call) for end in (*stops, self.end) if end and end in text[last_call:]]
         return text[: min(ends, default=len(text))]

@@ -50,7 +50,7 @@ def apply_template(
     tools = None
     if uses_tools(messages):
         tools = as_functions(schemas_of(messages)) or None
-        turns = structured(messages)
+        turns = structured(messages)  # moves the calls from the contents to tool_calls
         if calls_as_text:
             turns = [_with_calls_as_text(turn) for turn in turns]
 
@@ -61,7 +61,8 @@ def apply_template(
         arguments["chat_template"] = with_defaults(template, settings)
 
     with _template_time(time):
-        if not (tools or settings) and (text := rendered(tokenizer, turns, add_generation_prompt)):  # the fast path
+        # A plain conversation first tries a fast path, which avoids the overhead of apply_chat_template.
+        if not (tools or settings) and (text := rendered(tokenizer, turns, add_generation_prompt)):
             return text
         try:
             return tokenizer.apply_chat_template(turns, tools=tools, **arguments)
@@ -116,7 +117,7 @@ def with_defaults(template: str, settings: Mapping[str, Any]) -> str:
 def set_defaults(tokenizer: Any, text: str, *, warns: bool = True) -> None:
     """Prepend the settings in ``text``, the flag's JSON, to a tokenizer's templates. Warn of unused settings."""
     settings, original = parse_settings(text, f"--{SETTINGS_KEY}"), tokenizer.chat_template
-    templates = original if isinstance(original, dict) else {"": original or ""}
+    templates = original if isinstance(original, dict) else {"": original or ""}  # a single template is named ""
     if warns:
         _warn_of_unused(settings, " ".join(templates.values()), f"--{SETTINGS_KEY}")
     changed = {name: with_defaults(template, settings) for name, template in templates.items()}

@@ -4,6 +4,10 @@ Pydantic writes most types with ``$ref``, ``anyOf``, ``oneOf`` and ``allOf``. Fo
 ``{"anyOf": [{"type": "integer"}, {"type": "null"}]}``. :class:`ResolvedSchema` looks through all of these, so its
 ``types`` are ``{"integer", "null"}``. It follows references lazily, so a schema may be recursive. It ignores invalid
 parts of a schema.
+
+The *parts* of a schema are the schema itself and all that it includes by these keywords. The module has three sections:
+:class:`ResolvedSchema`, :func:`parse_argument`, and :func:`validation_fault`. The last replaces some of the jsonschema
+library's *keywords*, the functions that each check one key of a schema, such as ``pattern``.
 """
 
 import ast
@@ -44,7 +48,10 @@ _reference_faults: ContextVar[dict[Hashable, str | None]] = ContextVar("referenc
 
 
 class _Declarations(list[Any]):
-    """Several schemas that declare the same value. A schema without a type may just add a constraint to the others."""
+    """The schemas that several parts declare for one key or item, stored as the members of an ``anyOf``.
+
+    Unlike in a real union, a member without a type only adds a constraint, and does not allow every type.
+    """
 
 
 class ResolvedSchema(dict[str, Any]):
@@ -62,7 +69,7 @@ class ResolvedSchema(dict[str, Any]):
     def types(self) -> set[str]:
         """The JSON types that a value may have. Empty or ``{"null"}`` if the schema, or a union member, has no type."""
         types = {name for part in self._parts for name in _types_of(part)}
-        if types and self._allows_any_type:
+        if types and self._allows_any_type:  # the listed types restrict nothing, so report only whether null is listed
             types &= {"null"}
         if types and any(part.get("nullable") for part in self._parts):
             types.add("null")
@@ -124,7 +131,7 @@ class ResolvedSchema(dict[str, Any]):
     @cached_property
     def _parts(self) -> list[_Part]:
         """This schema, and all schemas that it includes by references and unions."""
-        return [*self._walk(list)]
+        return [*self._walk(choose_members=list)]  # follow all members
 
     def _walk(self, choose_members: Callable[[list[Any]], list[Any]]) -> Iterator[_Part]:
         """Yield this schema and each included one, once. ``choose_members`` picks the members of a union to follow."""
@@ -176,16 +183,19 @@ class ResolvedSchema(dict[str, Any]):
 
     @cached_property
     def _other_keys(self) -> ResolvedSchema:
+        """The schema of the keys that ``properties`` does not declare."""
         patterns = (inner for part in self._parts for inner in _field(part, "patternProperties", dict).values())
         return self._combined([*patterns, *(part.get("additionalProperties") for part in self._parts)])
 
     @cached_property
     def _first_items(self) -> list[ResolvedSchema]:
+        """The schemas of a tuple's items, by position."""
         listed = (_field(part, "prefixItems", list) or _field(part, "items", list) for part in self._parts)
         return [ResolvedSchema(inner, self._root) for inner in next(filter(None, listed), [])]
 
     @cached_property
     def _other_items(self) -> ResolvedSchema:
+        """The schema of the items after :attr:`_first_items`."""
         return self._combined([part.get("items") for part in self._parts])
 
     def _combined(self, schemas: list[Any]) -> ResolvedSchema:
@@ -272,11 +282,15 @@ def parse_argument(text: str, schema: Mapping[str, Any], _depth: int = 0) -> Any
     types = schema.types
     if types == {"string"} or ("string" in types and is_only_python(text)):
         return text
+
+    # Try JSON and Python. If a string is allowed too, the parsed value must have another allowed type.
     for parse in (json.loads, ast.literal_eval):
         with suppress(*PARSE_ERRORS):
             value = json.loads(json.dumps(parse(text.strip())))  # turns tuples into lists, and rejects sets
             is_other_allowed_type = not isinstance(value, str) and _has_type(value, types)
             return value if "string" not in types or is_other_allowed_type else text
+
+    # The text is neither, so the declared type decides.
     if types - {"null"} == {"integer"} and re.fullmatch(r"\s*-?\d{1,99}\s*", text):  # with leading zeros
         return int(text)
     if types - {"null"} in ({"array"}, {"object"}) and not text.strip():
@@ -312,7 +326,7 @@ def _xml_elements(text: str) -> list[tuple[str, str]]:
     """Split ``<a>1</a><b>2</b>`` into names and contents; [] if the text has anything else."""
     elements, text, start = [], text.strip(), 0
     while opened := _XML_OPENING_TAG.match(text, start):
-        depth = 0
+        depth = 0  # find the matching closing tag, since an element may contain others of the same name
         for tag in re.compile(rf"<(/?){re.escape(opened[1])}>").finditer(text, opened.start(1) - 1):
             depth += -1 if tag[1] else 1
             if not depth:
@@ -339,7 +353,7 @@ def validation_fault(schema: Mapping[str, Any], value: Any, *, checks_formats: b
     try:
         draft = validator_for(schema, Draft202012Validator)
         validator = _linear_time_validator(draft)(
-            {key: part for key, part in schema.items() if key != "$schema"},  # "$schema" would undo our keywords
+            {key: part for key, part in schema.items() if key != "$schema"},  # it would select the plain validator
             registry=Registry(),  # an empty registry never fetches a remote $ref
             format_checker=draft.FORMAT_CHECKER if checks_formats else None,
         )
@@ -387,6 +401,8 @@ def _memoized(follow: _Keyword) -> _Keyword:
 
 
 def _unless_harmless(name: str, keyword: _Keyword) -> _Keyword:
+    """Wrap a keyword, so that it is skipped where :func:`_is_harmless` says that its error would be spurious."""
+
     def check(validator: Any, setting: Any, value: Any, schema: Any) -> Iterable[Any]:
         return () if _is_harmless(name, setting, value, schema) else keyword(validator, setting, value, schema)
 
@@ -395,7 +411,7 @@ def _unless_harmless(name: str, keyword: _Keyword) -> _Keyword:
 
 def _is_harmless(name: str, setting: Any, value: Any, schema: Any) -> bool:
     """Whether a keyword could fail only from rounding, or from the way in which OpenAPI 3.0 writes schemas."""
-    if value is None:
+    if value is None:  # OpenAPI allows null by "nullable": true
         return bool(schema.get("nullable"))
     if name == "multipleOf" and isinstance(setting, float) and isinstance(value, int | float) and abs(value) < 1e100:
         return math.isclose(value / setting, round(value / setting), rel_tol=1e-14)

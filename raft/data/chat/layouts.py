@@ -11,7 +11,13 @@ The context is exactly the prompt that sampling uses, and the response is all th
 includes the *lead*: text that a chat template puts before the answer, such as a channel or empty thoughts.
 
 Many chat templates rewrite an answer once another turn follows, for example by dropping its thoughts. The model never
-writes that text, so a rewritten answer is context. Contents are *protected*: see ``raft.data.chat.tokenizing``.
+writes that text, so a rewritten answer is context.
+
+* *Thoughts* are the reasoning before an answer, and *calls* are tool calls.
+* To *protect* a content is to escape the control tokens that it spells, such as ``<|im_end|>``, so that they stay text.
+* ``PROBE`` and ``MARKER`` are words that no template contains. Rendering one as an answer, and finding it in the
+  output, shows what the template writes before and after an answer.
+* ``Markup`` caches such facts about the tokenizer's chat template.
 """
 
 import re
@@ -78,7 +84,7 @@ class _Answer(NamedTuple):
 
 
 class Layout(ABC):
-    """A template in which an answer directly follows its prompt. Subclasses say how a prompt is written.
+    """The base class of layouts, in which an answer directly follows its prompt. Subclasses write the prompt.
 
     The defaults are those of a template without markup of its own: a response ends with EOS, and tools are plain text.
     """
@@ -182,7 +188,13 @@ class Layout(ABC):
     def segments(
         self, messages: Sequence[Message], *, last_only: bool, no_loss: Collection[int], keeps_answers: bool = False
     ) -> list[Segment]:
-        """Split a conversation into context and responses; see ``ConversationTemplate.segments``."""
+        """Split a conversation that ends with an answer into context and responses.
+
+        Args:
+            last_only: only the last answer that has a loss becomes a response.
+            no_loss: the indices of the answers that are only context.
+            keeps_answers: an answer that the template would rewrite in later prompts stays as it is, and has a loss.
+        """
         first_user = num_before_user(messages)
         indices = [i for i, message in enumerate(messages) if message["role"] == "assistant" and i >= first_user]
         trained = [i for i in indices if i not in no_loss]
@@ -190,6 +202,8 @@ class Layout(ABC):
             indices = trained = trained[-1:]
         if not indices:
             return []
+
+        # Normalise the answers to train on: open their thoughts, and sort the arguments of their calls.
         messages = list(messages)
         for i in trained:
             messages[i] = add_missing_think_tag(messages[:i], messages[i], self.render_prompt)
@@ -222,12 +236,13 @@ class Layout(ABC):
         for start, answer in product(([], [system]), (PROBE, with_thoughts(PROBE, PROBE))):
             dialogue = [*start, *[*QUESTION, assistant(answer)] * 3]  # some templates rewrite only older answers
             with suppress(UserError):  # the template rejects this dialogue
-                if sum(segment.is_response for segment in self.segments(dialogue, last_only=False, no_loss=())) < 3:
+                segments = self.segments(dialogue, last_only=False, no_loss=())
+                if sum(segment.is_response for segment in segments) < 3:  # a rewritten answer has become context
                     return True
         return False
 
     def sorts_arguments(self, messages: Sequence[Message]) -> bool:
-        """Whether the calls of a conversation are trained with their arguments sorted by ``with_served_order``."""
+        """Whether the calls of a conversation are trained with their arguments in the order that servers require."""
         return uses_tools(messages) and (bool(self.call_syntax) or not writes_tags(self.markup))
 
     def ends_with_eos(self, content: str) -> bool:
@@ -258,6 +273,7 @@ class Layout(ABC):
 
         The last message is replaced by one that ends in ``MARKER``, which shows where it stops in the rendered text.
         """
+        # Build the stand-in turn, and find what the model writes after MARKER in it.
         before = messages[:-1]
         calls = [Call(call.name, {PROBE_KEYS[0]: MARKER}) for call in split_calls(messages[-1]["content"])[1]]
         has_calls = bool(calls and uses_tools(messages) and self.call_syntax)
@@ -269,6 +285,7 @@ class Layout(ABC):
         end = self._final_control_token(rest_of_turn)
         closing = rest_of_turn.removesuffix(end)  # what the model writes between MARKER and the end token
 
+        # Render all that follows MARKER in the next prompt, and remove what the model has already written.
         text = self.render_prompt([*before, assistant(content), *replies]).rpartition(MARKER)[2]
         num_shared = len(common_start([text, closing]))
         text, closing = text[num_shared:], closing[num_shared:]
@@ -278,6 +295,7 @@ class Layout(ABC):
             text = text.partition(closing)[2]
         if end and end in text[:_NEAR_CHARS]:
             before_end = text.partition(end)[0]
+            # If the start of a reply precedes this end token, the token ends that reply and not the model's turn.
             is_end_of_reply = any(reply["content"][:9] in before_end for reply in replies)
             if not is_end_of_reply:
                 text = text.removeprefix(before_end)
@@ -378,6 +396,7 @@ class ChatLayout(PlainChatLayout):
     def _split(
         self, messages: Sequence[Message], indices: Sequence[int], no_loss: Collection[int], *, keeps_answers: bool
     ) -> list[Segment]:
+        """Split the text of the last prompt. If the template rewrites answers that are needed, use a fallback."""
         prompts = {i: self.render_prompt(messages[:i]) for i in indices}
         answers = [
             _Answer(i, prompt, self._turn(messages[: i + 1], prompt), has_loss=i not in no_loss)
@@ -387,13 +406,17 @@ class ChatLayout(PlainChatLayout):
 
         trained = {*indices} - {*no_loss}
         unchanged = {segment.message_index for segment in segments}
-        if uses_tools(messages) and not unchanged >= {*indices}:  # the calls must be trained on
+        rewrites_any = not unchanged.issuperset(indices)
+        rewrites_trained = not unchanged.issuperset(trained)
+        if uses_tools(messages) and rewrites_any:  # the calls must be trained on
             segments = self._split_as_sampled(messages, answers)
-        elif keeps_answers and not unchanged >= trained:
-            segments = self._split_as_sampled(messages, answers[indices.index(min(trained)) :])
+        elif keeps_answers and rewrites_trained:
+            from_first_trained = answers[indices.index(min(trained)) :]
+            segments = self._split_as_sampled(messages, from_first_trained)
         elif len(answers) > 1 and not any(segment.is_response for segment in segments):
             segments = self.segments(messages, last_only=True, no_loss=no_loss)
 
+        # Some end tokens also occur within turns, so more text must follow the last one to stop the model.
         *earlier, last = segments
         if last.text.endswith(self.end):
             last = replace(last, text=last.text + self.markup.after_end)
@@ -419,10 +442,10 @@ class ChatLayout(PlainChatLayout):
         return segments
 
     def _forms_in_history(self, messages: Sequence[Message], answer: _Answer) -> list[str]:
-        """List the texts that count as the unchanged last message once other turns follow, the most complete first.
+        """List the texts in later prompts that count as the unchanged answer, the most complete first.
 
-        A trained answer keeps its lead and its thoughts. With tools, an answer without thoughts may lose its lead,
-        because servers send it back that way.
+        An answer with a loss must keep its lead and its thoughts. With tools, an answer without thoughts may lose its
+        lead, because servers send it back that way. ``messages`` ends with the answer.
         """
         forms = [answer.text]
         if not answer.has_loss or (uses_tools(messages) and not leading_thoughts(messages[-1]["content"])[0]):
@@ -464,7 +487,8 @@ class ChatLayout(PlainChatLayout):
         text = self._answer_text(messages, prefill, prompt)
         if THINK in prefill or END_THINK in prefill:
             return text
-        if opened := opened_by(prompt + text[: -len(prefill)]):  # the answer must follow the thoughts
+        # If the prompt or the lead has opened thoughts, close them, so that the prefill starts the answer.
+        if opened := opened_by(prompt + text[: -len(prefill)]):
             return f"{closing_of(opened)}\n{text}"
         return text
 
@@ -482,6 +506,7 @@ class ChatLayout(PlainChatLayout):
         return self._answer_text(before, content, prompt) + self.end
 
     def _turn_with_calls(self, messages: Sequence[Message], content: str, prompt: str) -> str:
+        """Format an answer that ends with calls, and put its thoughts first unless the template writes them."""
         if not uses_tools(messages):
             messages = with_tools(messages, [])
         text = self.markup.call_writer.write(messages, content)
@@ -505,6 +530,7 @@ class ChatLayout(PlainChatLayout):
                     cache[key] = prompt + PROBE
             return cache[key]
 
+        # The first method that applies to this content gives the text.
         text = self._convert_thoughts(render, content, prompt)
         if text is None:
             text = self._take_thoughts_from_template(render, content, prompt)
@@ -584,8 +610,10 @@ def add_missing_think_tag(
     if not before or before[-1].get(PREFILL) or not (split := unopened_thoughts(answer["content"])):
         return answer
     prompt, question = render(before), before[-1]["content"]
-    if prompt.endswith(question) and open_thoughts(question):  # a raw prompt
+    if prompt.endswith(question) and open_thoughts(question):  # a raw prompt that opens the thoughts itself
         return answer
-    if (opened_by(prompt), split.tags[1]) == (THINK, END_THINK):  # a layout writes any other markup from these tags
+    # The template's prompt ends with <think>. Other markup is converted to <think> tags below, and layouts restore it.
+    _, closing_tag = split.tags
+    if opened_by(prompt) == THINK and closing_tag == END_THINK:
         return answer
     return answer | {"content": with_thoughts(split.thoughts, (split.rest or "").lstrip())}

@@ -5,6 +5,11 @@ For example, with Qwen3's tokenizer, ``markup_of(tokenizer).end`` is ``"<|im_end
 
 The markup decides at which tokens sampling stops (:func:`end_tokens`). It also tells the template's tokens from those
 that were added for a task (:func:`task_tokens`).
+
+* *Thoughts* are a model's reasoning before its answer, and *calls* are tool calls.
+* ``Rendering`` holds options for tokenising. Only a reward model that was trained with others changes the defaults.
+* The *preamble* is Jinja code that an export prepends to a template without tool support. It is ignored here.
+* The *probing* renderer and writer are incomplete versions, used to find the facts that the complete ones need.
 """
 
 import re
@@ -63,7 +68,7 @@ def markup_of(tokenizer: Any, rendering: Rendering = DEFAULT_RENDERING, time: da
 
 @lru_cache(maxsize=8)
 def _shared_markup(tokenizer: Any, rendering: Rendering, time: datetime | None, state: object) -> Markup:
-    """Make one markup for each ``state`` of a tokenizer."""
+    """Make one markup for each ``state`` of a tokenizer, which serves only as a cache key."""
     return Markup(tokenizer, rendering, time)
 
 
@@ -75,7 +80,7 @@ class Markup:
         self.rendering = rendering
         self.time = time
         saved = getattr(tokenizer, "chat_template", None) or ""
-        self._source = str(without_preamble(saved))
+        self._source = str(without_preamble(saved))  # the template's Jinja code
         self._has_preamble = self._source != str(saved)
 
     @cached_property
@@ -85,7 +90,7 @@ class Markup:
 
     @cached_property
     def answer(self) -> AnswerFormat:
-        """The format of an answer, or one that adds nothing if the template has none."""
+        """The text and the end token that the template puts around an answer; all empty if that could not be probed."""
         return self.probed_answer or AnswerFormat()
 
     @cached_property
@@ -105,7 +110,10 @@ class Markup:
 
     @cached_property
     def response_end(self) -> int | None:
-        """The token after an answer; None if sampling cannot stop there, because the token also ends thoughts."""
+        """The ID of the token after an answer, at which sampling stops; None if it also occurs within a turn.
+
+        For example, a template may end both the thoughts and the answer with the same token.
+        """
         token = self.answer.end
         if token is not None and stands_within_turns(self.tokenizer, token):
             return None
@@ -127,6 +135,7 @@ class Markup:
             tokens.append(find_call_end(self.tokenizer, self.answer.end))
         tokens += [self.tokenizer.get_added_vocab().get(text) for text in CALL_ENDS if text in self._source]
         if self.answer.end is None and self._has_call_tokens:
+            # No token ends a turn, so the token that starts a tool's result ends the calls.
             tokens.append(self._probing_writer.find_result_header())
         return tuple(dict.fromkeys(token for token in tokens if token is not None))
 
@@ -163,7 +172,7 @@ class Markup:
 
     @cached_property
     def renderer(self) -> ChatRenderer:
-        """The template, with the changes that messages need for it."""
+        """The renderer, which adapts messages to the template and keeps the special tokens of calls (``call_tags``)."""
         if not self.rendering.has_call_tokens:
             return self._probing_renderer
         # A template may leave the calls to the data, so tags with a known name count too.
@@ -213,13 +222,14 @@ class Markup:
     @cached_property
     def call_syntax(self) -> CallSyntax | None:
         """The syntax of calls; None unless the template renders tools, calls and results."""
-        if self._has_preamble:  # the export added the tool support (see tool_formats), and training must not change
+        if self._has_preamble:  # only an export added the tool support, so the model trains as if it had none
             return None
         return self._probing_writer.find_syntax()
 
     @cached_property
     def call_form(self) -> CallForm:
         """The format that the model's calls must match to count as valid. Requires a :attr:`call_syntax`."""
+        # Arguments are one JSON object, unless the syntax has markup for each argument.
         has_json = self.call_syntax is not None and self.call_syntax.argument is None
         return CallForm(partial(self.call_writer.write_bare_calls, stops=self.stops), has_json=has_json)
 
@@ -246,7 +256,10 @@ class Markup:
 
 
 def writes_tags(markup: Markup) -> bool:
-    """Whether a template without tool support gets calls as ``<calc>2 * 3</calc>``, and not in the format of Hermes."""
+    """Whether a model without tool support in its template calls tools by tags such as ``<calc>2 * 3</calc>``.
+
+    Otherwise it uses the format of the Hermes models: JSON in ``<tool_call>`` tags.
+    """
     form = getattr(markup.tokenizer, "init_kwargs", {}).get(TOOL_FORM)
     return form == TAGS or not markup.rendering.serves_calls
 

@@ -9,6 +9,10 @@ ends with ``assistant\\n``. The token ``<|im_end|>`` ends the answer. The text b
 answer is the *lead*. Here it is empty thoughts, and for gpt-oss it is ``<|channel|>final<|message|>``.
 
 This module caches nothing. Read its results from ``raft.data.chat.markup.Markup``, which runs each probe once.
+
+*Thoughts* are the reasoning before an answer, which the toolkit keeps in ``<think>`` tags. ``opened_by(prompt)``
+returns the tag that opens thoughts at the end of a prompt, if any. Names such as Solar, Command and Muse are model
+families.
 """
 
 import json
@@ -98,13 +102,15 @@ def find_answer_format(tokenizer: Any) -> AnswerFormat | None:
     except TemplateError, ValueError:
         return None
 
+    # The end token is the first token after the answer, if that is a special one.
     end, space_after = None, ""
     tokens_after = tokenizer(after.lstrip(), add_special_tokens=False).input_ids
     if tokens_after and _is_special(tokenizer, tokens_after[0]):
         end = tokens_after[0]
         space_after = after.removesuffix(after.lstrip())
 
-    # Any other text between a generation prompt and the answer is for the model to write: see find_lead.
+    # Between the prompt and the answer, find white space, or the header of a template without a generation prompt.
+    # Any other text there is the lead, which the model writes: see find_lead.
     space_before, header = "", ""
     if before.startswith(prompt):
         between = before.removeprefix(prompt)
@@ -173,6 +179,7 @@ def find_call_end(tokenizer: Any, turn_end: int | None) -> int | None:
     if not _is_special(tokenizer, last):
         return None
 
+    # The last token is the candidate. Reject it if it has another job, or if the ordinary end token is there too.
     prompt = apply_template(tokenizer, QUESTION_WITH_TOOLS, add_generation_prompt=True)
     opens_next_turn = prompt.rstrip().endswith(tokenizer.added_tokens_decoder[last].content)
     ends_each_call = endings[-1].count(last) != 1
@@ -196,11 +203,13 @@ def find_lead(render: RenderAnswer, prompt: str) -> str:
     Args:
         render: renders the messages of ``prompt``, followed by the given answer.
     """
+    # Usually the rendered conversation starts with the prompt, and the lead is the rest up to the answer.
     before = render(assistant(PROBE)).rpartition(PROBE)[0]
     if before.startswith(prompt):
         return before.removeprefix(prompt)
 
-    # The template drops part of its generation prompt from a finished turn. With thoughts, it may keep that part.
+    # Otherwise the template drops part of its generation prompt from a finished turn. It may keep that part for an
+    # answer with thoughts, and the lead is then the text between the thoughts and the answer.
     after_thinking = render(assistant(PROBE) | {"reasoning_content": PROBE}).rpartition(PROBE)[0]
     if after_thinking.startswith(prompt + PROBE):
         return after_thinking.removeprefix(prompt + PROBE)
@@ -261,6 +270,7 @@ class ThoughtFormat:
             before_answer: the template's text of the conversation with these thoughts, up to the answer.
             plain_lead: the lead of an answer without thoughts.
         """
+        # Prefer the template's own rendering of the thoughts, or else continue the thoughts that the prompt opens.
         if not self._stays_in_content:
             after_prompt = before_answer[len(prompt) :]
             if before_answer.startswith(prompt) and thoughts.strip() in after_prompt:
@@ -268,11 +278,14 @@ class ThoughtFormat:
             if opened := opened_by(prompt):
                 space = prompt[len(prompt.rstrip()) :]
                 return f"{thoughts}{space}{closing_of(opened)}{space}"
-        if _is_thinking_off(prompt):
+        if _is_thinking_off(prompt):  # the thoughts are dropped
             return plain_lead
         if not self.opening:
             return None
-        after_opening = before_answer.rpartition(self.opening)[2]  # the template has rewritten an earlier turn
+
+        # The text may not start with the prompt, because the template has rewritten an earlier turn. So take the last
+        # thoughts in it, or else write them in the model's markup.
+        after_opening = before_answer.rpartition(self.opening)[2]
         if self.has_field and thoughts.strip() in after_opening:
             return self.opening + after_opening
         return self._in_markup(thoughts) + plain_lead
@@ -299,6 +312,7 @@ def find_thought_format(tokenizer: Any) -> ThoughtFormat:
 
 
 def _find_opening(tokenizer: Any) -> str:
+    """Find the text that opens this model's thoughts, such as ``[THINK]``; "" for ``<think>`` or if none is found."""
     template = str(tokenizer.chat_template)
     if THINK in template:
         return ""
@@ -349,7 +363,7 @@ def find_thinking_switch(tokenizer: Any) -> ThinkingSwitch | None:
 
     source = str(tokenizer.chat_template)
     for name, on, off in _THINKING_SETTINGS:
-        # A template that does not know a word may still copy it into the prompt, as gpt-oss does with any effort.
+        # A value such as "none" must occur in the template. gpt-oss's would copy any reasoning_effort into the prompt.
         knows_value = not isinstance(off, str) or re.search(f"['\"]{off}['\"]", source)
         if not (re.search(rf"\b{name}\b", source) and knows_value):
             continue

@@ -5,6 +5,10 @@ Plain decoding drops special tokens, and many models mark thoughts and calls wit
 :func:`called_in_tokens` returns the calls that a client would get from a server, where a malformed call is an error.
 
 Several functions take ``tail``, the end of the prompt's text, because a prompt can end with a tag that opens thoughts.
+
+Calls are read in two passes. The *lenient* pass finds the calls that the model meant, in any format. The *strict* pass
+checks that they have the form which a server would parse. ``Markup`` and ``Layout`` hold the facts about a chat
+template, such as its ``answer_marker``: the text, such as a channel's name, that some models sample before an answer.
 """
 
 import json
@@ -58,7 +62,9 @@ _EQUIVALENT_SPELLINGS = ("[\"']", "[Tt]rue", "[Ff]alse", "(?:None|null)")  # of 
 def sampled_texts(
     tokenizer: Any, tokens: Sequence[int], tail: str | None, *, is_cut: bool = False
 ) -> tuple[str, str | None]:
-    """Return (response text, full sampled text). The first omits the thoughts if they have a channel of their own.
+    """Decode a response to (response text, full sampled text).
+
+    The two are equal, except for a model whose thoughts have a channel of their own: its response text omits them.
 
     Args:
         is_cut: whether the response was truncated, and so may end inside a character.
@@ -68,12 +74,14 @@ def sampled_texts(
     if not (may_have_markup(plain) or open_thoughts(tail) or _may_hide_markup(markup, tokens)):
         return plain, plain
 
+    # Look for thoughts in a markup that the toolkit knows.
     raw = tokenizer.decode([*tokens])
     split = split_thoughts(raw, open_thoughts(tail))
     if split is not None:
         has_special_tags = any(markup.without_special(tag) != tag for tag in split.tags)
         return _in_think_tags(markup, split, is_cut=is_cut) if has_special_tags else (plain, plain)
 
+    # Otherwise try the tokenizer's own parser, or remove a header such as a channel's name.
     parsed = _parse_with_transformers(tokenizer, raw, tail)
     thoughts = parsed.get("reasoning_content") or parsed.get("thinking")
     answer = without_header(raw)
@@ -106,7 +114,7 @@ def _in_think_tags(markup: Markup, split: Split, *, is_cut: bool) -> tuple[str, 
     """Build the result of :func:`sampled_texts` for thoughts between special tokens, which plain decoding drops."""
     answer = markup.without_special(without_header(split.rest or ""))
     full_text = THINK + markup.without_special(split.thoughts)
-    if split.rest is not None:
+    if split.rest is not None:  # the thoughts are closed
         full_text += END_THINK + answer
     if is_cut:
         full_text = full_text.rstrip(INCOMPLETE)
@@ -131,6 +139,7 @@ def _answer_start(markup: Markup, tokens: Sequence[int]) -> int | None:
         has_marker = text.startswith(marker)
     if not has_marker:
         return None
+    # Find the shortest prefix of the tokens whose text contains the marker.
     return bisect_left(range(len(tokens)), True, key=lambda end: marker in decode([*tokens[:end]]))
 
 
@@ -145,7 +154,8 @@ def _answer_text(markup: Markup, tokens: Sequence[int], *, is_cut: bool) -> str:
     text: str = markup.tokenizer.decode(tokens, skip_special_tokens=True)
     if not (is_cut and text.endswith(INCOMPLETE)):
         return text
-    # SentencePiece's byte fallback replaces a whole run of bytes if its last character is incomplete.
+    # SentencePiece's byte fallback garbles a whole run of bytes if its last character is incomplete. So also try
+    # without the last one to three tokens, and keep the longest text.
     shorter = [markup.tokenizer.decode(tokens[:-count], skip_special_tokens=True) for count in (1, 2, 3)]
     return max((candidate.rstrip(INCOMPLETE) for candidate in (text, *shorter)), key=len)
 
@@ -240,10 +250,13 @@ class ToolTurns:
         return turn if turn.calls else None
 
     def _parse(self, messages: Sequence[Message], tokens: Sequence[int], tail: str | None, prefill: str) -> Called:
+        """Split a sampled turn into thoughts, words and calls. The result has no calls if the model made none."""
         schemas = schemas_of(messages)
         raw = self._tokenizer.decode([*tokens])
         if prefill and not open_thoughts(tail):  # the prefill may have started a call
             raw, tail = prefill + raw, tail and tail.removesuffix(prefill)
+
+        # Separate the thoughts.
         thoughts, after_thoughts = "", raw
         if split := split_thoughts(raw, open_thoughts(tail)):
             split = end_thoughts_at_calls(split, schemas)
@@ -251,6 +264,7 @@ class ToolTurns:
             if split.thoughts.strip():
                 thoughts = THINK + self._markup.without_special(split.thoughts) + END_THINK
 
+        # Separate the calls from the words around them.
         words, calls = after_thoughts, list[Call]()
         if schemas and after_thoughts:
             words, calls = self._read_leniently(after_thoughts, schemas)
@@ -260,6 +274,7 @@ class ToolTurns:
                 if parsed_calls and len(parsed_calls) >= len(calls):
                     words, calls = str(parsed.get("content") or ""), parsed_calls
 
+        # Remove the remaining markup from the words, and check the form of the calls.
         words = self._markup.without_special(without_header(words))
         for token in self._layout.texts.control_tokens:
             words = words.replace(token, "")
@@ -270,7 +285,9 @@ class ToolTurns:
         """Split the part of a turn after its thoughts into its words and the calls that the model meant."""
         if syntax := self._layout.call_syntax:
             return read_calls(text, schemas, syntax)
-        if "<tool_call>" in text and not writes_tags(self._markup):  # an argument may look like the tag of a tool
+        # The template has no tool support, so calls are in <tool_call> tags, or in a tool's own tag such as <calc>.
+        # The former take precedence, because one of their arguments may look like a tool's tag.
+        if "<tool_call>" in text and not writes_tags(self._markup):
             return read_calls(text, schemas, None)
         words, calls = read_tagged_calls(self._markup.without_special(without_header(text)), schemas)
         calls = [repaired(call, schemas) for call in calls]
@@ -282,7 +299,7 @@ class ToolTurns:
         return words, calls
 
     def _check_strictly(self, text: str, calls: list[Call], schemas: Sequence[Schema]) -> tuple[list[Call], str]:
-        """Apply ``accepted_calls`` with the form that this model must write."""
+        """Check that the calls have the form that this model must write. Return the calls and ``Called.fault``."""
         if self._layout.call_syntax:
             for stop in self._markup.stops:
                 text = text.removesuffix(stop)
@@ -304,7 +321,11 @@ class ToolTurns:
         return encoded
 
     def sort_arguments(self, prompt: Sequence[Message], tail: str | None, tokens: list[int]) -> list[int]:
-        """Reorder a turn's arguments, also in drafts of the same call. Keep ``tokens`` if that would change a call."""
+        """Rewrite a sampled turn so that each call has its arguments in the order of ``with_served_order``.
+
+        Drafts of the same call in the thoughts are rewritten too. ``tokens`` is returned unchanged if the new text
+        would not parse to the same calls.
+        """
         called = self.called(prompt, tokens, tail) if self._layout.sorts_arguments(prompt) else None
         if called is None:
             return tokens
@@ -396,6 +417,7 @@ def _apply_edit(text: str, before: str, after: str) -> str:
     """Apply the edit ``before`` -> ``after`` to ``text``, which may differ in spacing, quotes or number format."""
     if before == after:
         return text
+    # Find the part between the common start and the common end, and replace it wherever ``text`` has it.
     old, new = _LEXEME.findall(before), _LEXEME.findall(after)
     start = _first_difference(old, new)
     num_shared_at_end = _first_difference(old[start:][::-1], new[start:][::-1])

@@ -7,6 +7,10 @@ shape with placeholders for names, keys and values. That text is the *frame*, fo
 
 The model's text must match the frame. It may differ only in what parsers ignore: white space, JSON formatting, the
 order of keys, IDs, and words outside the markup. ``KNOWN_FORMS`` stand in for the template if the model is unknown.
+
+A :class:`CallForm` is one model's way to write calls. It makes a frame for each *shape*: the number of calls and
+arguments, and which arguments are strings. A ``_Cursor`` walks through the model's text along that frame. A *fault* is
+the description of the first mismatch. *Markup* is a frame's fixed text, and a *lexeme* is one tag, word or sign of it.
 """
 
 import json
@@ -28,7 +32,7 @@ from raft.data.chat.tool_calls import CALL_OPENER, UNREADABLE, Call, Schema
 _Shape = tuple[tuple[bool, ...], ...]  # for each argument of each call, whether it is a string
 _MAX_PARTS = 1000  # a turn with more calls and arguments is a model in a loop
 
-# The placeholders in a frame. The numbers are the index of the call, and that of the key.
+# The placeholders in a frame: odd strings that no template contains. They get the index of the call, and of the key.
 _NAME, _KEY = "zq{}name", "zq{}key{:04d}"
 _TEXT, _NON_TEXT = "ZQ text", 70707  # a string value, and any other value
 _PLACEHOLDER = re.compile(r"zq(\d+)(?:name|key(\d+))")
@@ -131,6 +135,7 @@ class CallForm:
 
     def check(self, text: str, calls: Sequence[Call]) -> None:
         """Raise ``_Mismatch`` unless the text has these calls in this form, and no other markup of calls."""
+        # Match one frame per call, or one for all calls if the template writes them as a list.
         groups = [[call] for call in calls] if self._calls_stand_alone else [calls]
         position, frame = 0, ""
         for group in groups:
@@ -148,6 +153,8 @@ class CallForm:
             else:
                 self._match_frame(cursor, frame)
             position = cursor.position
+
+        # Closing markup may be followed by words, but not by another call. Bare JSON may be followed by nothing.
         rest = text[_skip_past(_FILLER, text, position) :]
         has_forbidden_rest = CALL_OPENER.search(rest) if _ends_with_markup(frame) else rest
         if has_forbidden_rest:
@@ -165,7 +172,7 @@ class CallForm:
         """Match a frame that alternates between markup and the placeholders of values."""
         before, *parts = _VALUE.split(frame)
         cursor.match_markup(before)
-        needs_json = not READS_PYTHON.search(frame)
+        needs_json = not READS_PYTHON.search(frame)  # otherwise this format's parser also accepts Python's None
         for placeholder, after in batched(parts, 2, strict=True):
             is_string = placeholder == _TEXT
             if not is_string and _QUOTE.match(cursor.text, cursor.position):
@@ -174,9 +181,10 @@ class CallForm:
                 cursor.skip_literal(needs_json=needs_json)
                 cursor.match_markup(after)
             elif before.endswith(("'", '"')) and (self._escapes_strings or cursor.last_char != before[-1]):
+                # A quoted string whose own quotes are escaped, or for which the model chose the other quotation mark.
                 cursor.skip_to_closing_quote()
                 cursor.match_markup(after)
-            else:
+            else:  # a value between tags, or an unescaped string
                 cursor.match_value_and_markup(before, after, needs_json=needs_json and not is_string)
             before = after
 
@@ -187,6 +195,7 @@ class CallForm:
         return lines not in self._write([Call(_NAME.format(0), {_KEY.format(0, 0): lines})])
 
     def _shape(self, call: Call) -> tuple[bool, ...]:
+        """Return for each argument of a call whether it is a string."""
         if self._has_json:  # one placeholder stands for the whole object
             return (False,)
         return tuple(isinstance(value, str) for value in _arguments(call).values())
@@ -208,6 +217,7 @@ class CallForm:
         with suppress(ValueError):  # some templates write only one call
             single = re.sub(r"[\s\d]", "", self._frame((one_string,)))
             double = re.sub(r"[\s\d]", "", self._frame((one_string, one_string)))
+            # The template writes only the first call, or repeats the same markup. Digits and spaces are ignored.
             return double in (single, single * 2)
         return True
 
@@ -254,6 +264,7 @@ class _Cursor:
         self.position = max(self.position, _end_of_value(self.text, self.position - 1) - 1)
 
     def match_markup(self, markup: str) -> None:
+        """Move past a piece of a frame's markup, with any white space between its lexemes."""
         for lexeme in _LEXEME.findall(markup):
             self.skip(_SPACE)
             match = self._pattern(lexeme).match(self.text, self.position)
@@ -277,6 +288,7 @@ class _Cursor:
         self.position = markup.end()
 
     def match_json(self, expected: Any, following_markup: str) -> None:
+        """Move past a JSON value that must fit ``expected``, the frame's JSON with placeholders."""
         self.skip(_SPACE)
         try:
             value, end = _DECODER.raw_decode(self.text, self.position)
@@ -289,6 +301,7 @@ class _Cursor:
         self.position = end
 
     def _refuse_tags(self, value: str, tags: Sequence[str]) -> None:
+        """Raise ``_Mismatch`` if a value contains one of the tags that a parser splits the text at."""
         for tag in tags:
             if tag in value:
                 raise _Mismatch(self.position + 1, f"an argument has {tag}, which a server takes for markup")
@@ -360,10 +373,13 @@ def _split_at_json(frame: str) -> Iterator[Any]:
 
 
 def _json_fault(value: Any, expected: Any, calls: Sequence[Call]) -> str:
-    """Compare JSON with that of a frame. Keys without a placeholder, such as an ID, may differ or be missing."""
+    """Describe how the model's JSON ``value`` differs from ``expected``, the JSON in a frame; "" if it fits.
+
+    Keys without a placeholder, such as an ID, may differ or be missing.
+    """
     if not isinstance(expected, dict):
         return "" if value == _filled(expected, calls) else f"found {brief(value)}, expected the name of the tool"
-    if _NON_TEXT in expected.values():  # the object of the arguments, whose key has the index of the call
+    if _NON_TEXT in expected.values():  # {"zq0key0000": 70707} stands for all arguments of call 0
         call_index, _ = _PLACEHOLDER.findall(next(iter(expected)))[0]
         return _arguments_fault(value, calls[int(call_index)])
     for placeholder, inner in expected.items():
@@ -416,6 +432,7 @@ def _deepseek_spelling(markup: str) -> str:
     return markup.replace("|", "\uff5c").replace("~", "\u2581")
 
 
+# Building blocks for the table below, with the placeholders of _form.
 _OBJECT = '{"name": "NAME", "arguments": GIVEN}'
 _FUNCTION, _PARAMETER = "<function=NAME>GIVEN</function>", "<parameter=KEY>VALUE</parameter>"
 _INVOKE, _NAMED = '<invoke name="NAME">GIVEN</invoke>', '<parameter name="KEY">VALUE</parameter>'

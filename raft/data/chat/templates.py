@@ -11,6 +11,9 @@ response ends with the token that the chat template writes after an answer, or w
 spells stays text (``raft.data.chat.tokenizing``), except in the ``raw`` template, whose contents have their own markup.
 
 *Remarks* are warnings about what the template drops or changes in a conversation. Callers count them over a data set.
+
+*Thoughts* are a model's reasoning in ``<think>`` tags. To *protect* a content is to escape the control tokens in it.
+``PROBE`` is a word that no template contains, so rendering it as a content shows the template's text around it.
 """
 
 import json
@@ -113,7 +116,7 @@ class ConversationTemplate:
             (concatenated contents), or ``auto``: chat if the tokenizer has a template, else human_assistant. With
             human_assistant and raw, every response ends with EOS, also in the earlier turns of a prompt.
         time: seen by the chat template; None: the run's time (see raft.data.chat.jinja_template).
-        rendering: tokenisation options, which a reward model's contract may override.
+        rendering: tokenisation options. They differ from the defaults only for a reward model that has saved others.
     """
 
     def __init__(
@@ -128,7 +131,7 @@ class ConversationTemplate:
         self.time = time
         self.rendering = rendering
         self._bos = _added_bos(tokenizer)
-        if template == "lmflow":
+        if template == "lmflow":  # the format of the LMFlow library, which is installed as the chat template
             tokenizer.chat_template = self._after_bos(LMFLOW_TEMPLATE)
             template = "chat"
         elif template == "auto":
@@ -202,6 +205,7 @@ class ConversationTemplate:
             return ""
         without_system = self.render_prompt([user("Hello")])
         with_system = self.render_prompt([{"role": "system", "content": PROBE}, user("Hello")])
+        # The default is what `without_system` has in the place of PROBE.
         before, after = with_system.split(PROBE, 1)
         start = len(common_start([before, without_system]))
         end = len(without_system) - len(common_end(after, without_system))
@@ -212,7 +216,7 @@ class ConversationTemplate:
 
         Until the export, a tokenizer keeps its own chat template, whose end-of-turn token still ends responses.
         """
-        if self.template in AS_CHAT_TEMPLATES:
+        if self.template in AS_CHAT_TEMPLATES:  # the export reads the attribute raft_chat_template
             self.tokenizer.raft_chat_template = self._after_bos(AS_CHAT_TEMPLATES[self.template])
         if self.template == "human_assistant" and not self.tokenizer.chat_template:
             self.tokenizer.chat_template = self.tokenizer.raft_chat_template
@@ -349,6 +353,8 @@ class ConversationTemplate:
             rendered: the text of a prompt, if it is known.
         """
         layout = self.layout
+
+        # Check for answers that close thoughts without opening them.
         if segments:
             trained_messages = [
                 add_missing_think_tag(messages[:i], turn, layout.render_prompt) if turn["role"] == "assistant" else turn
@@ -360,6 +366,7 @@ class ConversationTemplate:
                 yield f"answer with {END_THINK} but without {THINK}: trained as it is"
             messages = trained_messages
 
+        # Check the tools or the messages against the rendered prompt, then the contents, then the trained text.
         has_tools = uses_tools(messages)
         contents = [split_calls(turn["content"]) if has_tools else (turn["content"], []) for turn in messages]
         if has_tools:
@@ -425,6 +432,7 @@ def _is_inline_dialogue(text: str) -> bool:
 
 
 def _tool_warnings(layout: Layout, contents: Sequence[_TextAndCalls]) -> Iterator[str]:
+    """Yield a warning if the template has no syntax for calls, or writes only one of a turn's calls."""
     if not layout.call_syntax and writes_tags(layout.markup):
         yield "tools written as the tags that this model has learned: servers do not parse such calls"
     elif not layout.call_syntax:
@@ -441,11 +449,11 @@ def _schema_warnings(layout: Layout, messages: Sequence[Message], prompt: str) -
     if layout.call_syntax.needs_types and '"$ref"' in json.dumps(schemas):
         yield "tool with $ref: vLLM can return such arguments as strings, so inline the references here and in requests"
 
+    # The name of every argument should appear in the prompt.
     names = {name for schema in schemas for name in resolved(schema).properties}
     contents = " ".join(message["content"] for message in messages)
-    if _lacks_any(
-        _word_counts(prompt) - _word_counts(contents), names
-    ):  # in doubt, render the tools without the conversation
+    words_from_template = _word_counts(prompt) - _word_counts(contents)
+    if _lacks_any(words_from_template, names):  # confirm this by rendering the tools without the conversation
         text = layout.render_prompt(with_tools([{"role": "user", "content": "?"}], schemas_of(messages)))
         if _lacks_any(_word_counts(text), names):
             yield "tool whose arguments the prompt lacks: list them under properties at the top of its schema"
@@ -481,7 +489,7 @@ def _changed_message_warnings(layout: PlainChatLayout, messages: Sequence[Messag
     if _has_in_order(prompt, [message["content"] for message in messages]):
         return
 
-    marks = [MARK + chr(TEMPLATE_PLANE + i) for i in range(len(messages))]
+    marks = [MARK + chr(TEMPLATE_PLANE + i) for i in range(len(messages))]  # private-use characters of Unicode
     marked = [message | {"content": message["content"] + marks[i]} for i, message in enumerate(messages)]
     text = layout.render(marked, add_generation_prompt=True).replace(THINK, "")
     for i, message in enumerate(messages):

@@ -6,6 +6,9 @@ data has in a field of their own, always stand between ``<think>`` and ``</think
 
 Some prompts end with the opening tag, so the response has only the closing tag. Pass :func:`open_thoughts` of the
 prompt as ``opened`` to read such a response.
+
+A *mark* is a match of any tag that opens or closes thoughts or a tool call. A *header* and a *footer* are the markup
+that some models put around the answer itself. Names such as Apriel, Muse and Solar are model families.
 """
 
 import re
@@ -115,7 +118,7 @@ def split_thoughts(text: str, opened: str = "") -> Split | None:
     has_apriel_closing = _APRIEL_CLOSING in text
     thoughts: list[str] = []
     tags = None
-    rest_start = position = 0
+    rest_start = position = 0  # where the text after the last thoughts starts, and where the search continues
     is_in_call = False
     quoted_closing = ""  # after a quoted opening tag, its closing tag is part of the same quotation
     while mark := _MARK.search(text, position):
@@ -125,16 +128,16 @@ def split_thoughts(text: str, opened: str = "") -> Split | None:
             is_in_call = is_in_call or not is_mention(mark)
         elif mark.lastgroup == "call_end":
             is_in_call = False
-        elif is_in_call:
+        elif is_in_call:  # a tag in the arguments of a call
             continue
-        elif mark.lastgroup == "closing":
+        elif mark.lastgroup == "closing":  # without an opening tag, all text since the last thoughts is thoughts
             if mark[0] != quoted_closing and not _is_quoted(mark):
                 thoughts.append(text[rest_start : mark.start()])
                 tags, rest_start = ("", mark[0]), position
             quoted_closing = ""
         elif not is_from_prompt and _is_ordinary_text(mark, has_apriel_closing):
             quoted_closing = closing_of(mark[0])
-        else:
+        else:  # a real opening tag: the thoughts run up to its closing tag
             tags = mark[0], closing_of(mark[0])
             # Text before <think> counts as thoughts. Text before the other markups is a header.
             before = "" if mark[0] in MARKUPS else text[rest_start : mark.start()].lstrip()
@@ -158,11 +161,13 @@ def unopened_thoughts(text: str, *, is_opened: bool = False) -> Split | None:
     if split is None or split.rest is None or text != split.thoughts + split.tags[1] + split.rest:
         return None
     before, after = split.thoughts, split.rest
+    # An odd number of backticks on both sides means that the tag stands in code.
     in_code_block = before.count("```") % 2 and after.count("```") % 2
     in_inline_code = before.rpartition("\n")[2].count("`") % 2 and after.partition("\n")[0].count("`") % 2
     if in_code_block or in_inline_code or split.tags[1] in before:
         return None
-    if is_opened and not (before.endswith(" ") and after.startswith(" ")):
+    is_word_of_sentence = before.endswith(" ") and after.startswith(" ")
+    if is_opened and not is_word_of_sentence:
         return split
     return split if _ENDS_LIKE_THOUGHTS.search(before[-4:]) or _STARTS_LIKE_ANSWER.match(after) else None
 
@@ -204,7 +209,7 @@ def without_header(text: str) -> str:
     parts = _HEADER.split(text) if may_have_markup(text) else [text]
     answer = parts[-1]
     if len(parts) > 1 or "[END FINAL RESPONSE]" in answer[-40:]:
-        for _ in range(_MAX_FOOTERS):
+        for _ in range(_MAX_FOOTERS):  # each pass removes one footer, and searches only the end for speed
             answer = answer[:-_MAX_FOOTER_CHARS] + _FOOTER.sub("", answer[-_MAX_FOOTER_CHARS:])
     return answer
 

@@ -23,6 +23,7 @@ from raft.data.chat.thoughts import END_THINK, THINK
 from raft.data.tokens.prefix_tree import common_prefix_length
 
 # A mark is U+FDD0, which Unicode reserves for internal use, and a private-use character that numbers the token.
+# There are two kinds of marks, each numbered in its own private-use plane of Unicode.
 MARK = "\ufdd0"
 CONTENT_PLANE = 0x100000  # the first number for control tokens that a content spells
 TEMPLATE_PLANE = 0xF0000  # the first number for control tokens that the template writes
@@ -32,7 +33,8 @@ TEMPLATE_PLANE = 0xF0000  # the first number for control tokens that the templat
 class Rendering:
     """Options for turning a conversation into tokens. A reward model must get the options that it was trained with.
 
-    All models use the defaults, except for a reward model whose contract (``RewardContract``) overrides them.
+    All models use the defaults, except for a reward model whose *contract* overrides them. The contract
+    (``RewardContract``) is the saved description of how that model's inputs were built.
 
     Attributes:
         has_leads: an answer follows the text that the chat template writes before it, such as a channel.
@@ -143,11 +145,15 @@ class TextEncoder:
         ]
 
     def _encode_marked(self, text: str) -> list[int]:
-        """Encode a text with protected tokens: restore their spelling, and turn the template's tokens into marks."""
-        text = self._mark_pattern(TEMPLATE_PLANE).sub(
-            "\N{REPLACEMENT CHARACTER}", text
-        )  # a content must not forge a mark
-        text = self.restore(self._control_pattern.sub(lambda match: self._mark(match[0], TEMPLATE_PLANE), text))
+        """Encode a text that has protected control tokens, so that those become ordinary tokens.
+
+        The two kinds of control tokens swap their forms. The template's tokens become marks, which the tokenizer's copy
+        reads as control tokens. The contents' marks get back their spelling, which that copy reads as text.
+        """
+        # A content must not forge one of the template's marks.
+        text = self._mark_pattern(TEMPLATE_PLANE).sub("\N{REPLACEMENT CHARACTER}", text)
+        text = self._control_pattern.sub(lambda match: self._mark(match[0], TEMPLATE_PLANE), text)
+        text = self.restore(text)
         if self._marked_tokenizer is None:
             return self._encode_pieces(text)
         return self._marked_tokenizer.encode(text, add_special_tokens=False).ids
@@ -207,7 +213,10 @@ class TextEncoder:
         return results
 
     def _encode_separately(self, text: str) -> list[int]:
-        """Encode a text on its own, without the space that SentencePiece puts before every text."""
+        """Encode a text on its own, without the space that SentencePiece puts before every text.
+
+        The text is encoded after an *anchor*, such as a line break, whose tokens are then removed again.
+        """
         for anchor in self._anchors:
             start, tokens = self.encode_all([anchor, anchor + text])
             if start and tokens[: len(start)] == start:
@@ -222,13 +231,13 @@ class TextEncoder:
 def vocabulary_size(tokenizer: Any) -> int:
     """Return the first ID beyond a tokenizer's tokens; added ones may follow a gap."""
     if not hasattr(tokenizer, "added_tokens_decoder"):  # a stand-in with only what sampling needs
-        return 10**9
+        return 10**9  # no limit
     return max([len(tokenizer), *(token + 1 for token in tokenizer.added_tokens_decoder)])
 
 
 def any_of(texts: Iterable[str]) -> str:
     """Build a regular expression that matches any of these texts, the earlier ones first; without texts, nothing."""
-    return "|".join(map(re.escape, texts)) or "(?!)"
+    return "|".join(map(re.escape, texts)) or "(?!)"  # (?!) never matches
 
 
 def common_start(texts: Sequence[str]) -> str:

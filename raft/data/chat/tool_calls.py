@@ -6,6 +6,9 @@ part of an answer's content, and its result is a message with the role ``tool``:
     {"role": "user", "content": "What is 2 * 3?", "tools": '[{"name": "calc", "parameters": {...}}]'}
     {"role": "assistant", "content": '<tool_call>{"name": "calc", "arguments": {"expression": "2 * 3"}}</tool_call>'}
     {"role": "tool", "content": "6"}
+
+This is the toolkit's own form. :func:`structured` converts it to the form that chat templates take. *Thoughts* are the
+reasoning in ``<think>`` tags at the start of an answer.
 """
 
 import json
@@ -28,9 +31,9 @@ CALL_OPENER = re.compile(
     re.IGNORECASE,
 )
 """Markup that announces a call, in the format of any model."""
-_MAX_DEPTH = 90  # a stored sample adds a few levels, and raft.core.text_files reads 100
-# A call with the white space before it. Group 1 is its JSON, and is empty if the closing tag is missing. Such a call
-# matches the rest of the text, because the search would otherwise fail again at every later call.
+_MAX_DEPTH = 90  # of arguments; the toolkit reads JSON up to 100 levels deep, and a stored sample adds a few
+# A call with the white space before it. Group 1 is its JSON. If the closing tag is missing, group 1 is empty and the
+# match takes the rest of the text, which keeps the search linear in time.
 _CALL = re.compile(r"(?<!\s)\s*<tool_call>\s*(?:(\{.*?\})\s*</tool_call>|\{.*)", re.DOTALL)
 
 
@@ -42,7 +45,8 @@ class Call:
     arguments: dict[str, Any] | str
 
     def __post_init__(self) -> None:
-        # JSON can hold lone surrogates or deep nesting, which break files and tokenizers. Such arguments are malformed.
+        # Lone surrogates and deep nesting would break files and tokenizers. Surrogates in a text are escaped, and an
+        # object with either problem is replaced by a text, which makes the call malformed.
         object.__setattr__(self, "name", _escape_surrogates(self.name))
         if isinstance(self.arguments, str):
             object.__setattr__(self, "arguments", _escape_surrogates(self.arguments))
@@ -81,7 +85,8 @@ def split_calls(content: str) -> tuple[str, list[Call]]:
         calls = [call for payload in _CALL.findall(rest) if payload for call in calls_in(payload)]
     except ValueError, RecursionError:
         return content, []
-    return thoughts + _CALL.sub(lambda call: "" if call[1] else call[0], rest), calls
+    without_closed_calls = _CALL.sub(lambda call: "" if call[1] else call[0], rest)
+    return thoughts + without_closed_calls, calls
 
 
 def _end_of_thoughts(content: str) -> int:
@@ -90,6 +95,7 @@ def _end_of_thoughts(content: str) -> int:
     is_opened = content.lstrip().startswith("<think>")
     if not closing:  # unclosed thoughts run to the end, unless a call ends the content
         return len(content) if is_opened and not content.rstrip().endswith("</tool_call>") else 0
+    # The prompt may have opened the thoughts. But a </think> in the arguments of a call closes nothing.
     is_within_call = not is_opened and before.count("<tool_call>") > before.count("</tool_call>")
     return 0 if is_within_call else len(before + closing)
 
@@ -113,7 +119,7 @@ def with_tools(messages: Messages, schemas: Sequence[Schema]) -> list[dict[str, 
 
 def structured(messages: Messages) -> list[dict[str, Any]]:
     """Convert messages to the format of transformers: calls move to ``tool_calls``, and each result names its call."""
-    converted, unanswered = [], list[dict[str, Any]]()
+    converted, unanswered = [], list[dict[str, Any]]()  # results answer the last turn's calls in order
     for number, message in enumerate(messages):
         turn: dict[str, Any] = {key: value for key, value in message.items() if key != "tools"}
         if turn["role"] == "assistant":

@@ -37,7 +37,8 @@ HERMES, OWN_SYNTAX, TAGS = "hermes", "own", "tags"
 # A saved preamble is recognised by its first and last line, so a new wording must change those lines.
 _FIRST_LINE = "{#- Write tools, calls and results as plain messages for the template below. -#}\n"
 _LAST_LINE = "{%- set messages = plain.messages %}\n"
-# A loop over the parts of a content would make vLLM pass parts to a template that reads only texts.
+# The first part of the preamble turns calls into text of the assistant, and results into user messages. Its macro uses
+# filters and no loop: vLLM takes a loop over a content as a sign that the template wants lists of parts, and not texts.
 _CALLS_AND_RESULTS = r"""{%- macro plain_text(given) -%}
   {%- if given is string -%}{{ given }}{%- elif given -%}{{ given | map(attribute='text') | join('\n') }}{%- endif -%}
 {%- endmacro -%}
@@ -65,6 +66,7 @@ _CALLS_AND_RESULTS = r"""{%- macro plain_text(given) -%}
   {%- set plain.role = message.role -%}
 {%- endfor -%}
 """
+# The second part describes the tools. One of the next two pieces places that description, and _END closes the block.
 _TOOLS = r"""{%- if tools -%}
   {%- set plain.text = 'You can call these tools:' -%}
   {%- for entry in tools -%}
@@ -127,8 +129,9 @@ def without_preamble(chat_template: Any) -> Any:
 def as_plain_messages(messages: Messages, *, has_system: bool) -> list[dict[str, str]]:
     """Rewrite a conversation in the format ``hermes``, by running the preamble on it."""
     variables = {"messages": structured(messages), "tools": schemas_of(messages)}
+    # make_module runs the Jinja code, and exposes the variables that it has set.
     plain: list[dict[str, str]] = _compiled_preamble(has_system).make_module(variables).messages
-    if SETTINGS_KEY in messages[0]:
+    if SETTINGS_KEY in messages[0]:  # the first message carries chat_template_kwargs, and may have been replaced
         plain[0] = plain[0] | {SETTINGS_KEY: messages[0][SETTINGS_KEY]}
     return plain
 
@@ -158,6 +161,8 @@ def as_tagged_messages(messages: Messages) -> list[dict[str, str]]:
         previous_role = message["role"]
     if not schemas:
         return turns
+
+    # List the tools in the system message.
     system = turns.pop(0) if turns[0]["role"] == "system" else {}
     lines = [system["content"], ""] if system else []
     lines.append("You can call these tools:")
@@ -230,9 +235,10 @@ def in_served_order(content: str, schemas: Sequence[Schema]) -> str:
 
 
 def _ordered(value: Any, schema: ResolvedSchema) -> Any:
+    """Order the keys of every object in a value: required, then optional, then undeclared ones."""
     if not isinstance(value, dict | list):
         return value
-    schema = schema.narrowed(value)
+    schema = schema.narrowed(value)  # picks the member of a union that fits the value
     if isinstance(value, list):
         return [_ordered(item, schema.at_index(i)) for i, item in enumerate(value)]
     required = [key for key in schema.properties if key in schema.required]

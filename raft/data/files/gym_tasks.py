@@ -22,9 +22,9 @@ from raft.core.resources import GYM
 from raft.core.terminal import warn_once
 
 GYM_COLUMN = "reasoning_gym"
-"""The column with the task's path and the entry for its scorer. The entry is a Python literal: JSON has no tuples."""
+"""The column with the task's path and the entry for its scorer, as a Python literal because JSON has no tuples."""
 ANSWER_INSTRUCTION = "Write your final answer between <answer> and </answer>."
-DEFAULT_SIZE, NUM_HELD_OUT = 1000, 128
+DEFAULT_SIZE, NUM_HELD_OUT = 1000, 128  # questions in the splits train and test
 MAX_REPEATS = 200  # after this many repeated questions in a row, a task has no new ones left
 HASH_DEPENDENT_TASKS = ("isomorphic_strings", "knight_swap", "polynomial_multiplication", "ransom_note", "word_ladder")
 """Tasks that sample from sets of strings, whose order differs between processes."""
@@ -47,7 +47,8 @@ def _parse_task_path(path: str) -> tuple[str, dict[str, Any]]:
         raise UserError(
             f"{path}: found the task {name}, expected one of {', '.join(tasks)}.{did_you_mean(name, tasks)}"
         )
-    keys = [*(item.name for item in fields(registry()[name][1])), "split"]
+    _, config_class = registry()[name]
+    keys = [*(item.name for item in fields(config_class)), "split"]
     options: dict[str, Any] = {"size": DEFAULT_SIZE, "seed": 0, "split": "train"}
     for key, _, text in (item.partition("=") for item in items):
         if key not in keys:
@@ -71,6 +72,7 @@ def task_of(path: str) -> Any:
     name, options = _parse_task_path(path)
     task_class, config_class = registry()[name]
     del options["split"]
+    # The user's size is applied by gym_rows, which indexes the task directly. So the task is the same for every size.
     options |= {"seed": 1 + options["seed"] * SEED_STRIDE, "size": NUM_HELD_OUT + DEFAULT_SIZE}
     try:
         return task_class(config=config_class(**options))
@@ -87,12 +89,13 @@ def gym_rows(path: str) -> list[dict[str, Any]]:
             "several processes, or to evaluate on the same held-out questions later."
         )
     start, size = (0, NUM_HELD_OUT) if options["split"] == "test" else (NUM_HELD_OUT, options["size"])
-    state = random.getstate()
+    state = random.getstate()  # generating entries reseeds the global generator
     try:
         with redirect_stdout(StringIO()):  # some tasks print their progress
             entries = [*islice(_distinct_entries(path), start, start + size)]
     finally:
         random.setstate(state)
+
     if len(entries) < size:
         text = f"{path}: found {len(entries)} different questions"
         if start:
@@ -111,6 +114,7 @@ def gym_rows(path: str) -> list[dict[str, Any]]:
 
 
 def _distinct_entries(path: str) -> Iterator[dict[str, Any]]:
+    """Yield a task's entries without repeated questions, until ``MAX_REPEATS`` attempts give no new one."""
     task, seen = task_of(path), set[str]()
     index = last_new = 0
     while index - last_new < MAX_REPEATS:

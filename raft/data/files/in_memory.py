@@ -6,6 +6,10 @@ column that the first row lacks.
 
 Tensors and NumPy values become numbers and lists, or a rule would compare an answer with the text "tensor(2)". If a
 user's function fails because it expects arrays, :func:`with_arrays` converts the values back.
+
+:func:`register_rows` stores a collection under a *pseudo-path*, ``python:NAME``, which commands accept in place of a
+file's path. The registries ``in_memory`` and ``splits_in_memory`` belong to ``raft.data.files.raw_rows``. A collection
+with a length becomes a ``_Table``. Any other, such as a generator or an ``IterableDataset``, becomes a ``_Stream``.
 """
 
 import os
@@ -44,10 +48,11 @@ def is_collection(value: object) -> bool:
 def register_rows(name: str, rows: Any) -> str:
     """Register the rows of the API argument ``name``. Return the pseudo-path ``python:NAME`` that commands load."""
     path = PREFIX + name
-    for split_path in splits_in_memory.pop(path, []):
+    earlier_split_paths = splits_in_memory.pop(path, [])  # from an earlier call with this name
+    for split_path in earlier_split_paths:
         del in_memory[split_path]
     if _has_splits(rows):
-        in_memory[path] = ()
+        in_memory[path] = ()  # like a directory, the path exists, and only its splits have rows
         splits_in_memory[path] = [register_rows(f"{name}/{split}", part) for split, part in rows.items()]
     else:
         original = rows
@@ -59,20 +64,25 @@ def register_rows(name: str, rows: Any) -> str:
 
 
 def start_streams(path: str, num_rows: int | None, *, takes_num_rows: bool) -> None:
-    """Pass a command's ``num_rows`` to the streams at a path, and read a generator up to that limit.
+    """Prepare the streams at a pseudo-path for a command: tell them its row limit, and run a generator in advance.
 
-    A generator may use global random numbers, so it must run before the command seeds them.
+    A generator may use global random numbers, so it must run now, before the command seeds them. The stream stores the
+    generated rows, and the command later reads those.
 
     Args:
+        num_rows: the number of rows that the command will use; None: all.
         takes_num_rows: whether the command has the flag ``num_rows``, which a warning can then recommend.
     """
     for rows in rows_by_path(path).values():
-        if isinstance(rows, _Stream):
-            rows.num_rows, rows.takes_num_rows = num_rows, takes_num_rows
-            if isinstance(rows.source, Iterator) and path not in splits_in_memory:
-                # The size of the held-out split depends on the first ROWS_THAT_SUFFICE rows.
-                for _ in islice(rows.raw(), num_rows and max(num_rows, ROWS_THAT_SUFFICE)):
-                    pass
+        if not isinstance(rows, _Stream):
+            continue
+        rows.num_rows, rows.takes_num_rows = num_rows, takes_num_rows
+        is_generator = isinstance(rows.source, Iterator)
+        is_one_of_several_splits = path in splits_in_memory  # the command may never read this split
+        if is_generator and not is_one_of_several_splits:
+            # Even with a lower limit, the loader reads up to ROWS_THAT_SUFFICE rows to decide how many to hold out.
+            num_to_generate = max(num_rows, ROWS_THAT_SUFFICE) if num_rows else num_rows
+            rows.generate_in_advance(num_to_generate)
 
 
 def rows_by_path(path: str) -> dict[str, _Rows]:
@@ -97,6 +107,7 @@ def _has_splits(rows: Any) -> bool:
 
 
 def _rows_of(name: str, rows: Any) -> _Rows:
+    """Wrap a collection as a table or a stream, depending on its library."""
     if not is_collection(rows):
         raise UserError(f"{name}: got {type(rows).__name__}, expected rows, such as a list of dicts or a Dataset.")
     if hasattr(rows, "to_dicts"):  # polars
@@ -114,7 +125,7 @@ def _rows_of(name: str, rows: Any) -> _Rows:
 
 
 def _without_nans(row: Mapping[str, Any]) -> dict[str, Any]:
-    """Drop NaN from the row of a table, where it marks a missing value."""
+    """Drop NaN from the row of a table, where it marks a missing value. Only NaN differs from itself."""
     return {column: value for column, value in row.items() if not (isinstance(value, Real) and value != value)}
 
 
@@ -149,7 +160,7 @@ class _Rows:
 
     Attributes:
         source: the collection of rows.
-        has_one_schema: see ``raft.data.files.raw_rows.has_one_schema``.
+        has_one_schema: whether the rows come from Arrow, which gives every object the keys of all others, as null.
         has_converted: whether any value so far was an array or a scalar of a library.
         num_read: the most rows that one iteration has reached.
     """
@@ -159,7 +170,7 @@ class _Rows:
         self.has_converted = False
         self.num_read = 0
         self._format = ""  # the format that a Hugging Face Dataset had, such as "torch"
-        self.types: ColumnTypes = {}
+        self.types: ColumnTypes = {}  # types that plain values do not show, such as float32 or class names
         self.original: object = None  # the object that the caller has passed
 
     def __iter__(self) -> Iterator[object]:
@@ -170,7 +181,7 @@ class _Rows:
                 if self.has_converted and isinstance(row, Mapping):
                     for column, value in row.items():
                         _remember_arrays(column, self._format or _library_of(value))
-            except RecursionError:  # the row reader rejects the row and reports its location
+            except RecursionError:  # nested too deeply: the row reader rejects it and reports its location
                 plain = row
             yield with_column_types(plain, self.types)
 
@@ -182,7 +193,10 @@ class _Rows:
         return iter(rows)
 
     def _unformatted(self) -> Any:
-        """Remove the format of a Dataset, which rounds floats or yields tables. A transform stays."""
+        """Return the collection, and undo ``with_format("torch")`` and the like if it is a Hugging Face data set.
+
+        Such a format rounds floats or yields tables. The user's own transform, the format "custom", is kept.
+        """
         rows = self.source
         if not hasattr(rows, "with_format"):
             return rows
@@ -243,12 +257,17 @@ class _Stream(_Rows):
         self.takes_num_rows = False
         self._generated: list[object] = []
 
+    def generate_in_advance(self, limit: int | None) -> None:
+        """Run the generator for up to ``limit`` rows, or to its end for None. :meth:`raw` stores the rows."""
+        for _ in islice(self.raw(), limit):
+            pass
+
     def raw(self) -> Iterator[object]:
         """Iterate over the rows. A generator runs only once, so its rows are stored for later iterations."""
         if not isinstance(self.source, Iterator):
             yield from self._monitored(super().raw(), 0)
             return
-        yield from islice(self._generated, len(self._generated))
+        yield from islice(self._generated, len(self._generated))  # the rows that are stored so far
         for row in self._monitored(self.source, len(self._generated)):
             self._generated.append(_copied(row))  # the generator may mutate and yield the same object again
             yield row
@@ -322,6 +341,7 @@ def with_arrays(columns: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _as_array(value: Any, library: str) -> Any:
+    """Convert the numbers and the rectangular lists of numbers in a value to arrays of ``library``."""
     if type(value) is dict:
         return {key: _as_array(item, library) for key, item in value.items()}
     if _shape(value) is not None:
@@ -333,5 +353,6 @@ def _shape(value: Any) -> tuple[int, ...] | None:
     """Return the shape of nested lists of numbers; None if they are ragged or have other values."""
     if type(value) is not list:
         return () if isinstance(value, int | float) else None
-    first, *others = {*map(_shape, value)} or {()}
-    return None if others or first is None else (len(value), *first)
+    item_shapes = {*map(_shape, value)} or {()}  # an empty list has the shape (0,)
+    item_shape, *other_shapes = item_shapes
+    return None if other_shapes or item_shape is None else (len(value), *item_shape)

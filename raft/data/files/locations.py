@@ -1,7 +1,10 @@
 """Resolve a ``--dataset_path`` to the files of one split, and load the data sets that it names on the hub.
 
 A path is a list with commas. Each part is a file, a directory (or ``directory::split``), a hub name
-(``owner/name[:config[:split]]``), a reasoning-gym task, or the pseudo-path of rows in memory.
+(``owner/name[:config[:split]]``), a reasoning-gym task, or a name such as ``python:data`` for rows in memory.
+
+A directory's files are narrowed in three steps: to one file format, to one *split* (train, validation or test, by the
+words in their paths), and to one *named split*, such as ``train_sft`` as opposed to ``train_prefs``.
 """
 
 import os
@@ -64,7 +67,7 @@ def check_dataset_path(dataset_path: str, flag: str) -> None:
     """
     for name in listed_paths(dataset_path, flag):
         name = without_split(name)[0]
-        files_of(name, flag)
+        files_of(name, flag)  # raises UserError for a missing path
         if not is_local(name):
             hub.check_available(name.partition(":")[0], "datasets", flag)
 
@@ -107,7 +110,8 @@ def _is_metadata_file(path: str, reading: ReadingConfig) -> bool:
     if not path.lower().endswith(".json") or not os.path.isfile(path) or os.path.getsize(path) > MAX_METADATA_BYTES:
         return False
     source, value = next(iter_values(path, encoding=reading.encoding), ("", None))
-    if source != path or not isinstance(value, dict):  # the source of one row among several has a line or an index
+    is_whole_file = source == path  # the location of one row among several also has a line or an index
+    if not is_whole_file or not isinstance(value, dict):
         return False
     names = {plain_name(key) for key, item in value.items() if not isinstance(item, int | float)}
     return not names & {"instances", *reading.header_names}
@@ -118,7 +122,7 @@ def _select_named_split(files: list[str], directory: str, split: str, flag: str)
     files_by_split: dict[str | None, list[str]] = defaultdict(list)
     for path in files:
         match = _NAMED_SPLIT.fullmatch(Path(path).name)
-        if (Path(path).parent.parent / "dataset_dict.json").is_file():
+        if (Path(path).parent.parent / "dataset_dict.json").is_file():  # save_to_disk writes a folder per split
             files_by_split[Path(path).parent.name].append(path)
         elif match and split_of(name := match[1] or match[2]):
             files_by_split[name].append(path)
@@ -147,6 +151,7 @@ def listed_paths(dataset_path: str, flag: str) -> list[str]:
     names = [dataset_path] if os.path.exists(dataset_path) else [part.strip() for part in dataset_path.split(",")]
     if not all(names):
         raise UserError(f'{flag}: got an empty path in "{dataset_path}", expected files or hub data sets')
+    # A reasoning-gym task has commas of its own, as in reasoning-gym:TASK,size=100.
     joined: list[str] = []
     for name in names:
         if joined and joined[-1].startswith(GYM) and "=" in name and not name.startswith(GYM):
@@ -162,7 +167,7 @@ def files_of(name: str, flag: str) -> list[str]:
         return splits_in_memory.get(name, [name])
     if name.startswith(GYM):
         try:
-            task_of(name)
+            task_of(name)  # raises UserError for an unknown task or option
         except UserError as error:
             raise UserError(f"{flag}: {error}") from error
         return [name]
@@ -186,6 +191,7 @@ def files_of(name: str, flag: str) -> list[str]:
 
 
 def _files_under(directory: str, flag: str) -> list[str]:
+    """List the data files in a directory and its subfolders, except hidden and temporary ones; there must be one."""
     files: list[str] = []
     for folder, subfolders, names in os.walk(directory):
         subfolders[:] = sorted(name for name in subfolders if not (name.startswith(".") or is_leftover(name)))
@@ -207,6 +213,8 @@ def _select_split(files: list[str], directory: str, splits: Sequence[str]) -> li
     others = Counter(other for other in split_by_path.values() if other not in (split, None))
     if split is None or not others:
         return files
+
+    # Tell the user which splits are ignored.
     ignored = ", ".join(f"{other} ({n} {'files' if n > 1 else 'file'})" for other, n in sorted(others.items()))
     remedy = "Pass files or directories explicitly to use them."
     as_held_out = f"--eval_dataset_path {directory}"
@@ -216,8 +224,9 @@ def _select_split(files: list[str], directory: str, splits: Sequence[str]) -> li
     if split == "train":
         remedy += f" In training, {as_held_out} evaluates on split {min(others, key=HELD_OUT.index)}."
     note(f"{directory}: using split {split}, ignoring {ignored}. {remedy}")
-    extra_split = None if split == "train" else split  # files without a split in their name belong to train
-    return [path for path in files if split_by_path[path] in (split, extra_split)]
+
+    wanted = (split, None) if split == "train" else (split,)  # files without a split in their name belong to train
+    return [path for path in files if split_by_path[path] in wanted]
 
 
 def advice_on_unsplit_file(error: str, dataset_path: str, flag: str) -> str:

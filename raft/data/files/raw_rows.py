@@ -121,7 +121,8 @@ def _format_of_txt(file: TextFile, names: Collection[str]) -> str:
     if _JSON_START.match(start):
         return ".jsonl"
     first_cells = re.split("[\t,;]", start.partition("\n")[0])
-    return ".csv" if find_header([first_cells], names).num_known > 1 else ".txt"
+    has_table_header = find_header([first_cells], names).num_known > 1  # several known column names
+    return ".csv" if has_table_header else ".txt"
 
 
 @contextmanager
@@ -168,7 +169,7 @@ def _plain_texts(file: TextFile, documents: bool) -> Iterator[tuple[str, object]
 def _json_lines(file: TextFile) -> Iterator[tuple[str, object]]:
     """Yield the value of each line that is not blank."""
     for number, line in enumerate(file.lines(), 1):
-        text = line.rstrip("\n")  # or errors would name the next line
+        text = line.rstrip("\n")  # with the line break, an error at the end would name the next line
         start = _skip_space(text, 0)
         if start < len(text):
             value, end = _parse(text, start, file.path, number)
@@ -207,11 +208,15 @@ def _array_items(text: str, start: int, path: str) -> Iterator[tuple[str, object
 
 
 def _consecutive_objects(text: str, start: int, path: str) -> Iterator[tuple[str, object]]:
-    """Yield one object, or several in a row, each located by its first line."""
+    """Yield the JSON values that follow each other in a text, each located by its first line.
+
+    If there is only one, its source is the bare path. If that one is a pandas data frame, its rows are yielded instead.
+    """
     position, line, counted_up_to = start, 1, 0
     while position < len(text):
         value, end = _parse(text, position, path)
-        line, counted_up_to = line + text.count("\n", counted_up_to, position), position
+        line += text.count("\n", counted_up_to, position)
+        counted_up_to = position
         next_start = _skip_space(text, end)
         is_only_one = position == start and next_start == len(text)
         if is_only_one and (rows := _frame_rows(value)) is not None:
@@ -238,6 +243,7 @@ def _parse(text: str, start: int, path: str, first_line: int = 1) -> tuple[objec
 
 
 def _expect_end(text: str, end: int, path: str, first_line: int = 1) -> None:
+    """Raise UserError if anything but white space follows the index ``end``."""
     end = _skip_space(text, end)
     if end != len(text):
         _fail_json(json.JSONDecodeError("Extra data", text, end), path, first_line)
@@ -299,20 +305,22 @@ _DECODER = json.JSONDecoder(object_pairs_hook=_unique_keys, parse_constant=_pars
 def _arrow_rows(path: str, kind: str) -> Iterator[Any]:
     """Yield the rows of a file of the ``kind`` parquet or arrow."""
     if is_quick_to_unpack(path):
-        # Check the size first, since converting rows is far slower.
+        # A first pass over a small file only checks its unpacked size, to refuse it before the slow conversion of rows.
         for _ in _size_checked_batches(path, kind, batch_size=16):
             pass
     for batch in _size_checked_batches(path, kind, batch_size=1024):
         json_fields = [field for field in batch.schema if "arrow.json" in str(field.type)]
         types = column_types_of(batch)
         for row in batch.to_pylist():
-            yield with_column_types(
-                row | {field.name: _decoded(row[field.name], field.type) for field in json_fields}, types
-            )
+            parsed_json = {field.name: _decoded(row[field.name], field.type) for field in json_fields}
+            yield with_column_types(row | parsed_json, types)
 
 
 def _size_checked_batches(path: str, kind: str, *, batch_size: int) -> Iterator[Any]:
-    """Yield batches under the limit on unpacked bytes. Parquet's own sizes count a repeated value only once."""
+    """Yield a file's batches, and raise UserError once they add up to too many times the file's size.
+
+    The bytes are counted here, because Parquet's metadata counts a repeated value only once.
+    """
     size = 0
     for batch in _record_batches(path, kind, batch_size):
         size += sum(map(_num_bytes, batch.columns))
@@ -398,6 +406,7 @@ def _types_of_fields(fields: Any, features: Any) -> ColumnTypes:
 
 
 def _type_entry(arrow_type: Any, feature: Any) -> Any:
+    """Return one field's entry in ``ColumnTypes``; None if Python's values show its type anyway."""
     feature = feature if isinstance(feature, dict) else {}
     if hasattr(arrow_type, "value_type"):
         return _type_entry(arrow_type.value_type, feature.get("feature"))

@@ -1,4 +1,8 @@
-"""Open a data file as bytes or text: unpack and decode it, limit its size, and refuse formats that are not read."""
+"""Open a data file as bytes or text: unpack and decode it, limit its size, and refuse formats that are not read.
+
+The size limit guards against decompression bombs. A small compressed file is checked once before it is read, and every
+compressed file is checked while it is read.
+"""
 
 import importlib
 import io
@@ -15,7 +19,7 @@ COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "lzma", ".zst": "zstd"}  # 
 MAX_EXPANSION = 200  # a file may unpack to this many times its size; text has a ratio of 3 to 20
 ALWAYS_ALLOWED = 64 << 20  # bytes that even the smallest file may unpack to
 MAX_QUICK_BYTES = 8 << 20  # bytes; files up to this size are unpacked once in advance, to check their size
-MAX_LINE = 64_000_000  # characters; JSON may spell each character of a row with six
+MAX_LINE = 64_000_000  # characters; generous, because a JSON escape takes six characters for one
 
 # A pattern for the first bytes of a file -> what the file is, and the remedy.
 _UNSUPPORTED_SIGNATURES = {
@@ -67,7 +71,7 @@ def _check_unpacked_size(path: str, compression: str, version: tuple[int, int]) 
     """Check a file's unpacked size without parsing it. ``version`` (mtime, size) is only a cache key."""
     try:
         with _Unpacked(path, compression) as stream:
-            while stream.read(1 << 20):
+            while stream.read(1 << 20):  # reading raises _TooLarge at the limit
                 pass
     except _TooLarge:
         raise
@@ -81,7 +85,8 @@ def open_bytes(path: str) -> io.BufferedReader:
     if not compression:
         return open(path, "rb")
     if is_quick_to_unpack(path):
-        _check_unpacked_size(path, compression, (os.stat(path).st_mtime_ns, os.path.getsize(path)))
+        version = (os.stat(path).st_mtime_ns, os.path.getsize(path))
+        _check_unpacked_size(path, compression, version)
     return io.BufferedReader(_Unpacked(path, compression), 1 << 16)
 
 
@@ -118,7 +123,7 @@ class _Unpacked(io.RawIOBase):
         return num_bytes
 
     def close(self) -> None:
-        if hasattr(self, "_packed"):
+        if hasattr(self, "_packed"):  # __init__ may have failed before opening the file
             self._packed.close()
         super().close()
 
@@ -138,7 +143,7 @@ class TextFile:
         """
         with open_bytes(path) as stream:
             refuse_unsupported_format(path, stream.peek(64))
-        as_utf8 = cls(path, "utf-8-sig")
+        as_utf8 = cls(path, "utf-8-sig")  # UTF-8, with or without a byte order mark (BOM)
         return cls(path, encoding) if encoding and not as_utf8._is_decodable() else as_utf8
 
     def lines(self) -> Generator[str]:

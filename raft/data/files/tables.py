@@ -1,4 +1,8 @@
-"""Read CSV files and Excel workbooks as rows of texts, below a header that is found by its column names."""
+"""Read CSV files and Excel workbooks as rows of texts, below a header that is found by its column names.
+
+A *record* is the list of cells in one line of a table. The records below the header become rows: dicts from column name
+to text. ``names`` are the normalised column names that the toolkit knows, such as ``prompt``.
+"""
 
 import csv
 import datetime
@@ -42,7 +46,7 @@ def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> Hea
     for position, cells in enumerate(islice(records, MAX_TITLE_ROWS)):
         num_known = sum(plain_name(cell) in names for cell in cells)
         width = sum(bool(cell.strip()) for cell in cells)
-        if best.num_known:
+        if best.num_known:  # a header with known names gives way only to a wider one with more of them
             is_better = width > best.width and num_known > best.num_known
         else:  # one known name is weak evidence, because a row of data may have a cell such as "text"
             is_better = width > best.width or num_known > 1 or 2 * num_known > width
@@ -53,6 +57,7 @@ def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> Hea
 
 def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, object]]:
     """Yield the location and row of each record in a CSV file with any of ``SEPARATORS``."""
+    # Choose the separator: the one that gives the most known column names, or else the most regular table.
     with closing(file.lines()) as lines:
         first_lines = list(islice(lines, MAX_TITLE_ROWS))
     with long_cells_allowed():
@@ -66,6 +71,7 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
     if not header.width:
         return
 
+    # Choose the rest of the CSV dialect: spaces after the separator, and quoting.
     first_name, *other_names = tables[separator][header.position]
     delimiter = separator if other_names else _NO_SEPARATOR  # in a single column, commas are text
     is_spaced = bool(other_names) and all(name.startswith(" ") for name in other_names)  # as in "prompt, answer"
@@ -106,6 +112,7 @@ def _has_valid_quotes(file: TextFile, dialect: dict[str, Any]) -> bool:
 
 
 def _records(file: TextFile, dialect: dict[str, Any]) -> Iterator[Record]:
+    """Yield the records of a CSV file with their line numbers; raise UserError for invalid quoting."""
     reader, line = csv.reader(file.lines(), strict=True, **dialect), 1
     try:
         while True:
@@ -122,13 +129,13 @@ def _records(file: TextFile, dialect: dict[str, Any]) -> Iterator[Record]:
 
 def _rows_below_header(records: Iterator[Record], header_position: int, path: str) -> Iterator[tuple[str, object]]:
     """Yield the location and row of each record. For a record that does not fit the header, yield a UserError."""
-    *above, (line, header) = islice(records, header_position + 1)
+    *above, (line, header) = islice(records, header_position + 1)  # `records` continues below the header
     if any("".join(cells).strip() for _, cells in above):
         note(f"{path}: the header is in line {line}; ignoring the text above it")
     names = [cell.strip() for cell in header]
     if duplicates := [name for name, count in Counter(names).items() if name and count > 1]:
         raise UserError(f"{path}:{line}: found the column {quote(duplicates[0])} twice, expected each name once")
-    width = max(i for i, name in enumerate(names, 1) if name)
+    width = max(i for i, name in enumerate(names, 1) if name)  # up to the last column with a name
     for line, cells in records:
         source = f"{path}:{line}"
         if cells == header or "".join(cells).strip() in ("", "```"):  # a repeated header, a blank, or a code fence
@@ -213,7 +220,9 @@ def _cells(data: bytes, *, data_only: bool) -> Iterator[tuple[str, list[Any]]]:
 def _add_formulas(
     path: str, sheets: dict[str, list[list[str]]], values: dict[str, list[Any]], data: bytes, *, is_stale: bool
 ) -> None:
-    """Fill each never-computed formula's cell with its text, since libraries save any ``=...`` string as a formula.
+    """Replace the cells of formulas that were never computed by the formulas' texts, and print a note.
+
+    Libraries save any string that starts with ``=`` as a formula, so such a cell is probably meant as text.
 
     Args:
         sheets: the texts to correct, in place.
@@ -222,6 +231,7 @@ def _add_formulas(
         is_stale: whether the workbook asks to be computed when it is opened; XlsxWriter then stores 0.
     """
     addresses = []
+    # openpyxl's data types are "f" for a formula, and "n" for a number or an empty cell.
     for title, rows in _cells(data, data_only=False):
         for cell in (cell for row in rows for cell in row if cell.data_type == "f" and isinstance(cell.value, str)):
             stored = values[title][cell.row - 1][cell.column - 1]

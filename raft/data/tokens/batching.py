@@ -5,6 +5,10 @@ that several sequences share appears only once (see ``raft.data.tokens.prefix_tr
 
 Shapes: R input sequences, B tensor rows (1 if packed, otherwise R), L tokens, K positions that need logits,
 N preference pairs.
+
+A *target* is a token with a loss. *Neighbours* are rows that are adjacent after sorting, and so have a similar length
+or share a prefix. Training calls :func:`plan_epoch` for the rows of each step, :func:`shard_rows` for one rank's
+micro-batches, and ``Batching.collate`` for their tensors.
 """
 
 import math
@@ -45,7 +49,8 @@ class Batching:
         collate: builds a batch, whose ``weight`` normalises the loss.
         order: a sort key that groups rows by shared prefix instead of by length.
         count_tokens: replaces the sum of the lengths in :meth:`size`, such as for padded rows.
-        is_long: marks the rows that must not share a batch with unmarked ones. LongRoPE needs this.
+        is_long: marks the rows that must not share a batch with unmarked ones. LongRoPE needs this, because the
+            longest row of a batch decides its position embeddings.
         beginnings: returns the shareable prefix of each sequence in a row; None if ``collate`` does not share prefixes.
     """
 
@@ -167,11 +172,14 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
             line[span] = sequence
         return torch.from_numpy(table)
 
+    # Stack the values per token. The first token of a document, at position 0, is never a target.
     input_ids = stacked((row.tokens for row in rows), pad_token_id)
     mask = stacked([1] * len(row.tokens) for row in rows)
     positions = stacked(row.positions or range(len(row.tokens)) for row in rows)
     labels = torch.where(stacked((row.loss_mask for row in rows), dtype=bool) & (positions > 0), input_ids, IGNORED)
     values = {name: stacked((row.values[name] for row in rows), dtype=np.float32) for name in names}
+
+    # Find the columns that need logits, the weight of the batch, and where each row lies.
     num_targets = (labels != IGNORED).sum(1).tolist()
     columns = (labels[:, 1:] != IGNORED).any(0).nonzero().flatten()
     if not len(columns):
@@ -179,7 +187,8 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
     weight = sum(num if row.weight is None else row.weight for row, num in zip(rows, num_targets, strict=True))
     owners = torch.arange(len(rows))[:, None].expand_as(labels)
     ends = torch.tensor([(i, span.stop - 1) for i, span in enumerate(slices)]).T
-    return Batch(input_ids, None if packed else mask, positions, labels, columns, weight, None, values, owners, ends)
+    attention_mask = None if packed else mask
+    return Batch(input_ids, attention_mask, positions, labels, columns, weight, values=values, owners=owners, ends=ends)
 
 
 def _padded_slices(rows: Sequence[TokenRow]) -> list[slice]:
@@ -205,6 +214,7 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
         sharing: sort rows by their tokens, and encode a prefix that several share once, such as the system message or
             the same prompt. Prefixes end before the token that predicts a row's first target.
     """
+    # Arrange the documents as a tree. Each piece is a range of one document's tokens, and `piece.row` its document.
     indexed_documents = [(i, document) for i, row in enumerate(rows) for document in unpack([row])]
     if sharing:
         indexed_documents.sort(key=lambda entry: entry[1].tokens)
@@ -218,6 +228,7 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
     def joined(sequences: Sequence[Sequence[Any]]) -> list[Any]:
         return [item for piece in pieces for item in sequences[piece.row][piece.start : piece.end]]
 
+    # Concatenate the pieces. Every token keeps the position that it has in its document.
     packed = TokenRow(
         joined([row.tokens for row in documents]),
         joined([row.loss_mask for row in documents]),
@@ -225,7 +236,10 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
         values={name: joined([row.values[name] for row in documents]) for name in rows[0].values},
         weight=sum(weights) if weights else None,
     )
-    tree, owners = tuple(piece.segment for piece in pieces), [row_indices[piece.row] for piece in pieces]
+
+    # Record the input row of each piece, and where each input row ends.
+    tree = tuple(piece.segment for piece in pieces)
+    owners = [row_indices[piece.row] for piece in pieces]
     lengths = [segment.length for segment in tree]
     ends = dict(zip(owners, accumulate(lengths), strict=True))  # the last piece of each row wins
     return replace(
@@ -264,7 +278,8 @@ def padded(pad_token_id: int) -> Batching:
 def batching_for_pairs(batching: Batching) -> Batching:
     """Batch N pairs as 2N rows, the chosen ones first; each pair has a weight of 1.
 
-    Perturbed responses (``pair.spoiled``) come last. ``Batch.pair_values["spoiled"]`` has the index of each one's pair.
+    A reward model's pair may have a third row, ``pair.spoiled``: a corrupted copy of the chosen response. These rows
+    come last, and ``Batch.pair_values["spoiled"]`` has the index of each one's pair.
     """
 
     def collate_pairs(pairs: Sequence[PreferencePair]) -> Batch:
@@ -346,7 +361,7 @@ def shard_rows(
 
     Args:
         rows, step: all rows, and the indices of the rows in the step.
-        pass_cost: see :func:`shard_step`.
+        pass_cost: the fixed cost of a forward pass in positions, for sizing padded batches: see :func:`shard_step`.
         max_tokens: limit for a micro-batch with several rows, counting a shared prefix once; None or 0: no limit.
     """
     options = {"micro_batch_size": micro_batch_size, "rank": rank, "world_size": world_size}
@@ -355,7 +370,7 @@ def shard_rows(
         if max_tokens:
             batches = _fill_to_limits(rows, indices, batching, micro_batch_size, max_tokens)
             micro_batches += _distribute_to_ranks(rows, batches, batching, world_size)[rank]
-        elif batching.order is None:
+        elif batching.order is None:  # padded
             micro_batches += shard_step(indices, lambda i: batching.length(rows[i]), **options, pass_cost=pass_cost)
         else:
             micro_batches += _shard_packed(rows, indices, batching, micro_batch_size, world_size)[rank]
@@ -377,16 +392,20 @@ def _shard_packed(
     ]
     if world_size == 1:
         return neighbours
-    tokens_of, lengths = batching.order, {i: batching.length(rows[i]) for i in indices}
+
+    tokens_of = batching.order  # the sort key of packed rows is their token IDs
     assert tokens_of is not None
+    lengths = {i: batching.length(rows[i]) for i in indices}
     batches = _balanced_batches(lengths, len(neighbours[0]) * world_size, micro_batch_size)
     balanced = [batches[rank::world_size] for rank in range(world_size)]
 
     def num_positions(batch: Sequence[int]) -> int:
+        """Count the tokens of a packed batch, with each shared prefix once."""
         adjacent_rows = pairwise(sorted(tokens_of(rows[i]) for i in batch))
         return sum(lengths[i] for i in batch) - sum(map(common_prefix_length, adjacent_rows))
 
     def duration(plan: list[list[list[int]]]) -> int:
+        """Estimate the time of a plan (rank -> its batches): the largest batch of each round decides."""
         return sum(max(map(num_positions, simultaneous)) for simultaneous in zip(*plan, strict=True))
 
     return min(neighbours, balanced, key=duration)
@@ -401,8 +420,9 @@ def _distribute_to_ranks(
     def size(*batch: int) -> int:
         return num_tokens([rows[i] for i in batch], batching)
 
+    # Halve the largest batch until the ranks can get equally many. If that is impossible, fill up with empty batches.
     while len(batches) % world_size and (divisible := [batch for batch in batches if len(batch) > 1]):
-        largest = max(divisible, key=lambda batch: size(*batch))  # halved, so that no rank is idle
+        largest = max(divisible, key=lambda batch: size(*batch))
         batches.remove(largest)
         batches += [largest[: len(largest) // 2], largest[len(largest) // 2 :]]
     batches.sort(key=lambda batch: size(*batch), reverse=True)
@@ -446,7 +466,7 @@ def shard_step(
             makes as few micro-batches as possible.
     """
     longest_first = sorted(step, key=lambda i: (-length(i), i))
-    # Each round has one row per rank.
+    # Deal the rows to the ranks in rounds of one row each. Consecutive rounds then form a micro-batch on every rank.
     rounds = [*batched(longest_first, world_size, strict=False)]
     if pass_cost is None:
         sizes = [micro_batch_size] * math.ceil(len(rounds) / micro_batch_size)
@@ -509,6 +529,7 @@ class Neighbours:
         return self.num_tokens(start, stop) - limit
 
     def _prefix_lengths(self, start: int, stop: int) -> list[int]:
+        """List the length of the prefix that each two adjacent sequences of a batch share."""
         within_rows = chain.from_iterable(self._num_shared_within[start:stop])
         return [*self.num_shared_with_previous[start + 1 : stop], *within_rows]
 
@@ -543,7 +564,8 @@ def _fill_to_limits(
     for row in range(1, len(order)):
         if fits(starts[-1], row + 1):
             continue
-        # Cut earlier if that keeps this row together with the previous rows that share a long prefix with it.
+        # A new batch must start. Start it earlier, where adjacent rows share least, if that keeps this row together
+        # with the previous rows that share a long prefix with it.
         cut = min(range(row, starts[-1], -1), key=shared.__getitem__)
         saves_much = shared[row] - shared[cut] >= LONG_PREFIX
         starts.append(cut if saves_much and fits(cut, row + 1) else row)
@@ -551,6 +573,6 @@ def _fill_to_limits(
 
 
 def measuring_groups(rows: Sequence[Any], batching: Batching, max_rows: int) -> list[list[int]]:
-    """Group row indices into batches for a measurement, under ``MEASURING_LIMIT`` instead of training's token limit."""
+    """Group row indices into batches for forward passes without gradients, under ``MEASURING_LIMIT``."""
     parts = batching.split_long_from_short(rows, range(len(rows)))
     return [batch for part in parts for batch in _fill_to_limits(rows, part, batching, max_rows, MEASURING_LIMIT)]

@@ -7,6 +7,10 @@ Each answer is trained after the prompt that the model would have seen when it w
 * An answer without *thoughts* (reasoning in ``<think>`` tags) gets a prompt with thinking turned off. Otherwise the
   model would learn to stop thinking.
 * An answer that the chat template rewrites in later prompts, such as by dropping its thoughts, gets a separate row.
+
+:func:`encode_for_sft` splits a dialogue into such rows, and :func:`encode_conversation` encodes each. A *target* is a
+token with a loss. ``counts`` is a ``Tally``: ``add`` counts a dropped row, and ``remark`` counts a note on a kept one.
+A sample's ``prompt_tail`` is the end of its rendered prompt, after the last message.
 """
 
 import json
@@ -76,11 +80,15 @@ def encode_for_sft(
     if has_unfinished_thoughts(row):
         counts.add(OPEN_THOUGHTS, row.source)
         return []
+
+    # Split the dialogue into parts that each become one token row.
     parts = [row]
     if train_on == "responses":
-        parts = _split_by_prompt(_without_stripped_answers(row, template, counts), template)
+        dialogue = _without_stripped_answers(row, template, counts)
+        parts = _split_by_prompt(dialogue, template)
     elif train_on == "last_response" and template.thinking_switch:  # only the last answer decides about thinking
         parts = [replace(row, no_loss=row.no_loss | {*row.trained_answers[:-1]})]
+
     part_counts = Tally()  # separate, so that the row counts only once for each reason
     token_rows = []
     for part in parts:
@@ -111,6 +119,8 @@ def encode_conversation(
     options = max_length, overlong, counts, train_on, keeps_answers
     if not _is_episode(row) or _has_reusable_episode_tokens(row, template):
         return _encode_row(_with_calls_of_sample(row, template), template, *options)
+
+    # The episode's token IDs do not fit this tokenizer and template, so encode the text of its turns.
     as_messages = _with_episode_as_messages(row)
     if as_messages is None:
         counts.add(_MALFORMED, row.source)
@@ -120,7 +130,9 @@ def encode_conversation(
     try:
         return _encode_row(as_messages, template, *options)
     except UserError:
-        with row.named():  # a rejected prompt is the user's error, unlike the turns that a model wrote
+        # The template rejects the conversation. If it rejects the prompt too, that is the user's error and is raised.
+        # Otherwise the turns that a model wrote are the cause, and the row is only dropped.
+        with row.named():
             template.render_prompt(row.messages[:-1])
         counts.add(_REJECTED, row.source)
         return None
@@ -135,12 +147,14 @@ def _encode_row(
     train_on: TrainOn,
     keeps_answers: bool,
 ) -> TokenRow | None:
+    """Encode a row from its sampled token IDs if they fit, or else from its text. Return None if it is dropped."""
     if records_malformed_call(row.messages) and not _episode_mask(row):
         counts.add(_MALFORMED, row.source)
         return None
     if is_rejected(row, template, counts):
         return None
 
+    # Drop the rows that only their sampled token IDs could represent correctly.
     reuses_tokens = _has_reusable_tokens(row, template)
     if row.response_tokens is not None and not reuses_tokens:
         counts.remark(FOREIGN_TOKENS, source=row.source)
@@ -160,9 +174,12 @@ def _encode_row(
                 counts.add(OPEN_THOUGHTS, row.source)
                 return None
             tokens, loss_mask = _encode_messages(row, segments, template, counts, train_on)
+
+    # So far all responses have a loss. Apply --train_on, and then the length limit.
     last_response = None
     if train_on != "responses":
-        response_mask, loss_mask = loss_mask, _loss_mask_for(loss_mask, train_on, row)
+        response_mask = loss_mask
+        loss_mask = _loss_mask_for(response_mask, train_on, row)
         last_response = last_span(response_mask[:max_length])
         if not last_response and overlong == "truncate" and any(loss_mask[1:max_length]):
             counts.remark(ONLY_PROMPT, source=row.source)
@@ -172,9 +189,10 @@ def _encode_row(
 
 def _segments_of(row: Row, template: ConversationTemplate, *, keeps_answers: bool) -> list[Segment]:
     """Split a conversation into context and responses; see ``ConversationTemplate.segments``."""
-    # Rendering each earlier turn would take cubic time over all the rows that a long dialogue is split into.
-    is_one_turn = len(row.messages) > 3 and row.trained_answers == [len(row.messages) - 1]
-    last_only = is_one_turn and not uses_tools(row.messages) and template.rewrites_answers
+    # If only the last answer of a long dialogue has a loss, render only its prompt. Rendering each earlier turn too
+    # would take cubic time over all the rows that the dialogue is split into.
+    trains_only_last = len(row.messages) > 3 and row.trained_answers == [len(row.messages) - 1]
+    last_only = trains_only_last and not uses_tools(row.messages) and template.rewrites_answers
     return template.segments(row.messages, last_only=last_only, no_loss=row.no_loss, keeps_answers=keeps_answers)
 
 
@@ -197,7 +215,8 @@ def _encode_messages(
 ) -> tuple[list[int], list[bool]]:
     """Encode the text of a conversation; return its token IDs and loss mask."""
     counts.remark(*template.remarks(row.messages, segments), source=row.source)
-    if train_on == "responses" and not {*row.trained_answers} <= {segment.message_index for segment in segments}:
+    answers_with_segment = {segment.message_index for segment in segments}
+    if train_on == "responses" and not answers_with_segment.issuperset(row.trained_answers):
         counts.remark("earlier answers not trained on: the chat template rewrites them", source=row.source)
     if train_on in WITH_MARKUP and template.template == "chat":
         text, full_text = "".join(segment.text for segment in segments), template.render_whole(row.messages)
@@ -229,7 +248,7 @@ def _loss_mask_for(response_mask: list[bool], train_on: TrainOn, row: Row) -> li
     span = last_span(response_mask)
     if not span:
         return response_mask
-    if train_on == "by_format":
+    if train_on == "by_format":  # extend the span back to the completion's first answer, and on to the row's end
         for _ in range(_num_completion_turns(row) - 1):
             span = last_span(response_mask[: span.start]) or span
         span = range(span.start, len(response_mask))
@@ -305,16 +324,17 @@ def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
     """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
     if _is_episode(row):
         return _has_reusable_episode_tokens(row, template)
-    return _has_reusable_tokens(row, template) and _with_sorted_arguments(row, template)[0] == [
-        *(row.response_tokens or ())
-    ]
+    if not _has_reusable_tokens(row, template):
+        return False
+    sorted_tokens, _ = _with_sorted_arguments(row, template)
+    return sorted_tokens == [*(row.response_tokens or ())]
 
 
 def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
     """Whether a row has sampled token IDs that decode to its response with this tokenizer."""
     if row.response_tokens is None:
         return False
-    if _episode_mask(row):  # see _has_reusable_episode_tokens
+    if _episode_mask(row):  # the callers have checked an episode with _has_reusable_episode_tokens
         return True
     if not _opens_thoughts_as_sampled(row, template):
         return False
@@ -328,18 +348,21 @@ def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
 def _opens_thoughts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
     """Whether this template and the sampling model's agree on whether the prompt opens thoughts (``<think>``).
 
-    Two models may share a tokenizer and still differ in this. A sample's ``prompt_tail`` is the end of its rendered
-    prompt, after the last message.
+    Two models may share a tokenizer and still differ in this.
     """
     before, tail = row.messages[:-1], row.extra.get("prompt_tail")
     if not before or before[-1].get(PREFILL):
         return True
+    # Find the tag that this template opens after the last message, whose text is replaced by a unique word.
     rendered = template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}])
     opened = opened_by(rendered.rpartition(PROBE)[2])
     if isinstance(tail, str) and tail:
         return opened_by(tail) == opened
-    if opened or "sample_id" in row.extra:  # a sample records its tail if that opens thoughts, but a pair does not
+
+    # There is no tail to compare. A sample would have recorded one that opens thoughts, but a pair records none.
+    if opened or "sample_id" in row.extra:
         return True
+    # This template opens no thoughts, so the sampled text must not close any that it has not opened.
     sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
     return add_missing_think_tag(before, sampled, template.render_prompt) == sampled
 
@@ -446,7 +469,10 @@ def has_unfinished_thoughts(row: Row) -> bool:
 
 
 def _without_stripped_answers(row: Row, template: ConversationTemplate, counts: Tally) -> Row:
-    """Exclude answers without thoughts that precede one with thoughts: data sets often keep only the last thoughts."""
+    """Remove the loss from answers without thoughts that precede an answer with thoughts.
+
+    Data sets often strip the thoughts from all but the last answer, and such an answer would teach not to think.
+    """
     switch = template.thinking_switch
     if not _has_several_text_answers(row) or (switch and not switch.is_on(row.messages)):
         return row
@@ -469,12 +495,15 @@ def _split_by_prompt(row: Row, template: ConversationTemplate) -> list[Row]:
     with_thoughts = _thinking_answers(row, template) if switch and switch.is_on(row.messages) else []
     if with_thoughts and row.trained_answers[-1] not in with_thoughts:  # the last answers need thinking turned off
         whole = replace(row, no_loss=row.no_loss | {*with_thoughts})
+
+    # Find the answers that the whole dialogue renders as the model wrote them.
     trained_in_whole = {*whole.trained_answers}
     if template.rewrites_answers:
         (rendered_row,) = with_thinking_mode([whole], template, Tally())
         with row.named():
             segments = template.segments(rendered_row.messages, no_loss=whole.no_loss)
         trained_in_whole &= {segment.message_index for segment in segments if segment.is_response}
+
     separate = [i for i in row.trained_answers if i not in trained_in_whole]
     shorter_rows = [replace(row, messages=row.messages[: i + 1], no_loss=frozenset(range(i))) for i in separate]
     return [*shorter_rows, replace(row, no_loss=row.no_loss | {*separate})]
@@ -508,8 +537,9 @@ def _has_thoughts(content: str, template: ConversationTemplate) -> bool:
     split = split_thoughts(content) if may_have_markup(content) else None
     if split is None or not split.thoughts.strip():
         return False
-    opening_tag, layout = split.tags[0], template.layout.markup.thoughts
+    opening_tag, own_format = split.tags[0], template.layout.markup.thoughts
     if opening_tag:
-        return opening_tag == THINK or (layout is not None and opening_tag == layout.opening)
+        return opening_tag == THINK or (own_format is not None and opening_tag == own_format.opening)
+    # The text has only a closing tag.
     prompt_opens_thoughts = bool(opened_by(template.render_prompt(QUESTION)))
     return bool(unopened_thoughts(content, is_opened=prompt_opens_thoughts))

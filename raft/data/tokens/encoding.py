@@ -1,4 +1,9 @@
-"""Tokenise a data set for SFT, DPO or a reward model, within a length limit. Dropped rows are counted by reason."""
+"""Tokenise a data set for SFT, DPO or a reward model, within a length limit. Dropped rows are counted by reason.
+
+The entry points are :func:`encode_rows` (SFT), :func:`encode_preferences` (DPO) and :func:`encode_scored_pairs` (reward
+model). ``counts`` is a ``Tally``: ``add`` counts a dropped row, and ``remark`` counts a note on a kept one. A *side* is
+a pair's prompt with one of its two responses, and *thoughts* are reasoning in ``<think>`` tags.
+"""
 
 import math
 import os
@@ -79,8 +84,10 @@ def encode_rows(
             token_rows = encode_for_sft(row, template, max_length, overlong, counts, train_on)
         return [compacted(token_row, compact) for token_row in token_rows]
 
+    # Loading has removed end tokens such as a literal "</s>" from the texts, and --template raw needs them back.
     rows = [*with_end_tokens_restored(rows, template.template)]
     results, counts = encode_each(rows, encode)
+
     conversations: list[TokenRow] = []
     documents: list[TokenRow] = []
     for row, token_rows in zip(rows, results, strict=True):
@@ -109,6 +116,7 @@ def _encode_text(
             return []
         counts.remark("cut into several rows", source=row.source)
     pieces = [tokens[i : i + max_length] for i in range(0, len(tokens), max_length)]
+    # A single token has nothing to predict.
     return [TokenRow(piece, [True] * len(piece), source=row.source) for piece in pieces if len(piece) > 1]
 
 
@@ -129,7 +137,8 @@ def encode_preferences(
     def encode(row: Row, counts: Tally) -> PreferencePair | None:
         side_counts = Tally()  # separate, so that the pair counts only once for each reason
         sides = sides_of(row)
-        if has_unfinished_thoughts(sides[0]):  # the rejected side may have them, to teach the model to end its thoughts
+        # Only the chosen side is checked: unfinished thoughts on the rejected side teach the model to end its thoughts.
+        if has_unfinished_thoughts(sides[0]):
             counts.add(OPEN_THOUGHTS, row.source)
             return None
         chosen, rejected = (
@@ -137,7 +146,8 @@ def encode_preferences(
             for side in with_thinking_mode(sides, template, side_counts)
         )
         if chosen is None or rejected is None:
-            counts.add(next(iter(side_counts.left_out)), row.source)
+            first_reason = next(iter(side_counts.left_out))
+            counts.add(first_reason, row.source)
         elif chosen == rejected:
             counts.add(IDENTICAL, row.source)
         elif _prompt_tokens(chosen) != _prompt_tokens(rejected):
@@ -180,7 +190,7 @@ def encode_scored_pairs(
     """
 
     def encode(row: Row, counts: Tally) -> PreferencePair | None:
-        if is_rejected(row, template, counts):
+        if is_rejected(row, template, counts):  # by the chat template, with --invalid_rows skip
             return None
         with row.named():
             sides = [encode_scored(template, *side) for side in row.sides()]
@@ -255,6 +265,7 @@ def encode_each[T](rows: Sequence[Row], encode: Callable[[Row, Tally], T]) -> tu
     hides_bar = not is_large or os.environ.get("RANK", "0") != "0"
     with (
         without_full_gc(),
+        # Two caches that speed up tokenising and rendering.
         remembering_words() if is_large else nullcontext(),
         rendering_many() if is_large else nullcontext(),
         tqdm(total=len(rows), desc="encoding", unit="row", leave=False, disable=hides_bar) as bar,
@@ -279,15 +290,17 @@ def _nothing_left(unit: str, counts: Tally, max_length: int, flag: str = "--max_
 
 
 def rows_to_measure(rows: Sequence[Row], usual: int) -> list[Row]:
-    """Pick the rows to tokenise to find the longest one. Return [] if all clearly fit the ``usual`` ``--max_length``.
+    """Pick the rows that are likely to be the longest, for the caller to tokenise and to derive ``--max_length``.
 
-    Plain texts are ignored, because long ones are split into several rows.
+    Return [] if all rows clearly fit into ``usual``, the default length limit. Plain texts are ignored, because long
+    ones are split into several rows.
     """
     # A row has at most one token per byte. Half of the limit is reserved for the chat template's tokens.
     long_rows = [row for row in rows if row.text is None and len(_utf8_text(row)) > usual // 2]
     by_bytes = nlargest(NUM_MEASURED, long_rows, key=lambda row: len(_utf8_text(row)))
     by_tokens = nlargest(NUM_MEASURED, long_rows, key=_estimated_tokens)
-    return [*{id(row): row for row in (*by_bytes, *by_tokens)}.values()]
+    without_duplicates = {id(row): row for row in (*by_bytes, *by_tokens)}
+    return [*without_duplicates.values()]
 
 
 def _utf8_text(row: Row) -> bytes:

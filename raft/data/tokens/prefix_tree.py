@@ -2,6 +2,9 @@
 
 Rows of a batch often start alike: with the system message, and with the prompt if they answer the same one. So
 ``1 2 3 4``, ``1 2 3 7 8`` and ``1 2 3 7 9`` become the segments ``1 2 3``, ``4``, ``7``, ``8`` and ``9``.
+
+:func:`prefix_tree` builds that tree for a *packed* batch, which joins all rows into one without padding.
+:func:`plan_batches` is for padded batches, in which only the prefix of a whole group of rows is shared.
 """
 
 from collections import defaultdict
@@ -30,7 +33,7 @@ class Segment:
 
 @dataclass(frozen=True)
 class Piece:
-    """Tokens ``start`` to ``end`` of a sequence, as the segment of a tree; ``parent`` as in :class:`Segment`."""
+    """A segment with its content: the tokens ``rows[row][start:end]``. ``parent`` is as in :class:`Segment`."""
 
     row: int
     start: int
@@ -102,6 +105,7 @@ def plan_batches(
     if not sharing or len(set(groups)) == len(rows):
         return by_length
 
+    # The alternative plan keeps each group together, the longest prefixes first.
     members: dict[Hashable, list[int]] = defaultdict(list)
     for i, group in enumerate(groups):
         members[group].append(i)
@@ -117,6 +121,7 @@ def plan_batches(
     by_group = [[*batch] for batch in batched(order, batch_size, strict=False)]
 
     def num_positions_with_sharing(batch: list[int]) -> int:
+        """Count the positions of two padded passes: one over the distinct prefixes, and one over the rest."""
         prefixes = [prefix_length[group] for group in {groups[i] for i in batch}]
         suffixes = [len(rows[i]) - prefix_length[groups[i]] for i in batch]
         return len(prefixes) * max(prefixes) + len(suffixes) * max(suffixes)

@@ -24,9 +24,10 @@ NEUTRAL_SETTINGS = {"temperature": 1.0, "top_p": 1.0, "top_k": 0}
 
 
 class _ArrayField:
-    """A descriptor that reads a list field from the array to which :func:`compacted` has moved it.
+    """A descriptor that lets a row store a list field as a NumPy array, to save memory, and still read it as a list.
 
-    It has no ``__set__``, so a list that is still on the instance takes precedence.
+    :func:`compacted` moves the list ``tokens`` to an array ``_tokens``. The descriptor has no ``__set__``, so Python
+    uses it only if the instance has no list of its own.
     """
 
     def __init__(self, name: str, dtype: str) -> None:
@@ -54,7 +55,7 @@ def compacted[T](row: T, wanted: bool = True) -> T:
     """Move the lists that :func:`array_fields` has declared to arrays, in place. Do nothing unless ``wanted``."""
     if not wanted:
         return row
-    values = vars(row)
+    values = vars(row)  # writing to the instance's dict also works for a frozen dataclass
     for name, descriptor in _array_fields_of(cast(type, type(row))):
         if values.get(name):
             values[descriptor.key] = np.array(values.pop(name), dtype=descriptor.dtype)
@@ -122,8 +123,8 @@ class PreferencePair:
         row: source of the pair, if it was read from a file.
         margin: how much higher a reward model should score the chosen response; None for a policy's pair.
         starts: the index at which each response starts in a reward model's rows.
-        spoiled: a perturbed copy of the chosen response, which a reward model should also score lower.
-        damage: the kind of perturbation, such as "a loop".
+        spoiled: a deliberately corrupted copy of the chosen response, which a reward model should also score lower.
+        damage: how ``spoiled`` was corrupted, such as "a loop".
     """
 
     chosen: TokenRow
@@ -198,7 +199,7 @@ def _best_fit_bins(lengths: Sequence[int], max_length: int) -> list[list[int]]:
     bins: list[list[int]] = []
     open_bins: list[tuple[int, int]] = []  # sorted (free tokens, index in bins)
     for document, length in sorted(enumerate(lengths), key=lambda item: -item[1]):
-        first_fitting = bisect_left(open_bins, (length, -1))
+        first_fitting = bisect_left(open_bins, (length, -1))  # -1 sorts before every index
         if first_fitting == len(open_bins):
             num_free, index = max_length, len(bins)
             bins.append([])
@@ -211,6 +212,7 @@ def _best_fit_bins(lengths: Sequence[int], max_length: int) -> list[list[int]]:
 
 
 def _concatenated(rows: Sequence[TokenRow]) -> TokenRow:
+    """Join rows into one packed row, whose positions restart at each document."""
     tokens, loss_mask, positions = list[int](), list[bool](), list[int]()
     for row in rows:
         tokens += row.tokens
@@ -238,9 +240,9 @@ def unpack(rows: Iterable[TokenRow]) -> list[TokenRow]:
 class SampledWith:
     """The model that sampled a response, and the settings that changed its distribution.
 
-    A model that is trained at temperature 1 on its own samples from temperature 0.85 becomes sharper, whichever samples
-    are selected. If the loss uses the sampling settings instead, the expected gradient is zero unless the selection
-    prefers some responses. So samples.jsonl stores this record with each response.
+    samples.jsonl stores this record with each response, so that the loss can use the same settings. Samples from
+    temperature 0.85 favour likely tokens, so a loss at temperature 1 would sharpen the model even if they were selected
+    at random. With the sampling settings, the expected gradient is zero unless the selection prefers some responses.
 
     Attributes:
         weights: a digest by which a local model is recognised after it has been moved or merged.
@@ -273,7 +275,7 @@ class SampledWith:
                 '{"model": "my-model", "temperature": 0.85, "top_p": 0.9, "top_k": 50}.'
             )
         record = cls.of(model, temperature, top_p, int(top_k))
-        return record and replace(record, weights=str(stored.get("weights", "")))
+        return None if record is None else replace(record, weights=str(stored.get("weights", "")))
 
     @property
     def changes(self) -> dict[str, float]:
