@@ -1,4 +1,4 @@
-"""Write the table in docs/defaults.md from the rows in raft/algorithms/loop/defaults.py.
+"""Write the table in docs/defaults.md from the rows in defaults.py of raft/algorithms/loop and raft/stages/offline.
 
     python scripts/write_defaults.py
 

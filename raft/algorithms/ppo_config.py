@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
-from raft.algorithms.loop.algorithm_config import PPO, Needs
-from raft.algorithms.loop.config import COMMON_FLAGS, AlignConfig, OnPolicyConfig, OnPolicyTrainingConfig, RaftConfig
-from raft.algorithms.loop.defaults import ON_POLICY, PPO_ENDS, PPO_RATES
+from raft.algorithms.loop.algorithm_config import PPO, Needs, RaftConfig
+from raft.algorithms.loop.config import COMMON_FLAGS, AlignConfig, OnPolicyConfig, OnPolicyTrainingConfig
+from raft.algorithms.loop.defaults import ON_POLICY, PPO_EOS_PENALTY, PPO_RATES
 from raft.core.config import LoraConfig, require
 from raft.core.default_rules import Default, derive, unconditional_defaults
 from raft.core.flags import Group, argument
@@ -134,34 +134,32 @@ class PpoRunConfig(OnPolicyConfig):
 
     @property
     def needs_of_phases(self) -> list[Needs]:
-        """The needs of PPO, which is the run's only phase."""
         return [PPO]
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:
-        """The critic's flag and path, if it starts from a ``--critic_init_path`` other than the policy."""
         path = self.critic.critic_init_path
-        return {"critic": ("--critic_init_path", path)} if path and path != self.model.model_name_or_path else {}
+        if not path or path == self.model.model_name_or_path:
+            return {}
+        return {"critic": ("--critic_init_path", path)}
 
-    defaults: ClassVar[tuple[Default, ...]] = (*ON_POLICY, PPO_ENDS, *PPO_RATES)
+    defaults: ClassVar[tuple[Default, ...]] = (*ON_POLICY, PPO_EOS_PENALTY, *PPO_RATES)
 
     @classmethod
     def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Derive the defaults that depend on other flags. :meth:`with_learning_rates` adds the rates."""
-        return derive((*ON_POLICY, PPO_ENDS), given)
+        """Skip the learning rates, which stay None until :meth:`with_learning_rates` fills them in."""
+        return derive((*ON_POLICY, PPO_EOS_PENALTY), given)
 
     @classmethod
     def used_in_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
-        """Drop ``kl_loss_coefficient: 0`` from a config file. It turns off RAFT's anchor, which PPO lacks anyway."""
+        """Drop ``kl_loss_coefficient: 0`` from a config file. It turns off a KL term that only RAFT's loss has."""
         return {name: value for name, value in settings.items() if (name, value) != ("kl_loss_coefficient", 0)}
 
     def with_learning_rates(self) -> PpoRunConfig:
         """Fill in the default learning rates of policy and critic."""
-        rates, given = (
-            unconditional_defaults(PPO_RATES) | derive(PPO_RATES, vars(self.lora)),
-            vars(self.training) | vars(self.critic),
-        )
-        return with_derived(self, **{name: rate for name, rate in rates.items() if given[name] is None})
+        rates = unconditional_defaults(PPO_RATES) | derive(PPO_RATES, vars(self.lora))
+        current = vars(self.training) | vars(self.critic)
+        return with_derived(self, **{name: rate for name, rate in rates.items() if current[name] is None})
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "ppo", "critic")
     common: ClassVar[tuple[str, ...]] = (

@@ -32,9 +32,10 @@ import torch
 from torch.utils.checkpoint import checkpoint
 
 from raft.algorithms.loop.algorithm import Configured
+from raft.algorithms.loop.algorithm_config import RaftConfig
 from raft.algorithms.loop.anchoring import scaled_budget
 from raft.algorithms.loop.candidates import ranking_of
-from raft.algorithms.loop.config import AlignConfig, RaftConfig
+from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.rounds import max_samples
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.step_size import Evidence

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
         SftKeywords,
     )
     from raft.commands.model_configs import MergeConfig
-    from raft.commands.reward_configs import ScoreConfig
+    from raft.commands.step_configs import ScoreConfig
     from raft.stages.offline_config import DPOConfig, RewardModelingConfig
     from raft.stages.sft_config import SFTConfig
 

@@ -21,7 +21,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raft.algorithms.loop.defaults import dependent_on
 from raft.cli.help import help_text
 from raft.cli.migration_rules import tool_of
 from raft.cli.schema import Schema, read_command_line, read_mapping, relative_to_caller, schema_of
@@ -408,7 +407,7 @@ class _RepeatedRun:
             return set(self._stored_defaults)
         rules = [rule for rule in self._rules if not fresh.is_choice(rule.flag)]
         given = fresh.only(lambda name: fresh.origin(name) != "default")
-        return dependent_on(changed, rules, Flags(given, fresh, self.schema.defaults))
+        return dependent_flags(changed, rules, Flags(given, fresh, self.schema.defaults))
 
     def _note_renewed(self, reason: str, stored: Mapping[str, Any], names: Collection[str], fresh: Given) -> None:
         """Print the ``stored`` defaults among ``names``, which the new run chooses again."""
@@ -424,3 +423,15 @@ class _RepeatedRun:
             texts.append(f"{setting} (was {before})")
         if texts:
             note(f"--config: {reason}, the run chooses again: {', '.join(texts)}")
+
+
+def dependent_flags(changed: set[str], rows: Sequence[Default], flags: Flags) -> set[str]:
+    """Name the flags whose defaults may depend on the ``changed`` flags, directly or through other defaults."""
+    if not flags.get("use_rslora"):  # the rank changes the default rate only with rsLoRA
+        changed = changed - {"lora_r"}
+    dependent: set[str] = set()
+    while True:
+        affected = {row.flag for row in rows if row.follows(changed | dependent, flags)}
+        if affected <= dependent:
+            return dependent
+        dependent |= affected

@@ -82,7 +82,7 @@ COMMANDS_BY_HEADING = {
         Command("plan", "raft.commands.plan", "PlanConfig", "estimate the memory and disk space that a run needs",
                 flags="raft.commands.task_configs"),
         Command("evaluate-reward", "raft.commands.evaluate_reward", "EvaluateRewardConfig",
-                "measure on pairs how reliable a reward is", flags="raft.commands.reward_configs", joins=True),
+                "measure on pairs how reliable a reward is", flags="raft.commands.step_configs", joins=True),
         Command("migrate", "raft.cli.migrate", "MigrateConfig",
                 "translate LLaMA-Factory, TRL, LMFlow or DeepSpeed-Chat"),
     ),
@@ -93,7 +93,7 @@ COMMANDS_BY_HEADING = {
         Command("plot", "raft.commands.report", "PlotConfig", "redraw the curves of a run"),
         Command("compare", "raft.commands.compare", "CompareConfig",
                 "compare several models' answers to the same prompts",
-                flags="raft.commands.compare_config", joins=True),
+                flags="raft.commands.model_configs", joins=True),
         Command("drift", "raft.commands.report", "DriftToolConfig", "find what became frequent in a run's responses"),
         Command("diversity", "raft.commands.diversity", "DiversityConfig",
                 "measure how varied the responses in files are"),
@@ -108,16 +108,16 @@ COMMANDS_BY_HEADING = {
     ),
     "Single steps, on files": (
         Command("sample", "raft.commands.sample", "SampleConfig", "sample responses from a model or an endpoint",
-                flags="raft.commands.steps_config", joins=True),
+                flags="raft.commands.step_configs", joins=True),
         Command("score", "raft.commands.score", "ScoreConfig", "score texts, responses or pairs with any reward",
-                flags="raft.commands.reward_configs", joins=True),
+                flags="raft.commands.step_configs", joins=True),
         Command("select", "raft.commands.select", "SelectConfig", "keep the best of scored samples",
-                flags="raft.commands.steps_config"),
+                flags="raft.commands.step_configs"),
         Command("pairs", "raft.commands.select", "PairsConfig", "make preference pairs from a run or from raft score"),
     ),
     "Other commands": (
         Command("serve-reward", "raft.commands.serve_reward", "ServeRewardConfig",
-                "serve reward models or functions over HTTP", flags="raft.commands.reward_configs"),
+                "serve reward models or functions over HTTP", flags="raft.commands.step_configs"),
         Command("completion", "raft.cli.completion", "CompletionConfig", "complete commands and flags in bash and zsh"),
     ),
     HIDDEN: (
@@ -145,11 +145,11 @@ def agreed_config[C](command: Command, read_config: Callable[[], C]) -> C:
         with merging_with({}, joins=True):
             config = read_config()
     except (UserError, OSError) as error:
-        from raft.algorithms.loop.processes import report_failure
+        from raft.algorithms.loop.rank_checks import report_failure
 
         report_failure(error)
         raise
-    from raft.algorithms.loop.processes import check_processes
+    from raft.algorithms.loop.rank_checks import check_processes
 
     check_processes(command.name, config)
     return config

@@ -30,7 +30,7 @@ from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, Stored
 from raft.algorithms.loop.scoring import Scorer, assign_rewards
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import only_unseen
-from raft.commands.compare_config import PROMPTS, SUFFIXES, CompareConfig, ServedRun
+from raft.commands.model_configs import PROMPTS, SUFFIXES, CompareConfig, ServedRun
 from raft.commands.task_configs import run_started_from
 from raft.core import distributed, text_files
 from raft.core.config import require

@@ -23,20 +23,19 @@ from typing import Any
 import torch
 
 from raft.algorithms.loop.benchmarks import Benchmarks
-from raft.algorithms.loop.data import check_columns, limited
 from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, scorer_of
 from raft.algorithms.loop.metrics import accuracy_metrics, held_out_text
+from raft.algorithms.loop.response_limit import choose_common_limit
 from raft.algorithms.loop.scoring import Scorer
 from raft.algorithms.loop.setup import load_scorers
 from raft.algorithms.loop.task import Task
-from raft.algorithms.loop.task_defaults import with_common_limit
-from raft.algorithms.loop.task_setup import load_run_agent
+from raft.algorithms.loop.task_setup import check_columns, choose_eval_prompts, load_run_agent
 from raft.algorithms.loop.unseen_prompts import (
+    keep_earlier_split,
     only_unseen,
     seen_by_model,
     seen_in_examples,
     unknown_training,
-    with_models_split,
 )
 from raft.commands.probe_examples import find_examples
 from raft.commands.probe_trials import sampler_options
@@ -123,7 +122,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
         # Hold out the same rows as the models' own training did.
-        config = with_models_split(config, seen)
+        config = keep_earlier_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
         scorer = scorer_of() if config._lacks_reward else _load_scorer(config, agent, data, subjects[0].prompts)
@@ -208,7 +207,7 @@ def _with_response_limit(
         for subject in subjects
         if not has_own_response_limit(config, subject.text)
     }
-    return with_common_limit(config, without_limit, max_new_tokens)
+    return choose_common_limit(config, without_limit, max_new_tokens)
 
 
 def _pin_template_date(config: EvaluateConfig) -> None:
@@ -557,7 +556,7 @@ def _load_unseen(
         "worked examples, expected new ones. Pass other rows as --eval_dataset_path. To check responses to the "
         "training prompts, use raft sample and raft score.",
     )
-    chosen = [limited(prompts, config) for prompts in unseen]  # applies --num_eval_prompts
+    chosen = [choose_eval_prompts(prompts, config) for prompts in unseen]  # applies --num_eval_prompts
     check_columns(config, column_examples, chosen[0])
     evaluated = chosen[0]
     description = {

@@ -21,7 +21,7 @@ import numpy as np
 from raft import __version__
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import describe_left_out, seen_by_model
-from raft.commands.reward_configs import EvaluateRewardConfig, ReportOptions
+from raft.commands.step_configs import EvaluateRewardConfig, ReportOptions
 from raft.core import distributed
 from raft.core.distributed import from_rank_0
 from raft.core.errors import UserError

@@ -22,7 +22,7 @@ from tokenizers import Tokenizer
 from tokenizers.models import WordLevel
 from transformers import AutoModelForCausalLM, LlamaConfig, PreTrainedTokenizerFast
 
-from raft.algorithms.loop.sampler_setup import room_for_sampling
+from raft.algorithms.loop.sampler_setup import measure_gpu_memory
 from raft.core import distributed
 from raft.core.config import LoraConfig, ModelConfig, TrainingConfig
 from raft.core.devices import resolve_dtype
@@ -305,7 +305,7 @@ def vllm(subject: Subject) -> Outcome:
         return Outcome("ok", "not used: it is not installed")
     lora = LoraConfig(use_lora=True)
     engine, config = subject.engine(LORA_TRAINING, lora=lora), BackendConfig(rollout_backend="vllm")
-    if memory := room_for_sampling([engine]):
+    if memory := measure_gpu_memory([engine]):
         config = with_vllm_memory(config, memory, engine.module, DTYPES[subject.settings.dtype])
     max_length = max(PROMPT_LENGTHS) + SAMPLING.max_tokens
     backend = load_backend(config, subject.settings, subject.tokenizer, width=max_length)

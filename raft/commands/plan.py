@@ -1,7 +1,9 @@
-"""`raft plan STAGE`: the memory and disk space that a run needs, before it starts.
+"""``raft plan STAGE``: print the memory and disk space that a run needs, before it starts.
 
-raft plan align --num_raft_iteration 20 --use_lora
-raft align --dry_run --num_raft_iteration 20 --use_lora
+    raft plan align --num_raft_iteration 20 --use_lora
+    raft align --dry_run --num_raft_iteration 20 --use_lora
+
+The command resolves the settings as the run would, and ``raft.stages.planning`` estimates the sizes.
 """
 
 import json
@@ -9,14 +11,13 @@ import sys
 from collections.abc import Mapping, Sequence
 from contextlib import redirect_stdout
 from dataclasses import asdict, replace
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
 from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.free_text import reason_to_move_far
-from raft.algorithms.loop.task_defaults import chooses_response_limit, with_budget_defaults, with_longest_responses
+from raft.algorithms.loop.response_limit import assume_longest_responses, chooses_response_limit
+from raft.algorithms.loop.task_setup import apply_anchor_defaults, apply_run_length_defaults
 from raft.commands.task_configs import STAGES
 from raft.core import distributed
 from raft.core.config import require
@@ -53,56 +54,69 @@ def main(config: Any) -> None:
     memory = int(options.device_memory * 2**30) if options.device_memory else None
     num_processes = options.num_processes or distributed.world_size()
     machine = this_machine(Path(config.run.output_dir or "output_models"), num_processes, memory)
-    if memory and not (machine.on_gpu or options.use_cpu):  # such as a login node
+    if memory and not (machine.on_gpu or options.use_cpu):  # plan for a GPU that this machine lacks, as on a login node
         machine = replace(machine, on_gpu=True, libraries=0)
         config = with_flags(config, {"dtype": config.model.dtype.replace("auto", "bf16")})
-    check_lora(config, next(name for name, stage in STAGES.items() if isinstance(config, stage)))
+    stage_name = next(name for name, config_class in STAGES.items() if isinstance(config, config_class))
+    check_lora(config, stage_name)
+
     redirected_notes = redirect_stdout(sys.stderr if options.json else sys.stdout)  # notes must not mix with the JSON
     with redirected_notes, distributed.alone(), caching_plans(), TemporaryDirectory() as folder:
         if options.model_shape:
             write_llama(options.model_shape, config.model, folder)
             config = with_flags(config, {"model_name_or_path": folder})
-        config = with_derived(config, model_name_or_path=(model := model_in(config.model.model_name_or_path)))
+        model = model_in(config.model.model_name_or_path)
+        config = with_derived(config, model_name_or_path=model)
         if needs_merged_copy(model, config.lora):
             print(f"the run first merges {model} into a full model next to --output_dir, which this plan omits")
         if isinstance(config, OnPolicyConfig):
-            config = _with_worst_case_settings(config, machine)
+            config = _assume_worst_case(config, machine)
         else:
-            config = within_context(config) if isinstance(config, SFTConfig | DPOConfig) else config
-            data = load_data_set(config, SFT_KINDS if isinstance(config, SFTConfig) else {"preference"})
-            if isinstance(config, SFTConfig | DPOConfig):
-                template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
-                config = with_thinking_of_data(config, data, template)
-            config = with_length_of_data(config, data, machine)
-        chosen, original_config = {}, config
-        if machine.on_gpu:
-            choice = choose_for_gpus(config, machine)
-            chosen = dict(choice.flags)
-            if chosen:
-                print(f"the run chooses {choice}")
-        elif chosen := choose_for_cpus(config, machine)[0]:
-            if limit := chosen.get("micro_batch_tokens"):
-                print(f"the run limits its micro-batches to {limit} tokens")
-            if chosen.get("gradient_checkpointing"):
-                print("the run chooses --gradient_checkpointing true")
-        config = with_flags(config, chosen)
-        parts = describe_run(config, machine)
+            config = _apply_offline_data_defaults(config, machine)
+        chosen = _announce_memory_flags(config, machine)
+        parts = describe_run(with_flags(config, chosen), machine)
         plan = estimate(parts, machine)
         for advice in filter(None, (part.advice for part in parts.passes)):
             print(advice)
         needs_advice = plan.verdict(machine) != "fits" and not options.json
-        remedies = tried_remedies(original_config, machine, plan, _plan_for) if needs_advice else []
+        remedies = tried_remedies(config, machine, plan, _plan_for) if needs_advice else []
     if options.json:
         print(json.dumps(as_json(plan, machine) | {"chosen": chosen}))
     else:
         print(describe(plan, machine, remedies, has_lora=config.lora.use_lora))
 
 
+def _apply_offline_data_defaults(config: Any, machine: Machine) -> Any:
+    """Resolve the settings of SFT, DPO or reward modelling that depend on the data, such as ``--max_length``."""
+    trains_language_model = isinstance(config, SFTConfig | DPOConfig)
+    if trains_language_model:
+        config = within_context(config)
+    data = load_data_set(config, SFT_KINDS if isinstance(config, SFTConfig) else {"preference"})
+    if trains_language_model:
+        template = ConversationTemplate(load_tokenizer(config.model), config.model.template)
+        config = with_thinking_of_data(config, data, template)
+    return with_length_of_data(config, data, machine)
+
+
+def _announce_memory_flags(config: Any, machine: Machine) -> dict[str, Any]:
+    """Print and return the flags that the run would choose to fit into memory, such as gradient checkpointing."""
+    if machine.on_gpu:
+        choice = choose_for_gpus(config, machine)
+        if choice.flags:
+            print(f"the run chooses {choice}")
+        return dict(choice.flags)
+    chosen, _ = choose_for_cpus(config, machine)
+    if limit := chosen.get("micro_batch_tokens"):
+        print(f"the run limits its micro-batches to {limit} tokens")
+    if chosen.get("gradient_checkpointing"):
+        print("the run chooses --gradient_checkpointing true")
+    return chosen
+
+
 def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
     """Plan a run with the flags that it would choose; raise UserError if it could not start."""
-    config = with_flags(
-        config, choose_for_gpus(config, machine).flags if machine.on_gpu else choose_for_cpus(config, machine)[0]
-    )
+    chosen = choose_for_gpus(config, machine).flags if machine.on_gpu else choose_for_cpus(config, machine)[0]
+    config = with_flags(config, chosen)
     parts = describe_run(config, machine)
     require(parts.models[0].zero_stage < 3 or allows_zero3(config), "This run cannot use ZeRO-3.")
     if isinstance(config, OnPolicyConfig):
@@ -111,14 +125,14 @@ def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
     return estimate(parts, machine)
 
 
-def _with_worst_case_settings(config: OnPolicyConfig, machine: Machine) -> OnPolicyConfig:
+def _assume_worst_case(config: OnPolicyConfig, machine: Machine) -> OnPolicyConfig:
     """Resolve the settings that the run chooses itself to their worst case: longest responses, all iterations."""
     prompts, held_out = planned_prompts(config)
-    config = with_budget_defaults(config, len(prompts), len(held_out))
-    config = decided(config, reason_to_move_far=partial(reason_to_move_far, config, prompts))
+    config = apply_run_length_defaults(config, len(prompts), len(held_out))
+    config = apply_anchor_defaults(config, prompts)
     longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
     config = decided(config, needed_by_prompts=max(config.sampling.prompt_max_length, longest))
-    config = with_longest_responses(config, longest, on_gpu=machine.on_gpu)
+    config = assume_longest_responses(config, longest, on_gpu=machine.on_gpu)
     if chooses_response_limit(config):
         limit = config.sampling.output_max_length
         print(f"planning for responses of {limit} tokens, the most that the run chooses without --output_max_length")
@@ -131,24 +145,28 @@ def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
     return asdict(plan) | verdicts | asdict(machine)
 
 
-def describe(plan: ResourcePlan, machine: Machine, for_training: Sequence[str] = (), *, has_lora: bool = True) -> str:
-    """Format the plan. ``for_training`` lists the changes to recommend if any phase needs too much memory."""
+def describe(plan: ResourcePlan, machine: Machine, remedies: Sequence[str] = (), *, has_lora: bool = True) -> str:
+    """Format the plan. ``remedies`` lists the changes to recommend if any phase needs too much memory."""
     verdict, disk = plan.verdict(machine), sum(plan.disk.values())
-    lines = ["memory of one process", *_rows(plan.held), "at the peak of each phase", *_rows(plan.peaks)]
+    lines = ["memory of one process", *_size_lines(plan.held), "at the peak of each phase", *_size_lines(plan.peaks)]
     lines.append(f"{verdict}: {format_bytes(plan.peak)} of {machine.describe_free()}")
     if verdict != "fits":
-        lines.append("\n  ".join(["to save memory:", *for_training]) if for_training else _NO_REMEDY)
+        lines.append("\n  ".join(["to save memory:", *remedies]) if remedies else _NO_REMEDY)
     if plan.host:
-        lines += ["", "host memory of one process", *_rows(plan.host)]
+        lines += ["", "host memory of one process", *_size_lines(plan.host)]
         if on_host := plan.host_verdict(machine):
             lines.append(f"{on_host}: {format_bytes(plan.host_peak)} of {format_bytes(machine.host_memory)} free")
-    lines += ["", "disk", *_rows(plan.disk), "fits" if disk <= machine.free_disk else "does not fit"]
-    lines[-1] += f": {format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
-    if disk > machine.free_disk:
-        lines.append("to get room: an --output_dir on another disk" + ", or --use_lora" * (not has_lora))
+    lines += ["", "disk", *_size_lines(plan.disk)]
+    disk_usage = f"{format_bytes(disk)} of {format_bytes(machine.free_disk)} free"
+    if disk <= machine.free_disk:
+        lines.append(f"fits: {disk_usage}")
+    else:
+        lora_hint = "" if has_lora else ", or --use_lora"
+        lines.append(f"does not fit: {disk_usage}")
+        lines.append(f"to get room: an --output_dir on another disk{lora_hint}")
         lines.append("the run omits default checkpoints and best/ if only they do not fit")
     return "\n".join(lines)
 
 
-def _rows(sizes: Mapping[str, int]) -> list[str]:
+def _size_lines(sizes: Mapping[str, int]) -> list[str]:
     return [f"  {name:<36}{format_bytes(size):>12}" for name, size in sizes.items()]

@@ -20,9 +20,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal
 import numpy as np
 
 from raft.algorithms.loop.config import SamplingConfig
-from raft.algorithms.loop.defaults import why_thinking_follows_data
-from raft.algorithms.loop.task import Task
-from raft.algorithms.loop.task_file import implied_settings, task_argument, usable_settings
+from raft.algorithms.loop.task import Task, implied_settings, task_argument, usable_settings
 from raft.algorithms.ppo_config import PPO_RUNS
 from raft.core import text_files
 from raft.core.config import ModelConfig, Template, require, template_settings_argument
@@ -48,6 +46,7 @@ from raft.models.pretrained import silence_libraries
 from raft.models.tokenizer import load_tokenizer, special_in_messages, with_ordinary_tokens
 from raft.rollout.prompts import encode_prompts
 from raft.runs.files import json_line, json_safe
+from raft.stages.offline.defaults import why_thinking_follows_data
 from raft.stages.offline_config import PreferenceConfig, PreferenceDataConfig
 from raft.stages.sft_config import SupervisedDataConfig
 

@@ -24,7 +24,7 @@ from typing import Any
 
 import yaml
 
-from raft.algorithms.loop import data
+from raft.algorithms.loop import task_setup
 from raft.algorithms.loop.config import AlignConfig
 from raft.commands.probe_examples import RESULT, SECTION, provenance_of, search_examples
 from raft.commands.probe_trials import Prober, run_trials
@@ -246,7 +246,7 @@ def _write_pass_rates(results: ProbeResults, prompts: Sequence[Prompt]) -> None:
         solved = results.findings.solving.of(trial)  # 1, 0 or NaN for each response
         for prompt_index, indices in trial.groups.items():
             if passes := [value for value in solved[indices].tolist() if not math.isnan(value)]:
-                rows.append(data.pass_rate_row(prompts[prompt_index], sum(passes) / len(passes), len(passes)))
+                rows.append(task_setup.pass_rate_row(prompts[prompt_index], sum(passes) / len(passes), len(passes)))
     if rows:
         write_jsonl(results.directory / RATES, rows)
     else:

@@ -22,7 +22,6 @@ from raft.algorithms.loop import reporter
 from raft.algorithms.loop.algorithm_config import RoundsConfig
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.correctness import undeclared
-from raft.algorithms.loop.data import check_columns, settle_prompts, without_solved
 from raft.algorithms.loop.scoring import apply_discard_rules, apply_judges, assign_rewards
 from raft.algorithms.loop.setup import load_scorers
 from raft.algorithms.loop.signal_checks import (
@@ -34,8 +33,8 @@ from raft.algorithms.loop.signal_checks import (
     idle_sources,
 )
 from raft.algorithms.loop.task import Task
-from raft.algorithms.loop.task_setup import load_run_agent
-from raft.algorithms.loop.unseen_prompts import seen_at_start, with_models_split
+from raft.algorithms.loop.task_setup import check_columns, load_run_agent, prepare_prompts, without_solved
+from raft.algorithms.loop.unseen_prompts import keep_earlier_split, seen_by_initial_model
 from raft.algorithms.registry import algorithm_of
 from raft.commands.task_configs import MOST_PROMPTS, ProbeConfig
 from raft.core import distributed
@@ -66,7 +65,7 @@ from raft.rollout.decoding.backend_config import VLLM_TEMPERATURES
 from raft.rollout.episodes.agent import Agent, check_calls
 from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.generation import SamplingParams
-from raft.rollout.length_limits import given_limits
+from raft.rollout.length_limits import given_length_flags
 from raft.rollout.prompts import Guide, Prompt, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler, TurnDraw, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, names_model
@@ -258,7 +257,7 @@ def _may_check_correctness(config: ProbeConfig, main: Trial) -> bool:
 
 def sampler_options(config: AlignConfig) -> SamplerOptions:
     """Return the options of a sampler. An endpoint follows the HTTP flags of the rewards."""
-    options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_limits(config))
+    options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_length_flags(config))
     remote = replace(options.remote, retries=config.reward.reward_retries, requests=config.reward.reward_requests)
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 
@@ -332,15 +331,15 @@ def _load_prompts(
     """
     name = config.model.model_name_or_path
     # The split depends on the prompts that earlier training has shown the model. An endpoint has no such record.
-    seen_earlier = seen_at_start(config) if names_model(name) else seen_prompts.NO_DIGESTS
-    config = with_models_split(config, {name: seen_earlier})
+    seen_earlier = seen_by_initial_model(config) if names_model(name) else seen_prompts.NO_DIGESTS
+    config = keep_earlier_split(config, {name: seen_earlier})
     task = Task.of(config, agent)
     data = task.split({"prompt"})
     held_out = seen_prompts.digests_of_rows(task.as_asked(data.held_out), task.reading.template)
     if sampler.template:
         # Tokenise the prompts and filter them as a run does, for example by length.
         base_config = with_flags(config, {"model_name_or_path": sampler.base_model})
-        _config, prompts, _held_out, _seen = settle_prompts(
+        _config, prompts, _held_out, _seen = prepare_prompts(
             base_config, sampler.template, task, data, seen_earlier, needs_new=False
         )
         sampler.check_prompts(prompts)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from raft.algorithms.loop.candidates import with_thoughts_as_wanted
 from raft.algorithms.loop.task import Task
-from raft.commands.steps_config import SampleConfig, SampleOptions
+from raft.commands.step_configs import SampleConfig, SampleOptions
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
@@ -23,7 +23,7 @@ from raft.models.pretrained import MODEL_FLAG, model_in, silence_libraries
 from raft.rollout.answering_config import LoadingConfig
 from raft.rollout.episodes.agent import Agent, check_calls, load_agent
 from raft.rollout.episodes.episodes import with_episodes
-from raft.rollout.length_limits import given_limits
+from raft.rollout.length_limits import given_length_flags
 from raft.rollout.prompts import Guide, Prompt, draw_prompts, encode_prompts, prompt_of
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler
@@ -84,7 +84,7 @@ def _write_samples(config: SampleConfig, samples: Sequence[Sample], output: Path
 
 
 def _sampler_options(config: SampleConfig) -> SamplerOptions:
-    options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_limits(config))
+    options = SamplerOptions(LoadingConfig.of(config.model), config.backend, length_flags=given_length_flags(config))
     remote = RemoteSettings(options.remote.timeout, requests=config.step.endpoint_requests)
     return replace(options, remote=remote, batch_size=config.sampling.inference_batch_size_per_device)
 

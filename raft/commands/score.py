@@ -24,8 +24,8 @@ from pathlib import Path
 from typing import Any
 
 from raft.algorithms.loop.task import Task
-from raft.commands.reward_configs import FileOptions, ScoreConfig
 from raft.commands.scored_rows import with_free_names
+from raft.commands.step_configs import FileOptions, ScoreConfig
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError

@@ -21,9 +21,9 @@ from typing import Any, ClassVar, Literal
 
 import numpy as np
 
-from raft.algorithms.loop.config_groups import num_kept
+from raft.algorithms.loop.algorithm_config import num_kept
 from raft.commands.scored_rows import contradicted, samples_by_iteration, scored_samples, with_free_names
-from raft.commands.steps_config import SelectConfig
+from raft.commands.step_configs import SelectConfig
 from raft.core import text_files
 from raft.core.config import require
 from raft.core.errors import UserError

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raft.algorithms.loop.anchoring import has_learned_reward
-from raft.commands.reward_configs import ServeRewardConfig
+from raft.commands.step_configs import ServeRewardConfig
 from raft.core import distributed
 from raft.core.errors import UserError
 from raft.core.requirements import install_command

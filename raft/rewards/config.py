@@ -1,4 +1,8 @@
-"""The reward flags of every command that scores. A *source* is one ``--reward``: a model, rule, function or judge."""
+"""The reward flags of every command that scores.
+
+A *source* is one ``--reward``: a model, rule, function or judge. A reward model's *contract* is its reward_model.json,
+which records how the model reads texts, and the mean and std of its scores.
+"""
 
 from typing import Any, Literal
 
@@ -13,7 +17,8 @@ from raft.rewards.spec import RewardSpec, parse_specs
 DEFAULT_MODEL = "raft:helpful"
 EXAMPLE_PROMPTS = ("raft:prompts", "raft:held_out_prompts", "raft:prompts_0.1.0", "raft:held_out_prompts_0.1.0")
 """The data sets for which the example reward model is the default."""
-BATCH_SIZE, BATCH_SIZE_ON_GPU = 32, 256
+BATCH_SIZE = 32
+BATCH_SIZE_ON_GPU = 256
 Normalization = Literal["none", "batch", "contract"]
 
 
@@ -98,13 +103,12 @@ class RewardConfig(Group):
             f"{self.reward_model_or_path} instead.",
         )
         num_sources = len(self.specs())
-        for name, other_valid_counts in (("reward_weights", (0,)), ("reward_normalization", (0, 1))):
-            count = len(getattr(self, name) or ())
-            require(
-                count in (num_sources, *other_valid_counts),
-                f"--{name}: got {count} values, expected {num_sources}, one per reward source.",
-            )
-        self.combination()
+        expected = f"expected {num_sources}, one per reward source"
+        num_weights = len(self.reward_weights)
+        require(num_weights in (0, num_sources), f"--reward_weights: got {num_weights} values, {expected}.")
+        num_methods = len(self.reward_normalization or ())  # a single method applies to all sources
+        require(num_methods in (0, 1, num_sources), f"--reward_normalization: got {num_methods} values, {expected}.")
+        self.combination()  # raises for an invalid value
 
     def specs(self) -> list[RewardSpec]:
         """Parse the sources, in order. Without ``--reward``, the only one is ``--reward_model_or_path``."""
@@ -123,10 +127,11 @@ class RewardConfig(Group):
             return
         flags = flat_settings(config)
         paths = [named(flags[name]) for name in ("dataset_path", "eval_dataset_path") if flags.get(name)]
-        foreign = [path for path in paths if not {*path.split(",")} <= {*EXAMPLE_PROMPTS}]
+        user_paths = [path for path in paths if not set(path.split(",")).issubset(EXAMPLE_PROMPTS)]
+        for_path = f" for {user_paths[0]}" if user_paths else ""
         require(
-            bool(paths) and not foreign,
-            f"--reward: got none{f' for {foreign[0]}' if foreign else ''}, expected what scores the responses: a rule "
+            bool(paths) and not user_paths,
+            f"--reward: got none{for_path}, expected what scores the responses: a rule "
             "such as rule:math, FILE.py:function, a reward model or an LLM judge (docs/rewards.md). To try the small "
             f"example model, pass --reward {DEFAULT_MODEL}.",
         )
@@ -140,14 +145,15 @@ class RewardConfig(Group):
         return self.reward_weights or [1.0] * len(self.specs())
 
     def combination(self) -> Combination:
+        """Parse ``--reward_combination``."""
         return parse_combination(self.reward_combination, [spec.name for spec in self.specs()])
 
     def normalizations(self) -> list[Normalization]:
         """The normalisation of each source. Unless the scores are summed, reward models default to ``contract``."""
         if self.reward_normalization is None and self.reward_combination != "sum":
             return ["contract" if spec.kind == "model" else "none" for spec in self.specs()]
-        given = self.reward_normalization or ["none"]
-        return given if len(given) > 1 else given * len(self.specs())
+        methods = self.reward_normalization or ["none"]
+        return methods if len(methods) > 1 else methods * len(self.specs())
 
 
 class RemoteCodeConfig(Group):

@@ -1,4 +1,4 @@
-"""Flags of the commands that answer messages: loading and generation."""
+"""The flags for loading a model and generating its answers outside training, as in ``raft chat`` and ``compare``."""
 
 from raft.core.config import ModelConfig, Template, require, template_settings_argument
 from raft.core.devices import Dtype

@@ -1,4 +1,4 @@
-"""Default token limits for prompts and responses, used if the user has set none."""
+"""Compute the defaults of ``--prompt_max_length`` and ``--output_max_length`` from measured lengths in tokens."""
 
 import math
 from collections.abc import Sequence
@@ -14,14 +14,17 @@ from raft.data.split import spread
 from raft.rollout.generation import GeneratedResponse
 
 LENGTH_LIMITS = ("prompt_max_length", "output_max_length")
-_NUM_MEASURED = 1000  # prompts
+_NUM_MEASURED = 1000  # prompts to tokenise for the 99th percentile
 _OUTLIER_FACTOR = 2.0  # a prompt is an outlier above N times the 99th percentile of prompt lengths
 _ROUNDED_TO = 32  # tokens
+_PROMPT_MARGIN = 1.1  # a prompt that was not measured may be a little longer than the measured ones
+_RESPONSE_MARGIN = 1.25  # so may a later response
+_MIN_ENDED_FRACTION = 0.9  # if fewer trial responses have ended, the limit must stay at its maximum
 _MIN_EOS_RATE = 0.1  # a model that ends at most this fraction of its responses counts as a base model without EOS
-_MIN_EOS_RATE_RAW = 0.5  # without a chat template, where a text is expected to run up to the limit
+_MIN_EOS_RATE_RAW = 0.5  # the same for --template raw, where a text is expected to run up to the limit
 
 
-def given_limits(config: Any) -> str:
+def given_length_flags(config: Any) -> str:
     """Name the length flags that the user has set, for an error message; "" if both limits are defaults."""
     return " and ".join(f"--{flag}" for flag in LENGTH_LIMITS if is_chosen(config, flag))
 
@@ -45,27 +48,29 @@ def prompt_limit(
         UserError: if no prompt fits.
     """
 
-    def lengths(some: Sequence[Row]) -> list[int]:
+    def sorted_lengths(subset: Sequence[Row]) -> list[int]:
         measured = []
-        for row in some:
+        for row in subset:
             with suppress(UserError):  # encoding all rows reports those that the template rejects
                 measured.append(len(template.encode_prompt(row.with_system(system).messages)))
         return sorted(measured)
 
-    sizes = lengths(spread(rows, _NUM_MEASURED))
-    if not sizes:
+    typical = sorted_lengths(spread(rows, _NUM_MEASURED))
+    if not typical:
         return least
-    cutoff = min(_OUTLIER_FACTOR * sizes[len(sizes) * 99 // 100], room)
-    needed = max((length for length in sizes + lengths(longest_and_sampled_rows(rows)) if length <= cutoff), default=0)
-    if not needed and sizes[0] > least:
-        fix = "lower --output_max_length" if sizes[0] < room + reserved else "use a model with a longer context"
+    shortest, percentile_99 = typical[0], typical[len(typical) * 99 // 100]
+    cutoff = min(_OUTLIER_FACTOR * percentile_99, room)
+    all_measured = typical + sorted_lengths(longest_and_sampled_rows(rows))
+    needed = max((length for length in all_measured if length <= cutoff), default=0)
+    if not needed and shortest > least:
+        fix = "lower --output_max_length" if shortest < room + reserved else "use a model with a longer context"
         raise UserError(
-            f"every prompt is too long for the model's context: the shortest has {sizes[0]} tokens, and {max(room, 0)} "
+            f"every prompt is too long for the model's context: the shortest has {shortest} tokens, and {max(room, 0)} "
             f"fit in addition to a response. Shorten the prompts, or {fix}."
         )
     if needed <= least:
         return least
-    return max(least, min(_rounded_up(1.1 * needed), room))  # a row that was not measured may be a little longer
+    return max(least, min(_rounded_up(_PROMPT_MARGIN * needed), room))
 
 
 def response_limit(responses: Sequence[GeneratedResponse], *, least: int, most: int, template: str) -> int:
@@ -78,9 +83,9 @@ def response_limit(responses: Sequence[GeneratedResponse], *, least: int, most: 
     lengths = [len(response.tokens) for response in responses if response.finish_reason != "length"]
     if template != "chat" and not ends_responses(len(lengths), len(responses), is_raw=template == "raw"):
         return least
-    if len(lengths) < 0.9 * len(responses):
+    if len(lengths) < _MIN_ENDED_FRACTION * len(responses):
         return most
-    return max(least, min(_rounded_up(1.25 * max(lengths)), most))
+    return max(least, min(_rounded_up(_RESPONSE_MARGIN * max(lengths)), most))
 
 
 def ends_responses(num_ended: int, num_responses: int, *, is_raw: bool) -> bool:

@@ -1,6 +1,6 @@
 """Check that all nodes have the same software and settings, and share the output directory.
 
-``raft.algorithms.loop.processes`` chooses the settings and inputs to compare.
+``raft.algorithms.loop.rank_checks`` chooses the settings and inputs to compare.
 """
 
 import tempfile

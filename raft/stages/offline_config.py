@@ -8,7 +8,6 @@ from copy import replace
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
-from raft.algorithms.loop.defaults import DPO, REWARD
 from raft.core.config import (
     HeadInit,
     LoraConfig,
@@ -24,6 +23,7 @@ from raft.core.flags import Group, argument
 from raft.core.settings import DRY_RUN, CommandConfig, Inputs
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.conversations import Overlong
+from raft.stages.offline.defaults import DPO, REWARD
 
 
 # The docstring of a group is its heading in ``--help``.

@@ -19,7 +19,7 @@ from typing import Any
 
 from raft import __version__
 from raft.algorithms.loop.config import SamplingConfig
-from raft.algorithms.loop.task_file import decoding_in, matches_references
+from raft.algorithms.loop.task import matches_references, task_decoding_settings
 from raft.core import distributed
 from raft.core.default_rules import decided
 from raft.core.environment import without_full_gc
@@ -258,7 +258,7 @@ def _trainer(config: SFTConfig, run: RunDirectory, checks: Checks, data: _Data) 
     check_context_length(engine.module.config, longest, flags="--max_length")
     if config.data.task:  # exports keep the decoding settings of their evaluation
         limit = _response_limit(data.train_sample, data.held_out, max_context_length(engine.module.config))
-        run.shared_by_prompts |= decoding_in(config.data.task, limit)
+        run.shared_by_prompts |= task_decoding_settings(config.data.task, limit)
     return SupervisedTrainer(
         "sft",
         data.train,

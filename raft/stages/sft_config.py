@@ -5,8 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
-from raft.algorithms.loop.defaults import SFT
-from raft.algorithms.loop.task_file import implied_settings, task_argument, usable_settings
+from raft.algorithms.loop.task import implied_settings, task_argument, usable_settings
 from raft.algorithms.ppo_config import PPO_RUNS
 from raft.core.config import LoraConfig, ModelConfig, RunConfig, TrainingConfig, require
 from raft.core.default_rules import Default, derive
@@ -15,6 +14,7 @@ from raft.core.settings import DRY_RUN, CommandConfig, Inputs, is_given
 from raft.data.reading import ReadingConfig, ReadingWithSystem, data_argument
 from raft.data.tokens.conversations import Overlong, TrainOn
 from raft.data.tokens.token_rows import loss_distribution_argument
+from raft.stages.offline.defaults import SFT
 from raft.stages.offline_config import DataConfig, OfflineStoppingConfig
 
 _ROPE_SCALING_PATTERN = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"

@@ -20,10 +20,9 @@ from typing import Any
 from raft.algorithms.loop.algorithm_config import is_like_raft
 from raft.algorithms.loop.anchoring import KL_COEFFICIENT, describe_anchor
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.config_groups import describe_step_size
-from raft.algorithms.loop.defaults import HIGHEST_RATE, rate_scale, why_usual
-from raft.algorithms.loop.processes import check_processes
+from raft.algorithms.loop.defaults import HIGHEST_RATE, describe_step_size, explain_usual_rate, rate_scale
 from raft.algorithms.loop.progress import with_more_iterations
+from raft.algorithms.loop.rank_checks import check_processes
 from raft.algorithms.loop.step_size import highest_with_anchor
 from raft.core import devices, distributed, signals, text_files
 from raft.core.config import LoraConfig, StageConfig
@@ -474,7 +473,7 @@ def _default_rate(config: StageConfig, base_rate: float, measured: dict[str, int
     name = config.model.model_name_or_path
     facts = Facts(measured, usual_rate=base_rate, weight_size=lambda: distributed.broadcast(weight_size(name)))
     scaled = decisions_for(config, facts, as_if_open=[_RATE]).get(_RATE)
-    return scaled or Decision(base_rate, why_usual(facts, use_lora=config.lora.use_lora))
+    return scaled or Decision(base_rate, explain_usual_rate(facts, use_lora=config.lora.use_lora))
 
 
 def _print_on_rank_0(line: str) -> None:

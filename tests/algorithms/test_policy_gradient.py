@@ -16,7 +16,8 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.algorithms import registry
-from raft.algorithms.loop.config import AlgorithmConfig, AlignConfig, RaftConfig, SamplingConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import AlgorithmConfig, AlignConfig, SamplingConfig
 from raft.algorithms.loop.policy_metrics import with_positions
 from raft.algorithms.loop.scoring import without_kl_differences
 from raft.algorithms.policy_gradient import PolicyGradient

@@ -10,8 +10,8 @@ import pytest
 import torch
 
 from benchmarks.same_run import differences
-from raft.algorithms.loop.algorithm_config import RoundsConfig
-from raft.algorithms.loop.config import AlignConfig, RaftConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig, RoundsConfig
+from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.rounds import (
     drop_prompts_without_signal,
     max_samples,

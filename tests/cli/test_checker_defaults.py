@@ -4,12 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from raft.algorithms.loop.config import AlignConfig, RaftConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import AlignConfig
 from raft.cli import main as cli
 from raft.cli.api import _checked_config
 from raft.cli.arguments import parse
 from raft.commands.probe import write_settings
-from raft.commands.steps_config import SampleConfig
+from raft.commands.step_configs import SampleConfig
 from raft.commands.task_configs import ProbeConfig
 from raft.core.config_files import flattened
 from raft.core.settings import to_dict

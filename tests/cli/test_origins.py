@@ -17,7 +17,7 @@ from raft.algorithms.ppo_config import PpoRunConfig
 from raft.cli import api
 from raft.cli.arguments import parse
 from raft.cli.schema import schema_of
-from raft.commands.compare_config import CompareConfig
+from raft.commands.model_configs import CompareConfig
 from raft.commands.probe import write_settings
 from raft.commands.task_configs import EvaluateConfig, ProbeConfig
 from raft.core.config import LoraConfig, TrainingConfig

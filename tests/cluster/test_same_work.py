@@ -12,7 +12,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from raft.algorithms.loop import processes
+from raft.algorithms.loop import rank_checks
 from raft.cli.commands import COMMANDS
 from raft.core.errors import UserError
 from raft.core.settings import CommandConfig
@@ -216,7 +216,7 @@ def test_a_command_that_skips_the_check_does_not_join_a_group() -> None:
 
 
 def test_every_flag_that_names_a_file_says_how_it_is_compared() -> None:
-    known = {*processes.BY_FLAG, *processes.OF_SOURCES, *processes.OF_RANK_0}
+    known = {*rank_checks.FINGERPRINTER_BY_FLAG, *rank_checks.REWARD_FLAGS, *rank_checks.RANK_0_FLAGS}
     for command in (command for command in COMMANDS.values() if command.joins):
         config_class, _ = command.load(())
         groups = vars(config_class()).values()
@@ -237,7 +237,7 @@ def test_an_adapter_is_compared_with_its_base_wherever_that_is(tmp_path: Path, t
         save_file({"lora_A": torch.ones(8, 8)}, tmp_path / node / "adapter_model.safetensors")
         if node == "c":  # an interrupted copy
             os.truncate(base / "model.safetensors", (base / "model.safetensors").stat().st_size - 1)
-        described.append(processes.of_model(str(tmp_path / node), "--model_name_or_path"))
+        described.append(rank_checks.model_fingerprint(str(tmp_path / node), "--model_name_or_path"))
     first, copy, truncated = described
     assert first == copy
     assert [part for part in first if first[part] != truncated[part]] == ["model.safetensors of its base model"]
@@ -251,18 +251,21 @@ def test_a_model_of_the_hub_is_compared_by_its_commit(tmp_path: Path, monkeypatc
             (folder / name).parent.mkdir(parents=True)
             (folder / name).write_text(text)
         monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(folder.parent))
-        missing = dict.fromkeys(("model.safetensors", "tokenizer"), processes.NOT_CACHED)
-        assert processes.of_model("owner/name", "--models") == {"hub name": "owner/name", "commit": commit} | missing
+        missing = dict.fromkeys(("model.safetensors", "tokenizer"), rank_checks.NOT_CACHED)
+        assert (
+            rank_checks.model_fingerprint("owner/name", "--models")
+            == {"hub name": "owner/name", "commit": commit} | missing
+        )
 
 
 def test_large_data_is_compared_by_size_and_pieces(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def described(changed: int = -2, size: int = 200_000) -> processes.Parts:
+    def described(changed: int = -2, size: int = 200_000) -> rank_checks.Fingerprint:
         for name in ("a.jsonl", "b.jsonl"):
             (tmp_path / name).write_bytes(bytes(i == changed for i in range(size)))
-        return processes.of_data(str(tmp_path), "--dataset_path")
+        return rank_checks.data_fingerprint(str(tmp_path), "--dataset_path")
 
     assert described() != described(changed=5000)
-    monkeypatch.setattr(processes, "MAX_FULL_BYTES", 300_000)  # more than one file, less than both
+    monkeypatch.setattr(rank_checks, "MAX_FULL_BYTES", 300_000)  # more than one file, less than both
     assert described() == described(changed=5000)  # between the first two pieces
     assert described() not in (described(changed=0), described(changed=199_999), described(size=200_001))
 
@@ -276,9 +279,9 @@ def test_a_rank_that_cannot_start_says_why_while_it_waits(
             thread.join(60)
 
     earlier = set(threading.enumerate())
-    monkeypatch.setattr(processes, "SILENT_SECONDS", silence)
-    monkeypatch.setattr(processes, "_meet", wait_for_the_notice if is_told else lambda *_: None)
-    processes.report_failure(UserError("unknown flag --sed."))
+    monkeypatch.setattr(rank_checks, "SILENT_SECONDS", silence)
+    monkeypatch.setattr(rank_checks, "_join_group", wait_for_the_notice if is_told else lambda *_: None)
+    rank_checks.report_failure(UserError("unknown flag --sed."))
     wait_for_the_notice()
     assert ("cannot start: unknown flag --sed." in capsys.readouterr().err) == is_told
 
@@ -286,17 +289,17 @@ def test_a_rank_that_cannot_start_says_why_while_it_waits(
 @pytest.mark.parametrize(
     ("describe", "text", "file"),
     [
-        (processes.of_data, "{}", "train.jsonl"),
-        (processes.of_benchmark, "{}/sums.jsonl", "sums.jsonl"),
-        (processes.of_databases, "{}", "shop.sql"),
-        (processes.of_tool, "{}/tools.py", "tools.py"),
-        (processes.of_code, "shop={}/shop.py:Shop", "shop.py"),
-        (processes.of_candidates, "teacher={}/own.py:Parrot", "own.py"),
-        (processes.of_discard_rule, "json,schema={}/schema.json", "schema.json"),
-        (processes.of_discard_rule, "sql,database={}/shop.sql", "shop.sql"),
+        (rank_checks.data_fingerprint, "{}", "train.jsonl"),
+        (rank_checks.benchmark_fingerprint, "{}/sums.jsonl", "sums.jsonl"),
+        (rank_checks.databases_fingerprint, "{}", "shop.sql"),
+        (rank_checks.tool_fingerprint, "{}/tools.py", "tools.py"),
+        (rank_checks.code_fingerprint, "shop={}/shop.py:Shop", "shop.py"),
+        (rank_checks.candidates_fingerprint, "teacher={}/own.py:Parrot", "own.py"),
+        (rank_checks.discard_rule_fingerprint, "json,schema={}/schema.json", "schema.json"),
+        (rank_checks.discard_rule_fingerprint, "sql,database={}/shop.sql", "shop.sql"),
     ],
 )
-def test_an_input_is_its_contents(tmp_path: Path, describe: processes.Describe, text: str, file: str) -> None:
+def test_an_input_is_its_contents(tmp_path: Path, describe: rank_checks.Fingerprinter, text: str, file: str) -> None:
     described = []
     for node, content in (("a", '{"n": 1}'), ("b", '{"n": 1}'), ("c", '{"n": 2}')):
         (tmp_path / node).mkdir()

@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM, AutoModelForSequenceClassificatio
 from raft.cli.arguments import parse
 from raft.cli.inputs import check_inputs
 from raft.commands.compare import main
-from raft.commands.compare_config import CompareConfig
+from raft.commands.model_configs import CompareConfig
 from raft.core import resources
 from raft.core.errors import UserError
 from raft.runs.files import read_jsonl, write_jsonl

@@ -14,7 +14,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.cli.main import main as raft_main
 from raft.commands.evaluate_reward import main, perturbed_responses, score
-from raft.commands.reward_configs import EvaluateRewardConfig
+from raft.commands.step_configs import EvaluateRewardConfig
 from raft.core.errors import UserError
 from raft.evaluation.reward_evaluation import BEGIN, END
 from raft.functional.perturbations import PROBES

@@ -11,7 +11,7 @@ import pytest
 from transformers import AutoTokenizer
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.data import load_prompts
+from raft.algorithms.loop.task_setup import load_prompts
 from raft.cli.arguments import from_dict
 from raft.cli.main import main
 from raft.commands.preview import Piece, Tokens, painted, pieces_of

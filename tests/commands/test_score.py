@@ -13,8 +13,8 @@ from transformers import AutoModelForSequenceClassification, AutoTokenizer
 import raft
 from raft.cli.arguments import parse
 from raft.cli.main import main as raft_main
-from raft.commands.reward_configs import ScoreConfig
 from raft.commands.score import main, pair_accuracy
+from raft.commands.step_configs import ScoreConfig
 from raft.core import progress, resources
 from raft.core.errors import UserError
 from raft.rewards.models.reward_model import RewardModel

@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 
 from raft.cli.arguments import parse
-from raft.commands.reward_configs import ServeRewardConfig
 from raft.commands.serve_reward import check_token_for_remote_hosts, main
+from raft.commands.step_configs import ServeRewardConfig
 from raft.core.errors import UserError
 from raft.core.http_client import RemoteSettings
 from raft.rewards.remote_scorer import Batcher, RemoteSource

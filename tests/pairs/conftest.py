@@ -13,5 +13,5 @@ def inputs(made_once, tiny_model, tmp_path, monkeypatch, no_reports):
     for path in Path(made_once("pairs", write)).iterdir():
         (tmp_path / path.name).symlink_to(path)
     # The real key depends on the flags that build a prompt, so each run would need its own raft probe.
-    monkeypatch.setattr("raft.algorithms.loop.data.key_of", lambda prompt: prompt.extra["answer"])
+    monkeypatch.setattr("raft.algorithms.loop.task_setup.pass_rate_key", lambda prompt: prompt.extra["answer"])
     monkeypatch.chdir(tmp_path)

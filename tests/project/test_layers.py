@@ -150,7 +150,7 @@ CHANGE_SETTINGS = {
     "what a stored run or model fixes": "algorithms.loop.progress algorithms.loop.unseen_prompts",
     "speed and memory": "stages.start stages.fitting stages.onpolicy algorithms.loop.sampler_setup",
     "the path of the model": "cli.commands cli.model_copies commands.plan",
-    "PPO's two rates, and the limit of raft evaluate": "algorithms.ppo_config algorithms.loop.task_defaults",
+    "PPO's two rates, and the limit of raft evaluate": "algorithms.ppo_config algorithms.loop.response_limit",
 }
 
 

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raft.cli.arguments import from_dict, parse
-from raft.commands.reward_configs import ScoreConfig
+from raft.commands.step_configs import ScoreConfig
 from raft.core.errors import UserError
 from raft.core.settings import to_dict
 from raft.rewards.combination import parse_combination

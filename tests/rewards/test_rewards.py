@@ -13,7 +13,7 @@ import torch
 from transformers import AutoConfig, AutoModelForSequenceClassification, AutoTokenizer
 
 from raft.cli.arguments import parse
-from raft.commands.reward_configs import ScoreConfig
+from raft.commands.step_configs import ScoreConfig
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
 from raft.rewards.functions.function import FunctionSource

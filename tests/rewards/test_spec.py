@@ -1,7 +1,7 @@
 import pytest
 
 from raft.cli.arguments import parse
-from raft.commands.reward_configs import ScoreConfig
+from raft.commands.step_configs import ScoreConfig
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
 from raft.rewards.spec import parse_specs

@@ -24,7 +24,7 @@ from transformers import (
 )
 
 from raft.cli.arguments import parse
-from raft.commands.reward_configs import ScoreConfig
+from raft.commands.step_configs import ScoreConfig
 from raft.core.config import LoraConfig, ModelConfig
 from raft.core.errors import UserError
 from raft.models.auto import load_classifier

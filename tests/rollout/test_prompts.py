@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from transformers import AutoTokenizer
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.data import load_replayed_rows
+from raft.algorithms.loop.task_setup import load_replayed_rows
 from raft.cli.arguments import from_dict
 from raft.core.errors import UserError
 from raft.data.chat.templates import ConversationTemplate

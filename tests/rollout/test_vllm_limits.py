@@ -71,12 +71,14 @@ def test_no_call_leaves_a_trace_on_a_gpu(tiny_model):
 
 @pytest.mark.parametrize("outcome", ["loses", "fails"])
 def test_a_trial_of_vllm_changes_neither_the_process_nor_the_model(outcome, monkeypatch):
-    flags, probe = f"{BRIEF} --use_lora --lora_dropout 0.5", sampler_setup.probe_seconds
+    flags, probe = f"{BRIEF} --use_lora --lora_dropout 0.5", sampler_setup.estimate_rollout_seconds
     align(f"{flags} --rollout_backend native", out="native")
     before = fake_vllm.settings_of_process(), dict(os.environ)
     monkeypatch.setattr(sampler_setup, "may_gain_from_vllm", lambda *_: True)
     monkeypatch.setattr(
-        sampler_setup, "probe_seconds", lambda *given: probe(*given) + 99 * (given[1].identity[:1] == ["vllm"])
+        sampler_setup,
+        "estimate_rollout_seconds",
+        lambda *given: probe(*given) + 99 * (given[1].identity[:1] == ["vllm"]),
     )
     if outcome == "fails":
         monkeypatch.setattr(fake_vllm, "AutoTokenizer", None)

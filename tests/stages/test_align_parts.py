@@ -7,8 +7,8 @@ import pytest
 from transformers import AutoTokenizer
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.data import load_prompts
 from raft.algorithms.loop.progress import Progress
+from raft.algorithms.loop.task_setup import load_prompts
 from raft.cli.arguments import parse
 from raft.core.settings import with_flags
 from raft.data.chat.templates import ConversationTemplate

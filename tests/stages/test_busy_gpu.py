@@ -12,7 +12,8 @@ import yaml
 from transformers import AutoModelForCausalLM, Qwen2Config
 
 from raft.algorithms.loop import checkpoints, sampler_setup
-from raft.algorithms.loop.config import AlignConfig, RaftConfig, SamplingConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import AlignConfig, SamplingConfig
 from raft.algorithms.loop.progress import decide
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.core.errors import UserError
@@ -70,12 +71,12 @@ def recorded(group, name):
 
 def test_a_run_prints_its_slots_and_keeps_them_when_it_resumes_with_more_memory(monkeypatch, capsys):
     monkeypatch.setattr(sampler_setup, "slot_bytes", lambda *_: GIB)
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(10 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "measure_gpu_memory", lambda _: GpuMemory(10 * GIB, 2 * GIB))
     align(f"{ONE_STEP} --use_lora")
     line = "--inference_batch_size_per_device 6: a response needs 1024 MiB, and the GPU has 6.0 GiB to spare"
     assert line in capsys.readouterr().out
     assert recorded("backend", "merge_for_sampling") == "false", "the slots have taken all"
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(80 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "measure_gpu_memory", lambda _: GpuMemory(80 * GIB, 2 * GIB))
     align(f"{ONE_STEP} --use_lora --resume", 2)
     assert recorded("sampling", "inference_batch_size_per_device") == 6
 
@@ -85,7 +86,7 @@ def test_auto_tries_vllm_for_a_small_model_if_the_run_is_long(num_iterations, is
     def stop(run):
         raise UserError("loaded")
 
-    monkeypatch.setattr(sampler_setup, "room_for_sampling", lambda _: GpuMemory(80 * GIB, 2 * GIB))
+    monkeypatch.setattr(sampler_setup, "measure_gpu_memory", lambda _: GpuMemory(80 * GIB, 2 * GIB))
     monkeypatch.setattr(sampler_setup, "VLLM_FROM_TOKENS", 10_000)
     monkeypatch.setattr(sampler_setup, "find_spec", lambda name: True)
     monkeypatch.setattr(onpolicy, "started", stop)
@@ -121,7 +122,7 @@ def test_the_trial_gives_vllm_the_rows_that_a_run_gives_it():
         calls = []
         backend = SimpleNamespace(sampling_from=nullcontext, generate=lambda _, rows, *others: calls.append(len(rows)))
         engine = SimpleNamespace(generating=lambda by_layer: None)
-        sampler_setup.probe_seconds(config, backend, engine, [SimpleNamespace(tokens=[5])])
+        sampler_setup.estimate_rollout_seconds(config, backend, engine, [SimpleNamespace(tokens=[5])])
         return calls[-1]
 
     assert (rows_of("native"), rows_of("vllm")) == (8, 16 * 8)

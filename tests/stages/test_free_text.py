@@ -6,8 +6,8 @@ import pytest
 import yaml
 
 from benchmarks.same_run import differences
+from raft.algorithms.loop.anchoring import reason_to_move_far
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.free_text import reason_to_move_far
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.core.default_rules import Facts, decisions_for, with_decisions
@@ -59,7 +59,9 @@ def choice(flags, rows="words to use"):
         for text, value in ROWS[rows]
     ]
     config = parse(AlignConfig, flags.split(), prog="")
-    decisions = decisions_for(config, Facts(reason_to_move_far=reason_to_move_far(config, prompts)))
+    decisions = decisions_for(
+        config, Facts(reason_to_move_far=reason_to_move_far(config.reward, config.acting, prompts))
+    )
     config, line = with_decisions(config, decisions), next((one.reason for one in decisions.values()), None)
     return config.algorithm.kl_loss_coefficient, config.algorithm.kl_budget, line
 

@@ -185,13 +185,13 @@ def test_a_merged_copy_samples_the_same_and_leaves_the_policy_alone():
 
 @pytest.mark.parametrize(("slow", "chosen"), [("native", "vllm"), ("vllm", "native"), ("broken", "native")])
 def test_the_faster_backend_is_the_default_and_a_resumed_run_keeps_it(slow, chosen, monkeypatch, capsys):
-    probe, started, seen = sampler_setup.probe_seconds, onpolicy.started, []
+    probe, started, seen = sampler_setup.estimate_rollout_seconds, onpolicy.started, []
 
     def delayed(config, *arguments):
         return probe(config, *arguments) + 99 * (config.backend.rollout_backend == slow)
 
     monkeypatch.setattr(sampler_setup, "may_gain_from_vllm", lambda *_: True)
-    monkeypatch.setattr(sampler_setup, "probe_seconds", delayed)
+    monkeypatch.setattr(sampler_setup, "estimate_rollout_seconds", delayed)
     monkeypatch.setattr(onpolicy, "started", lambda run: seen.append(run) or started(run))
     if slow == "broken":
         monkeypatch.setattr(fake_vllm.LLM, "collective_rpc", lambda *_, **options: None)

@@ -8,8 +8,7 @@ from typing import Any
 
 import pytest
 
-from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.config_groups import StoppingConfig
+from raft.algorithms.loop.config import AlignConfig, StoppingConfig
 from raft.algorithms.loop.progress import EvaluationDecision, Progress, read_history
 from raft.cli.arguments import parse
 from raft.core.errors import UserError

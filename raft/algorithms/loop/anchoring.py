@@ -1,21 +1,48 @@
-"""Decide which runs get RAFT's anchor by default, and describe that choice to the user. Does not import torch.
+"""Decide which RAFT runs get the anchor by default, and describe that choice to the user. Does not import torch.
 
 The *anchor* is a KL term in the loss that keeps the policy near the reference policy. Its *budget* is the KL per
-response above which its weight rises steeply. A *checker* is a reward that verifies correctness.
+response above which its weight rises steeply. A run gets the anchor if nonsense could get a high reward:
+
+* A learned reward, such as a reward model, can be exploited, so it gets the anchor.
+* A *checker* is a reward that verifies correctness. A checker of *conditions*, such as "use the word 'river'", accepts
+  any text that meets them, so it gets the anchor.
+* A checker with a *reference*, such as an answer or tests, pins down what a correct response says. The model may have
+  to move far from its initial weights to say that, so one such checker turns the anchor off for all checkers.
+* A *teacher* is another model whose responses are trained on, or guidance in the sampling prompt. It is meant to move
+  the model far, so it turns the anchor off too.
 """
 
 import os
 import re
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Iterator, Mapping, Sequence
+from enum import IntEnum
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from raft.data.files.raw_rows import FORMATS, suffix_of
-from raft.rewards.references import RATER, flag_strings, learned_sources_by_name, valid_specs
+from raft.data.split import spread
+from raft.functional.resemblance import boilerplate
+from raft.functional.words import folded, words_of
+from raft.rewards.config import RewardConfig
+from raft.rewards.kinds import Kind, kind_of
+from raft.rewards.references import RATER, flag_strings, has_reference, learned_sources_by_name, valid_specs
+from raft.rollout.episodes.config import ActingConfig
 
-KL_COEFFICIENT, KL_BUDGET = 0.1, 6.0
-CHECKER_BUDGET = 12.0  # for checkers of conditions (see free_text.py): their accuracy rises less within KL_BUDGET
-SFT_COEFFICIENT = 1.0  # the anchor's default weight in raft sft
+if TYPE_CHECKING:
+    from raft.rollout.prompts import Prompt
+
+KL_COEFFICIENT = 0.1
+KL_BUDGET = 6.0  # in nats per response
+CHECKER_BUDGET = 12.0  # for checkers of conditions, whose accuracy rises less within KL_BUDGET
 BUDGET_TOKENS = 100  # the response length above which the budget grows in proportion
+
+
+TEACHER_FLAGS = ("candidates", "sampling_system", "sampling_examples")
+
+_NUM_INSPECTED_PROMPTS = 256
+_MIN_FRACTION_IN_PROMPT = 0.9  # a column is a condition if more than this fraction of the prompts contain its value
+_ANSWER_WORDS = {"answer", "label", "solution", "reference", "gold", "truth", "correct"}
+# These suggest an answer only at the end of a column's name: expected_output, but not output_format.
+_ANSWER_LAST_WORDS = {"expected", "output", "result", "response", "completion", "target"}
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
@@ -31,8 +58,8 @@ def scaled_budget(budget: float, initial_length: float) -> float:
     return budget * max(1.0, initial_length / BUDGET_TOKENS)
 
 
-def objection(flags: Mapping[str, Any]) -> str | None:
-    """Say why a RAFT run with a learned reward gets no anchor by default, or return None if it gets one."""
+def reason_against_anchor(flags: Mapping[str, Any]) -> str | None:
+    """Say why the flags rule out the default anchor, or return None if they do not."""
     if teacher := teacher_in(flags):
         return f"--{teacher} is meant to move the model far"
     has_reference_anyway = flags.get("use_lora") or flags.get("kl_coefficient")
@@ -46,32 +73,127 @@ def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None
     coefficient, budget = flags["kl_loss_coefficient"], flags["kl_budget"]
     if coefficient:
         intro = f"anchor: the loss holds the model near its start (--kl_loss_coefficient {coefficient:g}"
+        if not budget:
+            return f"{intro}, no --kl_budget)"
         unit = f"nats per response, or per {BUDGET_TOKENS} tokens if it starts with longer ones"
-        return intro + (f", rising beyond --kl_budget {budget:g} {unit})" if budget else ", no --kl_budget)")
+        return f"{intro}, rising beyond --kl_budget {budget:g} {unit})"
     if not is_default:
         return None
-    if has_learned_reward(flags) and (reason := objection(flags)):
+    if has_learned_reward(flags) and (reason := reason_against_anchor(flags)):
         return f"no anchor, because {reason}. To hold the model near its start, set --kl_budget {KL_BUDGET:g}"
     if any(spec.kind == "remote" and not spec.options for spec in valid_specs(flags, "reward")):
         return "no anchor, because the server may be a checker. If it is a model, add ,learned=true to its address"
     return None
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# A *teacher* is another model whose responses are trained on, or guidance in the sampling prompt. It is meant to move
-# the model far, so it turns off the default anchor. A file of responses is not a teacher.
-
-TEACHERS = ("candidates", "sampling_system", "sampling_examples")
-
-
 def names_file(text: str) -> bool:
     """Whether a value of ``--candidates`` names a file of rows, and not a model or another kind of sampler."""
-    path = re.sub(r"^[\w.-]+=", "", text)
-    is_other_kind = ":" in path and not os.path.isfile(path)
+    path = re.sub(r"^[\w.-]+=", "", text)  # drop the NAME= in teacher=answers.jsonl
+    is_other_kind = ":" in path and not os.path.isfile(path)  # such as llm:URL or FILE.py:CLASS
     return suffix_of(path) in FORMATS and not is_other_kind and not os.path.isdir(path)
 
 
 def teacher_in(flags: Mapping[str, Any]) -> str | None:
-    """Name a flag that gives the run a teacher, if there is one."""
-    without_files = {"candidates": [text for text in flag_strings(flags.get("candidates")) if not names_file(text)]}
-    return next(filter({**flags, **without_files}.get, TEACHERS), None)
+    """Name a flag that gives the run a teacher, if there is one. A file of responses is not a teacher."""
+    if not all(map(names_file, flag_strings(flags.get("candidates")))):
+        return "candidates"
+    return next((name for name in ("sampling_system", "sampling_examples") if flags.get(name)), None)
+
+
+class _CheckerType(IntEnum):
+    """The kind of thing that a checker tests. With several checkers, the lowest value decides."""
+
+    REFERENCE = 0
+    CONDITIONS = 1
+    OTHER = 2
+
+
+class _Classified(NamedTuple):
+    """A checker's type, and why the model may have to move far to satisfy the checker ("" if it need not)."""
+
+    type: _CheckerType
+    reason: str = ""
+
+
+def reason_to_move_far(reward: RewardConfig, acting: ActingConfig, prompts: Sequence[Prompt]) -> str | None:
+    """Inspect the checkers and the columns that they read, to decide on the anchor.
+
+    Returns:
+        Why the model may have to move far, in which case it gets no anchor. "" if the checkers test conditions, so
+        that it gets one. None if the question does not apply: the run has no checker, or has episodes with tools.
+    """
+    sources = map(kind_of, valid_specs(vars(reward), "reward"))
+    checkers = [source for source in sources if source.correct_score is not None]
+    if acting.acts or not checkers:
+        return None
+    inspected = spread(prompts, _NUM_INSPECTED_PROMPTS)
+    classified = [_classify(checker, inspected) for checker in checkers]
+    return min(classified, key=lambda checker: checker.type).reason
+
+
+def _classify(checker: Kind, prompts: Sequence[Prompt]) -> _Classified:
+    """Classify a built-in rule by its declaration, and a user's function by the columns that it reads."""
+    spec = checker.spec
+    if (spec.kind, spec.target) == ("rule", "json") and not spec.options.get("column"):
+        return _Classified(_CheckerType.OTHER, "rule:json asks for a new form of answer")
+    declares_reference = has_reference(spec)  # None if unknown
+    if declares_reference:
+        return _Classified(_CheckerType.REFERENCE, f"rule:{spec.target} knows the right answer")
+    if declares_reference is not None:
+        return _Classified(_CheckerType.CONDITIONS)
+    if spec.kind not in ("function", "rule"):
+        return _Classified(_CheckerType.OTHER, f"{spec.name} may know the right answers")
+
+    columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
+    relevant = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))
+    read_columns = [column for column in relevant if checker.names(column)]
+    if not read_columns:
+        reason = f"the checker {spec.name} reads no conditions from the rows, so it may ask for a new form of answer"
+        return _Classified(_CheckerType.OTHER, reason)
+    for column in read_columns:
+        if _is_named_as_answer(column) or not _is_condition(column, prompts):
+            return _Classified(_CheckerType.REFERENCE, f"the checker {spec.name} has a reference, the column {column}")
+    return _Classified(_CheckerType.CONDITIONS)
+
+
+def _varies(column: str, prompts: Sequence[Prompt]) -> bool:
+    """Whether a column differs between rows. A constant, such as a task name, is neither reference nor condition."""
+    return len({repr(prompt.extra.get(column)) for prompt in prompts}) > 1
+
+
+def _is_named_as_answer(column: str) -> bool:
+    """Whether a column's name suggests an answer. Its values cannot, in a task whose prompts contain the answer."""
+    words = [word.removesuffix("s") for word in words_of(folded(column))]
+    if not _ANSWER_WORDS.isdisjoint(words):
+        return True
+    return not _ANSWER_LAST_WORDS.isdisjoint(words[-1:])
+
+
+def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:
+    """Whether a column only repeats what its prompt asks for, such as the words to use.
+
+    Words that all prompts share do not count: a prompt that lists every label does not reveal the right label.
+    """
+    prompt_words = [_words(*(turn["content"] for turn in prompt.messages)) for prompt in prompts]
+    shared_words = boilerplate(prompt_words)
+    is_in_prompt = []
+    for prompt, words in zip(prompts, prompt_words, strict=True):
+        if column_words := _words(*_texts(prompt.extra.get(column))):
+            is_in_prompt.append(column_words <= words and not column_words <= shared_words)
+    return sum(is_in_prompt) > _MIN_FRACTION_IN_PROMPT * len(is_in_prompt)
+
+
+def _words(*texts: str) -> frozenset[str]:
+    """Collect words and numbers, except single Latin letters: those are tags or choices, and match by chance."""
+    words = (word for text in texts for word in words_of(folded(text)))
+    return frozenset(word for word in words if not (len(word) == 1 and word.isascii() and word.isalpha()))
+
+
+def _texts(value: Any) -> Iterator[str]:
+    """Yield the texts in a column's value, which may be nested lists and dicts."""
+    if isinstance(value, Mapping):
+        value = [*value.values()]
+    if isinstance(value, list | tuple):
+        yield from (text for part in value for text in _texts(part))
+    elif value is not None:
+        yield str(value)

@@ -36,7 +36,7 @@ from raft.rollout.discards import REJECTED, abort_reason, has_malformed_call, wa
 from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.episodes import with_episodes
 from raft.rollout.generation import SamplingParams
-from raft.rollout.length_limits import given_limits
+from raft.rollout.length_limits import given_length_flags
 from raft.rollout.prompts import Prompt, draw_prompts
 from raft.rollout.samplers.interface import Draw, Sampler, text_samples
 from raft.rollout.samplers.kinds import SamplerOptions, load_sampler, short_name
@@ -210,7 +210,7 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
     if not _user_set_timeout(config):  # the default suits a scorer, and a teacher writes for longer
         timeout = SamplerOptions().remote.timeout
     remote = RemoteSettings(timeout, reward.reward_retries, 1, reward.reward_requests)
-    return SamplerOptions(loading, remote=remote, is_guest=True, length_flags=given_limits(config))
+    return SamplerOptions(loading, remote=remote, is_guest=True, length_flags=given_length_flags(config))
 
 
 def _user_set_timeout(config: OnPolicyConfig) -> bool:

@@ -15,7 +15,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from raft.algorithms.loop.config import OnPolicyConfig, RaftConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.reporter import say
 from raft.algorithms.loop.unseen_prompts import SeenInRun

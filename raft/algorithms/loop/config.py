@@ -1,6 +1,13 @@
-"""The flags of ``raft align``. Names follow LMFlow's RaftAligner where it has them."""
+"""The config of ``raft align``, and the groups of flags for sampling and evaluation that every on-policy run has.
 
-import math
+Start at :class:`OnPolicyConfig`, which lists the groups, and :class:`AlignConfig`, which adds those of ``raft align``.
+Their class methods are hooks of the flag parser: see ``raft.core.settings.CommandConfig``. The groups that define the
+algorithm are in ``algorithm_config``. Flag names follow LMFlow's RaftAligner where it has them.
+
+The *default run* is the small demo ``raft:default``, which runs if the user names no data and no reward. A *phase* is
+the part of a run that uses one algorithm: ``--algorithm raft,grpo`` has two.
+"""
+
 from collections.abc import Mapping
 from copy import replace
 from dataclasses import dataclass, field
@@ -10,25 +17,20 @@ from raft.algorithms.loop.algorithm_config import (
     ONLINE_DPO,
     UNTIL_CORRECT,
     AlgorithmConfig,
+    GuidanceConfig,
     Needs,
     OnlineDpoConfig,
+    PoolConfig,
+    RaftConfig,
     ReplayConfig,
     RoundsConfig,
+    StepSizeConfig,
     check_unchanged,
     is_like_raft,
     needs_of,
+    starts_like_raft,
 )
-from raft.algorithms.loop.config_groups import (
-    GuidanceConfig,
-    HeldOutConfig,
-    PoolConfig,
-    StepSizeConfig,
-    StoppingConfig,
-    keep_argument,
-    num_kept,
-    overruled_in_files,
-)
-from raft.algorithms.loop.defaults import ALIGN, OF_A_TASK, ON_POLICY, of_align
+from raft.algorithms.loop.defaults import ALIGN, FIRST_RATE, ON_POLICY, TARGET_STEP, TASK_FLAGS, align_defaults
 from raft.core.config import (
     LoraConfig,
     ModelConfig,
@@ -39,152 +41,19 @@ from raft.core.config import (
 )
 from raft.core.default_rules import Default, derive, unconditional_defaults
 from raft.core.flags import Group, argument
-from raft.core.settings import DRY_RUN, CommandConfig, Given, Inputs
+from raft.core.settings import DRY_RUN, CommandConfig, Given, Inputs, is_given
 from raft.data.reading import ReadingConfig
-from raft.data.tokens.token_rows import SampledWith, loss_distribution_argument
+from raft.data.tokens.token_rows import SampledWith
+from raft.functional.stopping import Limits
+from raft.rewards.combination import SUM, Combination, parse_judge_gate
 from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig
+from raft.rewards.spec import RewardSpec, parse_specs
 from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.episodes.config import ActingConfig
 from raft.rollout.generation import SamplingParams
 
-
-class RaftConfig(Group):
-    """RAFT"""
-
-    dataset_path: str = argument(
-        "raft:prompts",
-        "Prompts: file, directory or hub name in any format of docs/data.md. Responses in the data are ignored. If "
-        "neither prompts nor a reward are given, a small demo runs (raft:default).",
-        reads="data",
-    )
-    num_raft_iteration: int = argument(
-        6,
-        "Iterations of sampling, ranking and fine-tuning.",
-        on_resume="next_iteration",
-        ge=1,
-    )
-    raft_batch_size: int = argument(
-        16,
-        "b: of b*k responses sampled per iteration, b are kept and trained on. Algorithms that train on all of them "
-        "sample k for each of b prompts.",
-        ge=1,
-    )
-    collection_strategy: Literal["top", "local", "random"] = argument(
-        "local",
-        "local: best of k responses for each of b prompts. top: best b of b*k prompts with one response each. random: "
-        "sampled like local, selected at random (control).",
-    )
-    top_reward_percentage: float | None = argument(
-        None, "Fraction of samples kept, 1/k: 0.125 keeps one in eight. Use this or --num_samples_per_prompt."
-    )
-    num_samples_per_prompt: int | None = argument(None, "k, responses sampled per kept response.", ge=1)
-    deduplicate_responses: bool = argument(
-        False,
-        "Select each response text at most once per iteration; other prompts keep their next best response. Only for "
-        "raft and raft++.",
-    )
-    kl_coefficient: float = argument(
-        0.0,
-        "KL penalty beta: rank by reward - beta * log(policy / reference). Above 0, every device needs the reference "
-        "policy.",
-        ge=0,
-    )
-    missing_eos_penalty: float = argument(
-        0.0,
-        "Subtract this from the reward of a response that reached the maximum length, in training only. inf: it "
-        "counts as the worst response to its prompt, unless the model ends hardly any, as base models do.",
-        metavar="X|inf",
-        ge=0,
-    )
-    save_every_n_iterations: int | None = argument(
-        None,
-        "Write a checkpoint for --resume every N iterations; 0: only by --save_every_minutes. Default: by time.",
-        on_resume="free",
-        ge=0,
-    )
-    save_steps: int = argument(
-        0,
-        "Also checkpoint within an iteration, every N optimizer steps. See also --save_every_minutes.",
-        on_resume="free",
-        ge=0,
-    )
-    save_total_limit: int = argument(1, "Checkpoints to keep; older ones are deleted.", on_resume="free", ge=1)
-    keep_per_prompt: str = keep_argument()
-    export_every_n_iterations: int = argument(
-        0, "Evaluate the policy and save it as a model in exports/ every N iterations; 0: never.", ge=0
-    )
-
-    @property
-    def num_kept(self) -> int:
-        """The most responses to keep per prompt."""
-        return num_kept(self.keep_per_prompt, self.collection_strategy)
-
-    save_every_minutes: float | None = argument(
-        None,
-        "Write a checkpoint after an iteration if the last one is this old; 0: never. Without this flag and "
-        "--save_every_n_iterations: about one minute per GiB of a checkpoint, at most 30.",
-        on_resume="free",
-        ge=0,
-    )
-    write_in_background: bool | None = argument(
-        None,
-        "Compute metrics, and write files and checkpoints from a copy in host memory, while the run continues. "
-        "Default: on GPUs; on CPUs, from 50 million trained weights if memory is ample.",
-        on_resume="free",
-    )
-    skip_solved: str | None = argument(
-        None,
-        "Skip the training prompts that were always solved, according to this pass_rates.jsonl of raft probe.",
-        metavar="FILE",
-        reads="file",
-    )
-    max_minutes: float | None = argument(
-        None,
-        "Train on as many prompts as fit into this time, with loading and evaluations. Set it for every real run, "
-        "which otherwise ends after a few iterations. The learning rate's schedule ends with it. A run takes at least "
-        "one iteration.",
-        on_resume="next_iteration",
-        gt=0,
-    )
-    loss_distribution: Literal["sampling", "model"] = loss_distribution_argument()
-
-    def check(self) -> None:
-        num_kept(self.keep_per_prompt, self.collection_strategy)
-        if self.top_reward_percentage is None:
-            return
-        fraction, k = self.top_reward_percentage, self.num_samples_per_prompt
-        require(
-            0 < fraction <= 1 and abs(1 / fraction - round(1 / fraction)) < 0.05,
-            f"--top_reward_percentage: got {fraction}, expected 1/k for an integer k: 0.5, 0.25, 0.2, 0.125, ...",
-        )
-        require(
-            k in (None, round(1 / fraction)),
-            f"--top_reward_percentage {fraction} implies --num_samples_per_prompt {round(1 / fraction)}, got {k}. Set "
-            "only one of them.",
-        )
-
-    @property
-    def k(self) -> int:
-        """Responses sampled for each one that is trained on."""
-        if self.top_reward_percentage is not None:
-            return round(1 / self.top_reward_percentage)
-        return self.num_samples_per_prompt or 8
-
-    @property
-    def fixed_eos_penalty(self) -> float:
-        """The finite part of ``--missing_eos_penalty``: 0 for ``inf``, which ranks a cut-off response last instead."""
-        return 0.0 if math.isinf(self.missing_eos_penalty) else self.missing_eos_penalty
-
-    @property
-    def num_prompts(self) -> int:
-        """Prompts per iteration."""
-        return self.raft_batch_size * self.k if self.collection_strategy == "top" else self.raft_batch_size
-
-    @property
-    def samples_per_prompt(self) -> int:
-        """Responses sampled for each prompt of an iteration."""
-        return 1 if self.collection_strategy == "top" else self.k
+MAX_HELD_OUT = 512  # the default of --num_eval_prompts
 
 
 class SamplingConfig(Group):
@@ -223,7 +92,7 @@ class SamplingConfig(Group):
         resolved_at_start=True,
         ge=1,
     )
-    may_be_greedy: ClassVar[bool] = False
+    may_be_greedy: ClassVar[bool] = False  # whether the command accepts --temperature 0
 
     def check(self) -> None:
         require(
@@ -236,7 +105,8 @@ class SamplingConfig(Group):
             f"--output_min_length: got {self.output_min_length}, expected an integer in [0, {self.output_max_length}] "
             "(--output_max_length). It forbids EOS; LMFlow's flag of that name is --output_max_length_from.",
         )
-        shortest, low, high = self.output_max_length_from, max(1, self.output_min_length), self.output_max_length
+        shortest = self.output_max_length_from
+        low, high = max(1, self.output_min_length), self.output_max_length
         require(
             shortest is None or low <= shortest <= high,
             f"--output_max_length_from: got {shortest}, expected an integer in [{low}, {high}] (--output_min_length to "
@@ -270,6 +140,80 @@ class SamplingConfig(Group):
         )
 
 
+class HeldOutConfig(Group):
+    """Held-out evaluation"""
+
+    eval_dataset_path: str | None = argument(
+        "raft:held_out_prompts",
+        "Held-out prompts. none: validation_split_percentage of dataset_path.",
+        reads="data",
+    )
+    validation_split_percentage: float = argument(
+        5.0, "Percentage of dataset_path to hold out if eval_dataset_path is none."
+    )
+    num_eval_prompts: int | None = argument(
+        MAX_HELD_OUT, "Use only N held-out prompts, from all over them; none: all.", ge=1
+    )
+    eval_every_n_iterations: int = argument(
+        2,
+        "Evaluate every N iterations, plus at start and end; 0: start and end only.",
+        on_resume="next_iteration",
+        ge=0,
+    )
+    eval_temperature: float = argument(0.5, "Temperature of held-out responses; 0: greedy.", ge=0)
+    judge: list[str] = argument(
+        [],
+        "Held-out judges: reward sources, in the syntax of --reward, that only watch. If the reward rises while their "
+        "scores fall, the policy exploits the reward. To train with an LLM judge, pass it as --reward.",
+        metavar="SPEC",
+        commas=False,
+    )
+    judge_gate: str | None = argument(
+        None,
+        'Which held-out judge scores which responses: a gate such as "A if harmful else B", with their names and a '
+        "column of the prompts. A held-out judge that the gate does not name scores all responses.",
+    )
+    judge_samples: bool = argument(False, "Held-out judges also score the training samples of every iteration.")
+    group_by: str | None = argument(
+        None,
+        "Column of the held-out prompts by which the summary groups its scores. Default: harmful, if the prompts "
+        "have it.",
+        metavar="COLUMN",
+        on_resume="free",
+    )
+    eval_samples_per_prompt: int = argument(
+        1,
+        "From 2: also sample this many responses to each held-out prompt at --temperature, for pass@k. The checkers "
+        "say what is correct; without any, a reward of at least --discard_below, else 1, or 0 if all are rules.",
+        ge=1,
+    )
+    benchmark: list[str] = argument(
+        [], "Measure at every evaluation: tasks of lm-eval, or files of questions with a column answer.", metavar="TASK"
+    )
+    benchmark_rows: int = argument(200, "Use the first N questions of each benchmark.", ge=1)
+
+    def check(self) -> None:
+        require(
+            self.eval_dataset_path is not None or self.validation_split_percentage > 0,
+            "--validation_split_percentage: got 0, expected a number > 0 without --eval_dataset_path.",
+        )
+        self.gate()  # raises for an invalid value
+
+    @property
+    def is_split_open(self) -> bool:
+        """Whether the user has left the held-out percentage unset, so that the size of the file decides it."""
+        return not is_given(self, "validation_split_percentage")
+
+    def judges(self) -> list[RewardSpec]:
+        """Parse the judges, in order."""
+        return parse_specs(self.judge, "--judge")
+
+    def gate(self) -> Combination:
+        """Parse ``--judge_gate``."""
+        names = [spec.name for spec in self.judges()]
+        return parse_judge_gate(self.judge_gate, names) if self.judge_gate else SUM
+
+
 class MeasuringConfig(Group):
     """Policy metrics"""
 
@@ -286,6 +230,43 @@ class MeasuringConfig(Group):
         reads="data",
     )
     perplexity_num_texts: int = argument(32, "Use the first N of them; 0 disables perplexity.", ge=0)
+
+
+class StoppingConfig(Group):
+    """Model selection and early stopping"""
+
+    # The limits of best/ cannot change on resume: new limits might choose a policy whose weights no longer exist.
+    best_min_distinct_2: float | None = argument(
+        None,
+        "best/ must keep at least this fraction of the initial held-out distinct-2, such as 0.8; none: no limit.",
+        ge=0,
+        le=1,
+    )
+    best_max_kl: float | None = argument(
+        None, "Maximum held-out KL of best/ to the reference policy, in nats per token; none: no limit.", ge=0
+    )
+    best_max_length_ratio: float | None = argument(
+        None,
+        "Maximum mean held-out response length of best/, relative to that before training; none: no limit.",
+        ge=1,
+    )
+    early_stopping: Literal["none", "level", "falling", "both"] = argument(
+        "none",
+        "level: stop after early_stopping_patience evaluations without improvement. falling: stop when held-out reward "
+        "drops significantly while training reward rises. none: report only.",
+        on_resume="free",
+    )
+    early_stopping_patience: int = argument(
+        3, "Evaluations without improvement after which the held-out reward has plateaued.", on_resume="free", ge=1
+    )
+    early_stopping_min_gain: float = argument(
+        0.0, "An improvement is a held-out reward that is higher by more than this.", on_resume="free", ge=0
+    )
+
+    @property
+    def limits(self) -> Limits:
+        """Limits of the best policy."""
+        return Limits(self.best_min_distinct_2, self.best_max_kl, self.best_max_length_ratio)
 
 
 class DriftConfig(Group):
@@ -367,7 +348,7 @@ class OnPolicyConfig(CommandConfig):
 
     @property
     def needs_of_phases(self) -> list[Needs]:
-        """The needs of the run's algorithm, or of both in a switch."""
+        """The needs of each algorithm of the run, in order."""
         return [Needs(own_steps=False)]
 
     @property
@@ -393,33 +374,32 @@ class OnPolicyConfig(CommandConfig):
 
     @property
     def is_anchored(self) -> bool:
-        """Whether RAFT's loss has the anchor. In a switch, ``--kl_loss_coefficient`` is for the policy gradient."""
+        """Whether the loss has RAFT's KL term, the anchor. With two phases, only the second has a KL term."""
         return False
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:
-        """The flag and the path of each engine that does not start from the policy's weights, by its name."""
+        """The models in training that do not start from the policy's weights: ``{name: (flag, path)}``."""
         return {}
 
     defaults: ClassVar[tuple[Default, ...]] = ON_POLICY
 
     @classmethod
     def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Derive the defaults that depend on other flags."""
         return derive(ON_POLICY, given)
 
     @classmethod
     def ignored_in_files(cls, given: Given) -> set[str]:
-        """Settings of ``--config`` files that other flags overrule: a reward model replaces that of raft:default."""
-        return {"reward"} if given.is_choice("reward_model_or_path") and not given.is_choice("reward") else set()
+        """Let the user's ``--reward_model_or_path`` replace the ``reward`` of raft:default."""
+        if given.is_choice("reward_model_or_path") and not given.is_choice("reward"):
+            return {"reward"}
+        return set()
 
     default_run: ClassVar[str | None] = "raft:default"
-    """Settings of a run without ``replaces_default_run``."""
-    replaces_default_run: ClassVar[tuple[str, ...]] = OF_A_TASK
+    replaces_default_run: ClassVar[tuple[str, ...]] = TASK_FLAGS
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
-        """Name the settings of ``default_run`` that conflict with the command or the ``given`` flags."""
         return ONLY_FOR_RAFT | {"raft_batch_size", "num_samples_per_prompt"}
 
     extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
@@ -461,34 +441,43 @@ class AlignConfig(OnPolicyConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        if "," in (algorithm := self.algorithm.algorithm):
-            self.phases()
-            rule = self.algorithm.switch_rule[0]
-            require(
-                rule != "entropy" or self.measuring.kl_num_responses > 0,
-                "--switch_when entropy requires --kl_num_responses > 0.",
-            )
+        if len(self.needs_of_phases) == 1:
+            self._refuse_unused_flags()
             return
-        if not self.needs.is_like_raft:
+        self.phases()  # building the two configs checks each of them
+        rule, _ = self.algorithm.switch_rule
+        require(
+            rule != "entropy" or self.measuring.kl_num_responses > 0,
+            "--switch_when entropy requires --kl_num_responses > 0.",
+        )
+
+    def _refuse_unused_flags(self) -> None:
+        """Raise UserError if the user has set a flag that the run's algorithm would ignore."""
+        algorithm, needs = self.algorithm.algorithm, self.needs
+        if not needs.is_like_raft:
             check_unchanged(self.step, algorithm, expected="raft")
-        if not self.needs.pairs:
+        if not needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
-        if not self.needs.pool:
-            why = "raft: importance weights need samples of the current policy" if self.needs.ratios else "raft"
-            allowed = () if self.needs.ratios else ("candidates", "candidates_per_prompt", *vars(self.guidance))
-            if self.pool.second_try == "false":
-                allowed = (*allowed, "second_try")
-            for flags in (self.guidance, self.pool):
-                check_unchanged(flags, algorithm, expected=why, but=allowed)
+        if needs.pool:
+            return
+        exempt: tuple[str, ...]
+        if needs.ratios:
+            expected, exempt = "raft: importance weights need samples of the current policy", ()
+        else:  # without importance weights, it can train on guided responses and on those of other models
+            expected, exempt = "raft", ("candidates", "candidates_per_prompt", *vars(self.guidance))
+        if self.pool.second_try == "false":
+            exempt = (*exempt, "second_try")
+        for group in (self.guidance, self.pool):
+            check_unchanged(group, algorithm, expected=expected, exempt=exempt)
 
     def phases(self) -> tuple[AlignConfig, AlignConfig]:
         """Split the config of ``--algorithm FIRST,SECOND`` by algorithm. Only FIRST uses rejection sampling's flags."""
         flags = self.algorithm
-        first, second = map(flags.alone, flags.algorithm.split(","))
+        first, second = map(flags.for_phase, flags.algorithm.split(","))
         rate = self.training.learning_rate if flags.switch_learning_rate is None else flags.switch_learning_rate
-        rounds = (
-            RoundsConfig(sampling_strategy="fixed") if self.rounds.sampling_strategy == UNTIL_CORRECT else self.rounds
-        )
+        rounds = self.rounds
+        if rounds.sampling_strategy == UNTIL_CORRECT:
+            rounds = RoundsConfig(sampling_strategy="fixed")
         second_config = replace(
             self,
             algorithm=second,
@@ -505,31 +494,30 @@ class AlignConfig(OnPolicyConfig):
 
     @property
     def needs_of_phases(self) -> list[Needs]:
-        """See :class:`OnPolicyConfig`."""
         return needs_of(self.algorithm.algorithm)
 
     @property
     def is_anchored(self) -> bool:
-        """See :class:`OnPolicyConfig`."""
         return is_like_raft(self.algorithm.algorithm) and self.algorithm.kl_loss_coefficient > 0
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
-        """Name the settings of ``default_run`` that conflict with the ``given`` flags."""
-        ignored = set() if needs_of(given.get("algorithm", "raft"))[0].selects else ONLY_FOR_RAFT
-        return ignored | ({"num_samples_per_prompt"} if "top_reward_percentage" in given else set())
+        ignored: set[str] = set()
+        if not needs_of(given.get("algorithm", "raft"))[0].selects:
+            ignored |= ONLY_FOR_RAFT
+        if "top_reward_percentage" in given:
+            ignored.add("num_samples_per_prompt")
+        return ignored
 
     defaults: ClassVar[tuple[Default, ...]] = ALIGN
 
     @classmethod
     def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
-        """Derive the defaults that depend on other flags."""
-        return of_align(given)
+        return align_defaults(given)
 
     @classmethod
     def ignored_in_files(cls, given: Given) -> set[str]:
-        """Settings of ``--config`` files that other flags overrule."""
-        return OnPolicyConfig.ignored_in_files(given) | overruled_in_files(given)
+        return OnPolicyConfig.ignored_in_files(given) | _overruled_step_settings(given)
 
     first_groups: ClassVar[tuple[str, ...]] = ("model", "raft", "algorithm", "dpo")
     common: ClassVar[tuple[str, ...]] = (*COMMON_FLAGS, "algorithm", "target_step")
@@ -539,3 +527,26 @@ class AlignConfig(OnPolicyConfig):
         "raft align --model_name_or_path output_models/sft/final --dataset_path prompts.jsonl "
         "--reward output_models/reward/final --max_minutes 60 --output_dir output_models/raft",
     )
+
+
+def _overruled_step_settings(given: Given) -> set[str]:
+    """Name the step-size settings of a config file that no longer apply after the user's flags.
+
+    For example, ``--learning_rate 1e-5`` asks for a fixed rate, so the file's ``target_step`` must not adapt it.
+    """
+    if given.origin("target_step") != "file":
+        return set()
+    if given.origin("learning_rate") == "user":
+        return {"target_step"}
+    is_raft = starts_like_raft(given.get("algorithm", "raft"))
+    if given.origin("algorithm") == "user" and not is_raft:  # only RAFT searches for a rate
+        return {"target_step", "learning_rate"} if given["target_step"] else set()
+
+    # A run's config.yaml without ``origins`` does not say which values were defaults, so compare the values.
+    # Such a file lists every flag, including these two, which users rarely set.
+    is_saved_by_run = all(given.origin(name) == "file" for name in ("adam_epsilon", "changed_inputs"))
+    has_default_values = given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()
+    needs_other_defaults = not is_raft or given.origin("use_lora") == "user"
+    if is_saved_by_run and has_default_values and needs_other_defaults:
+        return {"target_step", "learning_rate"}
+    return set()

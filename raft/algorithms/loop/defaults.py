@@ -1,16 +1,25 @@
-"""The table of flag defaults for every trainer and for evaluation, with their reasons. Does not import torch.
+"""The defaults of ``raft align``, ``ppo`` and ``evaluate`` that depend on other flags, on the data or on the model.
 
-A row is ``Default(flag, when, value, why)``, and later rows override earlier ones. ``raft.core.default_rules`` applies
-the rows. ``--help`` and docs/defaults.md are generated from them too: run scripts/write_defaults.py after a change.
-The table is at the end of this file, after the conditions, values and messages that its rows use.
+Start at the tables at the end of this file. A row has a flag, conditions, a value and a reason::
 
-A ``Derived`` is a condition or a value that is computed from the flags. ``flags.given`` holds the flags that the user
-has set, and ``flags.facts`` holds measurements of the data and the model. The *anchor* is a KL term in the loss, and a
-*checker* is a reward that verifies correctness.
+    Default("learning_rate", (with_lora,), 5e-5, "Adapters need higher rates")
+
+This row sets the rate to 5e-5 if the user passes ``--use_lora`` and no ``--learning_rate``. A later row overrides an
+earlier one. ``raft.core.default_rules`` applies the rows, and ``raft.stages.offline.defaults`` has those of the other
+trainers. ``--help`` and docs/defaults.md show the rows too, so run scripts/write_defaults.py after a change.
+
+A condition, or a value that must be computed, is a function of ``flags``:
+
+* ``flags["temperature"]`` is the user's value, or else the default so far.
+* ``flags.given`` has only the flags that the user has set.
+* ``flags.facts`` has measurements of the data and the model, such as ``weight_size``.
+
+A *checker* is a reward that verifies correctness. The *anchor* is a KL term in RAFT's loss: see ``anchoring``.
+This module does not import torch.
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from raft.algorithms.loop.algorithm_config import ONLINE_DPO, is_like_raft, needs_of, starts_like_raft
@@ -18,24 +27,73 @@ from raft.algorithms.loop.anchoring import (
     CHECKER_BUDGET,
     KL_BUDGET,
     KL_COEFFICIENT,
-    SFT_COEFFICIENT,
-    TEACHERS,
+    TEACHER_FLAGS,
     has_learned_reward,
-    objection,
+    reason_against_anchor,
 )
-from raft.core.config import LoraConfig, TrainingConfig
+from raft.core.config import LoraConfig
 from raft.core.default_rules import Default, Derived, Facts, Flags, derive, unconditional_defaults
+from raft.core.flags import Origin
 from raft.core.resources import GYM, held_out_of
 from raft.rewards.references import has_checker
 from raft.rollout.episodes.config import ENVIRONMENT_REWARD, OWN_PROMPTS
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Scale default learning rates with the LoRA settings and with the size of the model's weights.
-#
-# Adam moves each weight by about the rate, however large the weight is. The usual rates come from models whose weights
-# are near 0.02, so they hardly change a model whose weights are ten times that. See benchmarks/trainers.md.
+TARGET_STEP = 4.0  # the default of --target_step
+FIRST_RATE = {"lora": 1e-4, "full": 2e-6}  # RAFT's initial learning rate, for weights of the usual size
+HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}  # the limit of RAFT's learning-rate search
+ANY_LENGTH = 1_000_000  # a prompt length, in tokens, that stands for no limit
+TASK_FLAGS = ("dataset_path", "reward_model_or_path", "reward", "environment")
+"""If the user sets none of these flags, the command runs the small demo ``raft:default``."""
 
-USUAL_WEIGHT_RMS, MAX_USUAL_WEIGHT_RMS = 0.02, 0.06
+# Adam moves each weight by about the learning rate, however large the weight is. The usual rates come from models
+# whose weights are near 0.02, so they hardly change weights of ten times that size. See benchmarks/trainers.md.
+USUAL_WEIGHT_RMS = 0.02
+MAX_USUAL_WEIGHT_RMS = 0.06
+MAX_RATE_FACTOR = 6.0  # the most that large weights multiply the usual learning rate by
+
+# Lists of flags for the argument ``reads`` of a condition or value, separated by spaces.
+LORA_FLAGS = "use_lora lora_alpha lora_r use_rslora"
+_FILE_FLAGS = "dataset_path eval_dataset_path"
+ROW_FLAGS = f"{_FILE_FLAGS} num_rows"
+PROMPT_FLAGS = (
+    f"{ROW_FLAGS} model_name_or_path template chat_template_kwargs system columns prompt_template tools environment "
+    "sql_schema"
+)
+_RUN_SIZE_FLAGS = f"{ROW_FLAGS} raft_batch_size num_samples_per_prompt top_reward_percentage collection_strategy"
+_CHECKER_FLAGS = " ".join(["algorithm reward tools", _FILE_FLAGS, *TEACHER_FLAGS])
+_BEST_MODEL_LIMITS = ("best_min_distinct_2", "best_max_kl", "best_max_length_ratio")
+
+
+def derived(text: str, *, reads: str = "", facts: str = "") -> Callable[[Callable[[Flags], Any]], Derived]:
+    """Turn the decorated function into a condition or a value for a table.
+
+    Args:
+        text: the description in ``--help``. The text of a condition completes "with ...".
+        reads: the flags that the result depends on. If one changes, a run that repeats another decides again.
+        facts: the measurements that the function needs.
+    """
+    return lambda function: Derived(text, reads, function, facts)
+
+
+def measured(fact: str, text: str, *, reads: str = "") -> Derived:
+    """Build a value that equals the measurement ``fact``."""
+    return Derived(text, reads, lambda flags: flags.facts[fact], fact)
+
+
+def user_sets(flag: str) -> Derived:
+    """Build the condition that the user has set ``flag`` to a true value."""
+    return Derived(f"--{flag}", flag, lambda flags: flags.given.get(flag))
+
+
+def _user_omits(flag: str) -> Derived:
+    """Build the condition that the user has not set ``flag``."""
+    return Derived(f"no --{flag}", flag, lambda flags: flags.given.get(flag) is None)
+
+
+# Learning rates
+
+with_lora = user_sets("use_lora")
+uses_lora = Derived("--use_lora", "use_lora", lambda flags: flags.get("use_lora"))  # also if LoRA is the default
 
 
 def rate_scale(flags: Mapping[str, Any]) -> float:
@@ -43,393 +101,169 @@ def rate_scale(flags: Mapping[str, Any]) -> float:
 
     A step of Adam changes the merged weights in proportion to alpha, whatever the rank. rsLoRA adds sqrt(rank).
     """
-    alpha, rank = (
-        flags.get("lora_alpha", LoraConfig.default("lora_alpha")),
-        flags.get("lora_r", LoraConfig.default("lora_r")),
-    )
     if not flags.get("use_lora"):
         return 1.0
+    alpha = flags.get("lora_alpha", LoraConfig.default("lora_alpha"))
+    rank = flags.get("lora_r", LoraConfig.default("lora_r"))
     is_valid = 0 < alpha < math.inf and rank > 0
-    if not is_valid:  # LoraConfig reports it
+    if not is_valid:  # LoraConfig reports the error
         return 1.0
     scale = float(LoraConfig.default("lora_alpha") / alpha)
     return scale / math.sqrt(rank) if flags.get("use_rslora") else scale
 
 
-def has_large_weights(flags: Flags) -> bool:
-    """Whether the model's files show weights for which the usual rates are too low."""
+@derived("a model that has unusually large weights", reads="model_name_or_path", facts="weight_size")
+def large_weights(flags: Flags) -> bool:
     return bool((flags.facts["weight_size"] or 0) > MAX_USUAL_WEIGHT_RMS)
 
 
-def scaled_rate(flags: Flags, highest_factor: float) -> float:
-    """Scale the usual rate with the size of the weights."""
-    factor = min(flags.facts["weight_size"] / USUAL_WEIGHT_RMS, highest_factor)
+def scale_to_weights(flags: Flags, max_factor: float) -> float:
+    """Multiply the usual rate by the relative size of the model's weights, and round it to two digits."""
+    factor = min(flags.facts["weight_size"] / USUAL_WEIGHT_RMS, max_factor)
     return float(f"{flags.facts['usual_rate'] * factor:.2g}")
 
 
-def why_scaled(flags: Flags, rate: float) -> str:
-    """Give the reason for a rate of :func:`scaled_rate`."""
+def scaled_rate(text: str = "up to 6 times the usual rate", max_factor: float = MAX_RATE_FACTOR) -> Derived:
+    """Build a value that is the result of :func:`scale_to_weights`."""
+    return Derived(text, "", lambda flags: scale_to_weights(flags, max_factor), "usual_rate weight_size")
+
+
+def explain_scaled_rate(flags: Flags, rate: float) -> str:
+    """Give the reason for a rate of :func:`scale_to_weights`."""
     factor, size = rate / flags.facts["usual_rate"], flags.facts["weight_size"]
     because = f"the model's weights are large (RMS {size:.2g}, usually {USUAL_WEIGHT_RMS})"
-    return f"{factor:.2g} times {_describe_usual_rate(flags['use_lora'])}, because {because}"
+    return f"{factor:.2g} times {_name_usual_rate(flags['use_lora'])}, because {because}"
 
 
-def why_usual(facts: Facts, *, use_lora: bool) -> str:
-    """Give the reason for a rate that no row has scaled."""
+def explain_usual_rate(facts: Facts, *, use_lora: bool) -> str:
+    """Give the reason for a rate that was not scaled to the weights."""
+    usual = _name_usual_rate(use_lora)
     if not facts.is_measured("weight_size"):
-        return _describe_usual_rate(use_lora)
-    if (size := facts["weight_size"]) is None:
-        return f"{_describe_usual_rate(use_lora)}, because the model's files do not show how large its weights are"
-    return f"{_describe_usual_rate(use_lora)}, because the model's weights are not unusually large (RMS {size:.2g})"
+        return usual
+    if facts["weight_size"] is None:
+        return f"{usual}, because the model's files do not show how large its weights are"
+    return f"{usual}, because the model's weights are not unusually large (RMS {facts['weight_size']:.2g})"
 
 
-def _describe_usual_rate(use_lora: bool) -> str:
+def _name_usual_rate(use_lora: bool) -> str:
     return f"the usual rate {'with' if use_lora else 'without'} LoRA"
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Constants of the table. A string such as ``_FILE_FLAGS`` lists the flags that a default depends on, space-separated.
-
-TARGET_STEP = 4.0
-FIRST_RATE = {"lora": 1e-4, "full": 2e-6}  # RAFT's initial learning rate, for weights of the usual size
-HIGHEST_RATE = {"lora": 1e-3, "full": 1e-4}  # the limit of RAFT's learning-rate search
-ANY_LENGTH = 1_000_000  # a prompt length, in tokens, that stands for no limit
-OF_A_TASK = ("dataset_path", "reward_model_or_path", "reward", "environment")  # if none is set, raft:default runs
-_LORA_FLAGS = "use_lora lora_alpha lora_r use_rslora"
-_FILE_FLAGS = "dataset_path eval_dataset_path"
-_ROW_FLAGS, _TRAIN_ROW_FLAGS = f"{_FILE_FLAGS} num_rows", "dataset_path num_rows"
-_TEXT_FLAGS = "template chat_template_kwargs system columns prompt_template tools environment sql_schema"
-_PROMPTS = f"{_ROW_FLAGS} model_name_or_path {_TEXT_FLAGS}"
-_RUN_SIZE_FLAGS = f"{_ROW_FLAGS} raft_batch_size num_samples_per_prompt top_reward_percentage collection_strategy"
-RATE_AND_STEP_FLAGS = (
-    *("learning_rate", "num_train_epochs", "max_steps"),
-    *("per_device_train_batch_size", "gradient_accumulation_steps"),
+@derived(
+    "RAFT without a fixed rate", reads=f"algorithm learning_rate target_step reward model_name_or_path {LORA_FLAGS}"
 )
-ENOUGH_STEPS, MAX_EPOCHS, SMALL_BATCH = 150, 5, 4  # of SFT
-_HIGHEST_FACTOR = 6.0  # the most that large weights multiply the usual learning rate by
-_TRAINING_PER_HELD_OUT = 8  # responses that a run with --max_minutes samples for each held-out one
-_CHECKED_PER_HELD_OUT = 4  # the same ratio for any run with checkers, whose training samples also show accuracy
-_LIMITS_OF_BEST = ("best_min_distinct_2", "best_max_kl", "best_max_length_ratio")
-
-
-def dependent_on(changed: set[str], rows: Sequence[Default], flags: Flags) -> set[str]:
-    """Name the flags whose defaults may depend on the ``changed`` flags, directly or through other defaults."""
-    if not flags.get("use_rslora"):  # otherwise the rank does not scale a step
-        changed = changed - {"lora_r"}
-    dependent: set[str] = set()
-    while True:
-        affected = {row.flag for row in rows if row.follows(changed | dependent, flags)}
-        if affected <= dependent:
-            return dependent
-        dependent |= affected
-
-
-# ------------------------------------------------------------------ conditions
-
-
-def _given(flag: str) -> Derived:
-    """Build the condition that the user has set ``flag`` to a true value."""
-    return Derived(f"--{flag}", flag, lambda flags: flags.given.get(flag))
-
-
-def _without(flag: str) -> Derived:
-    """Build the condition that the user has not set ``flag``."""
-    return Derived(f"no --{flag}", flag, lambda flags: flags.given.get(flag) is None)
-
-
-def _algorithms(flags: Mapping[str, Any]) -> list[str]:
-    return str(flags.get("algorithm", "raft")).split(",")
-
-
-def _is_like_raft(flags: Flags) -> bool:
-    return is_like_raft(",".join(_algorithms(flags)))
-
-
 def _searches_rate(flags: Flags) -> bool:
     given = flags.given
-    if not starts_like_raft(_algorithms(flags)[0]) or "learning_rate" in given:
+    if not starts_like_raft(_algorithm(flags)) or "learning_rate" in given:
         return False
-    is_default_run = given.keys().isdisjoint({*OF_A_TASK, "model_name_or_path", "use_lora", "target_step"})
-    if is_default_run:  # raft:default has a measured rate
+    is_unchanged_demo = given.keys().isdisjoint({*TASK_FLAGS, "model_name_or_path", "use_lora", "target_step"})
+    if is_unchanged_demo:  # raft:default has a tuned rate
         return False
     return bool(0 < given.get("target_step", TARGET_STEP) < math.inf)
 
 
-def _has_raft_recipe(flags: Flags) -> bool:
-    is_default_run = flags.given.keys().isdisjoint(OF_A_TASK)  # raft:default has settings of its own
-    return _is_like_raft(flags) and not is_default_run
-
-
-def _is_anchored(flags: Flags) -> bool:
-    given = flags.given
-    if not _has_raft_recipe(flags):
-        return False
-    is_asked = given.get("kl_budget") or given.get("kl_loss_coefficient")
-    if not is_asked and objection(flags):
-        return False
-    return has_learned_reward(flags)
-
-
-def _checks_free_text(flags: Flags) -> bool:
-    return _may_anchor(flags) and not _why_no_anchor(flags)
-
-
-def _may_anchor(flags: Flags) -> bool:
-    """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided its anchor."""
-    is_set = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
-    is_decided = is_set or has_learned_reward(flags)
-    return _is_like_raft(flags) and not is_decided and flags.facts["reason_to_move_far"] is not None
-
-
-def _why_no_anchor(flags: Flags) -> str | None:
-    return flags.facts["reason_to_move_far"] or objection(flags)
-
-
-def _evaluates_too_often(flags: Flags) -> bool:
-    """Whether evaluations sample too much relative to training. False if they drive early stopping or limit best/."""
-    drives_decisions = flags["early_stopping"] != "none" or any(flags[name] is not None for name in _LIMITS_OF_BEST)
-    is_too_often = _eval_interval(flags, _CHECKED_PER_HELD_OUT) > flags["eval_every_n_iterations"]
-    return is_too_often and not drives_decisions
-
-
-def _tuned_flags(flags: Flags) -> list[str]:
-    return [name for name in RATE_AND_STEP_FLAGS if name in flags.given]
-
-
-def _has_few_labels(flags: Flags) -> bool:
-    """Whether the responses are labels, and one epoch over them has too few steps.
-
-    A higher learning rate would also teach the labels, but the model would forget more. Free text gets no extra steps,
-    because the model would memorise it.
-    """
-    if flags["task"] or "num_train_epochs" in flags.fixed:
-        return False
-    return _steps_per_epoch(flags, flags["per_device_train_batch_size"]) < ENOUGH_STEPS and flags.facts["are_labels"]
-
-
-def _lacks_eval_file(flags: Flags) -> bool:
-    return not flags.get("eval_dataset_path")
-
-
-def _has_generated_tasks(flags: Flags) -> bool:
-    return str(flags.get("dataset_path") or flags.get("eval_dataset_path")).startswith(GYM)
-
-
-LORA, ENVIRONMENT, TASK = _given("use_lora"), _given("environment"), _given("task")
-OWN_DATA = Derived("--dataset_path", "dataset_path environment", lambda flags: flags.get("dataset_path"))
-GENERATED = Derived("tasks of reasoning_gym", _FILE_FLAGS, _has_generated_tasks)
-NO_REWARD_MODEL = Derived(
-    "no reward model", "reward_model_or_path", lambda flags: not flags.get("reward_model_or_path")
-)
-NO_THRESHOLD = Derived("--discard_below none", "discard_below", lambda flags: flags.get("discard_below", 0) is None)
-RAFT = Derived("RAFT", "algorithm reward reward_model_or_path", _has_raft_recipe)
-CHECKER = Derived("a checker", "reward", has_checker)
-KEEPS_ONE = Derived(  # with k = 4, --keep_per_prompt 4 would keep every response
-    "--keep_per_prompt 1 or all", "keep_per_prompt", lambda flags: str(flags.get("keep_per_prompt", 1)) in ("1", "all")
-)
-LEARNED = Derived(
-    "RAFT on a learned reward, such as a reward model or an LLM judge",
-    " ".join(["algorithm use_lora kl_num_responses kl_coefficient", *OF_A_TASK, *TEACHERS]),
-    _is_anchored,
-)
-_CHECKER_FLAGS = " ".join(["algorithm reward tools", _FILE_FLAGS, *TEACHERS])
-FREE_TEXT = Derived("RAFT on checkers of conditions", _CHECKER_FLAGS, _checks_free_text, "reason_to_move_far")
-OTHER_CHECKERS = Derived(
-    "RAFT on other checkers",
-    _CHECKER_FLAGS,
-    lambda flags: _may_anchor(flags) and _why_no_anchor(flags),
-    "reason_to_move_far",
-)
-_RATE_FLAGS = f"algorithm learning_rate target_step reward model_name_or_path {_LORA_FLAGS}"  # also of --target_step
-ADAPTING = Derived("RAFT without a fixed rate", _RATE_FLAGS, _searches_rate)
-DPO_FIRST = Derived(ONLINE_DPO, "algorithm", lambda flags: needs_of(_algorithms(flags)[0])[0].pairs)
-RANKS_ALL = Derived(
-    "an algorithm other than raft and raft++",
-    "algorithm",
-    lambda flags: not needs_of(_algorithms(flags)[-1])[0].selects,
-)
-SWITCH = Derived("two algorithms", "algorithm", lambda flags: len(_algorithms(flags)) > 1)
-SMALL_ADAPTER = Derived(
-    "--use_lora, except PiSSA and OLoRA",
-    "use_lora init_lora_weights",
-    lambda flags: flags.get("use_lora") and flags.get("init_lora_weights") not in ("pissa", "olora"),
-)
-NO_CONFIG = Derived("no --config", "config", lambda flags: "config" not in flags)
-TEMPERATURE = Derived("--temperature", "temperature", lambda flags: "temperature" in flags)
-FILE = Derived("your data", _FILE_FLAGS, lambda flags: _evaluated_file(flags))
-BUDGET = _given("max_minutes")
-MANY = Derived(
-    "many held-out prompts, without --early_stopping or a limit for best/",
-    "",
-    _evaluates_too_often,
-    "held_out_share",
-)
-LABELS = Derived(  # the task's reward says whether only the data's own response is right
-    "a task of labels or JSON objects",
-    f"task {_TRAIN_ROW_FLAGS}",
-    lambda flags: flags["task"] and flags.facts["has_one_answer"],
-    "has_one_answer",
-)
-FEW_LABELS = Derived(
-    "a small set of labels, and no flag for the task, the rate or the steps",
-    _TRAIN_ROW_FLAGS,
-    lambda flags: not _tuned_flags(flags) and _has_few_labels(flags),
-    "are_labels num_trained_rows num_processes",
-)
-TUNED_LABELS = Derived(
-    "a small set of labels, and a flag for the rate or the batch size",
-    _TRAIN_ROW_FLAGS,
-    lambda flags: _tuned_flags(flags) and "max_steps" not in _tuned_flags(flags) and _has_few_labels(flags),
-    FEW_LABELS.facts,
-)
-UNTUNED_CHATS = Derived(
-    "conversations, and no flag for the rate or the steps",
-    _TRAIN_ROW_FLAGS,
-    lambda flags: not _tuned_flags(flags) and not flags.facts["has_plain_texts"],
-    "has_plain_texts",
-)
-SHORT_RUN = Derived(
-    "fewer than 150 steps", _TRAIN_ROW_FLAGS, lambda flags: 0 < flags.facts["num_steps"] < ENOUGH_STEPS, "num_steps"
-)
-MANY_PAIRS = Derived("over 1,000 pairs", _TRAIN_ROW_FLAGS, lambda flags: flags.facts["num_pairs"] > 1000, "num_pairs")
-LARGE_WEIGHTS = Derived(
-    "a model that has unusually large weights", "model_name_or_path", has_large_weights, "weight_size"
-)
-SHORT_CONTEXT = Derived(
-    "a model that reads fewer than 1,024 tokens",
-    "model_name_or_path",
-    lambda flags: flags.facts["context"] < flags["max_length"],
-    "context",
-)
-KEEPS_LONG_ROWS = Derived("--overlong truncate", "overlong", lambda flags: flags.get("overlong") != "drop")
-TRAINED_REWARD_MODEL = Derived(
-    "another tool's reward model",
-    "model_name_or_path",
-    lambda flags: flags.facts["own_length"],
-    "own_length",
-)
-ADAPTER = Derived("--use_lora", "use_lora", lambda flags: flags.get("use_lora"))  # also where that is the default
-ALL_WEIGHTS = Derived("--no_use_lora", "use_lora", lambda flags: flags.get("use_lora") is False)
-
-# ------------------------------------------------------------------ values
-
-
-def first_raft_rate(flags: Mapping[str, Any]) -> float:
-    """Return the rate from which RAFT searches, for weights of the usual size."""
+@derived("2e-6 at first, or 1e-4 with LoRA")
+def _first_searched_rate(flags: Flags) -> float:
     rate = FIRST_RATE["lora" if flags.get("use_lora") else "full"]
     return float(flags["target_step"] / TARGET_STEP * rate_scale(flags) * rate)
 
 
-def _second_rate(flags: Flags) -> float:
-    second_flags = {"algorithm": _algorithms(flags)[1], "use_lora": flags.get("use_lora"), "target_step": 0}
-    return float((unconditional_defaults(ALIGN) | of_align(second_flags))["learning_rate"])
+@derived("the second algorithm's default", reads="use_lora")
+def _second_algorithm_rate(flags: Flags) -> float:
+    second_flags = {"algorithm": _algorithm(flags).split(",")[1], "use_lora": flags.get("use_lora"), "target_step": 0}
+    return float((unconditional_defaults(ALIGN) | align_defaults(second_flags))["learning_rate"])
 
 
-def _evaluated_file(flags: Flags) -> Any:
-    return flags.given.get("eval_dataset_path") or flags.given.get("dataset_path")
+def highest_rate(first_rate: float, *, use_lora: bool, scale: float = 1.0) -> float:
+    """Return the highest learning rate that the rate search may set, even if the policy hardly moves."""
+    return max(first_rate, scale * HIGHEST_RATE["lora" if use_lora else "full"])
 
 
-def _eval_interval(flags: Flags, training_per_held_out: int) -> int:
-    """Return the iterations between evaluations that give at least this many training responses per held-out one.
+def describe_step_size(
+    target_step: float, first_rate: float, rate_origin: Origin, target_origin: Origin, lora_scale: float
+) -> str:
+    """Say that a run adapts its learning rate. Warn instead if the user has set a rate and may expect a fixed one.
 
-    ``held_out_share`` is the number of responses in an evaluation, divided by the number in an iteration.
+    Args:
+        rate_origin, target_origin: where ``--learning_rate`` and ``--target_step`` were set.
+        lora_scale: the result of :func:`rate_scale`.
     """
-    return int(max(flags["eval_every_n_iterations"], math.ceil(flags.facts["held_out_share"] * training_per_held_out)))
+    target = f"--target_step {target_step:g}"
+    is_default_rate = any(
+        math.isclose(first_rate, rate * scale * lora_scale)
+        for rate in FIRST_RATE.values()
+        for scale in (1, target_step / TARGET_STEP)
+    )
+    # A run's config.yaml has both settings, so a rate in a file counts as the user's only if it is not a default.
+    is_edited = rate_origin in ("file", "default_run") and not is_default_rate
+    if target_origin != "user" and (rate_origin == "user" or is_edited):
+        rate = f"--learning_rate {first_rate:g}"
+        return f"warning: with {target}, {rate} is only the first rate. For a fixed rate, pass --target_step 0"
+    return f"learning rate: starts at {first_rate:g}, and then follows the measured steps ({target})"
 
 
-def _steps_per_epoch(flags: Flags, batch_size: int) -> int:
-    rows_per_step = batch_size * flags["gradient_accumulation_steps"] * flags.facts["num_processes"]
-    return int(-(-flags.facts["num_trained_rows"] // rows_per_step))
+# The algorithm and its anchor
 
 
-def _batch_size_for_labels(flags: Flags) -> int:
-    """Return ``SMALL_BATCH``, unless the run has a ``--task`` or repeats an earlier run's batch size."""
-    name = "per_device_train_batch_size"
-    is_kept = flags["task"] or (name in flags.fixed and name not in flags.given)
-    return int(flags[name]) if is_kept else SMALL_BATCH
+def _algorithm(flags: Flags) -> str:
+    """Return ``--algorithm``: one name, or two such as ``raft,grpo`` for a run that switches."""
+    return str(flags.get("algorithm", "raft"))
 
 
-def _enough_epochs(flags: Flags) -> int:
-    return min(MAX_EPOCHS, math.ceil(ENOUGH_STEPS / _steps_per_epoch(flags, _batch_size_for_labels(flags))))
+@derived("RAFT", reads="algorithm reward reward_model_or_path")
+def _raft(flags: Flags) -> bool:
+    is_demo = flags.given.keys().isdisjoint(TASK_FLAGS)  # raft:default has settings of its own
+    return is_like_raft(_algorithm(flags)) and not is_demo
 
 
-def _measured(text: str, reads: str, fact: str) -> Derived:
-    """Build a value that is the measured ``fact``. ``text`` describes it, and ``reads`` lists its flags."""
-    return Derived(text, reads, lambda flags: flags.facts[fact], fact)
+_starts_with_dpo = Derived(ONLINE_DPO, "algorithm", lambda flags: needs_of(_algorithm(flags))[0].pairs)
+_switches = Derived("two algorithms", "algorithm", lambda flags: "," in _algorithm(flags))
+_checker = Derived("a checker", "reward", has_checker)
 
 
-def _scaled(text: str, highest_factor: float = _HIGHEST_FACTOR) -> Derived:
-    return Derived(text, "", lambda flags: scaled_rate(flags, highest_factor), "usual_rate weight_size")
+@derived("an algorithm other than raft and raft++", reads="algorithm")
+def _trains_on_all_responses(flags: Flags) -> bool:
+    return not needs_of(_algorithm(flags))[-1].selects
 
 
-_HELD_OUT = Derived("the matching held-out prompts, or none", "", lambda flags: held_out_of(flags["dataset_path"]))
-_FIRST_RAFT_RATE = Derived("2e-6 at first, or 1e-4 with LoRA", "", first_raft_rate)
-_SECOND_ALGORITHM_RATE = Derived("the second algorithm's default", "use_lora", _second_rate)
-_SFT_LORA_RATE = Derived(
-    "2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps",
-    _LORA_FLAGS,
-    lambda flags: max(2e-4 * min(1.0, rate_scale(flags)), TrainingConfig.default("learning_rate")),
+@derived("--keep_per_prompt 1 or all", reads="keep_per_prompt")
+def _keeps_one_or_all(flags: Flags) -> bool:
+    """Rule out the default k = 4 for a flag such as ``--keep_per_prompt 4``, which would then keep every response."""
+    return str(flags.get("keep_per_prompt", 1)) in ("1", "all")
+
+
+@derived(
+    "RAFT on a learned reward, such as a reward model or an LLM judge",
+    reads=" ".join(["algorithm use_lora kl_num_responses kl_coefficient", *TASK_FLAGS, *TEACHER_FLAGS]),
 )
-_WHOLE_FILE = Derived(
-    "all your data, unless you set --validation_split_percentage",
-    "",
-    lambda flags: None if "validation_split_percentage" in flags else _evaluated_file(flags),
-)
-_HELD_OUT_PERCENTAGE = _measured(
-    "5, or more for 100 to 4,000 rows", f"{_ROW_FLAGS} model_name_or_path", "held_out_percentage"
-)
-_SFT_HELD_OUT_PERCENTAGE = _measured("5, or up to 20 for a small file", _ROW_FLAGS, "held_out_percentage")
-_PROMPT_LIMIT = _measured(
-    "at least 256, and enough for all but outliers", f"{_PROMPTS} output_max_length", "needed_by_prompts"
-)
-_RESPONSE_LIMIT = _measured(
-    "measured on 16 trial responses",
-    f"{_PROMPTS} stop sampling_system sampling_examples output_min_length output_max_length_from",
-    "needed_by_responses",
-)
-_ALL_PROMPTS = Derived(
-    "enough for all prompts",
-    _RUN_SIZE_FLAGS,
-    lambda flags: max(flags["num_raft_iteration"], flags.facts["iterations_per_pass"]),
-    "iterations_per_pass",
-)
-_CHECKER_EVAL_INTERVAL = Derived(
-    "3 or more, so that evaluations sample a quarter as much as training",
-    " ".join([_RUN_SIZE_FLAGS, "num_eval_prompts early_stopping", *_LIMITS_OF_BEST]),
-    lambda flags: _eval_interval(flags, _CHECKED_PER_HELD_OUT),
-    "held_out_share",
-)
-_TIMED_EVAL_INTERVAL = Derived(
-    "enough that evaluations sample an eighth as much as training",
-    f"{_RUN_SIZE_FLAGS} num_eval_prompts",
-    lambda flags: _eval_interval(flags, _TRAINING_PER_HELD_OUT),
-    "held_out_share",
-)
-_ENOUGH_EPOCHS = Derived("enough for 150 steps, up to 5", "", _enough_epochs, "num_trained_rows num_processes")
-_FOR_LONG_ROWS = _measured("1,024, or more for long rows, within the model's context", _PROMPTS, "needed_by_rows")
-_FOR_LONG_PAIRS = _measured("512, or more for long pairs", _PROMPTS, "needed_by_rows")
-_THINKING = _measured(
-    "thinking on if any answer has thoughts, else off",
-    f"{_TRAIN_ROW_FLAGS} model_name_or_path template columns",
-    "thinking_of_data",
-)
-_CONTEXT = _measured("the model's context", "", "context")
-_REWARD_MODEL_LIMIT = _measured("that model's limit", "", "own_length")
-_SCALED_RATE = _scaled("up to 6 times the usual rate")
-_SCALED_AT_FIRST = _scaled("up to 6 times the usual rate at first")
-_SCALED_FOR_SFT = Derived(  # a short run tolerates a higher rate, since it has few steps in which to forget
-    "up to 15 times the usual rate",
-    "",
-    lambda flags: scaled_rate(flags, min(15.0, _HIGHEST_FACTOR * math.sqrt(ENOUGH_STEPS / flags.facts["num_steps"]))),
-    _SCALED_RATE.facts,
-)
-_REFERENCES = _measured("those that the rewards read", "reward judge", "references")
-_TRAINED_STOP_STRINGS = _measured("those of the model's training", "model_name_or_path", "stop_strings")
-_POLICY_DTYPE = _measured("that of the policy", "dtype", "policy_dtype")
-_DEFAULT_K = Derived("8, or what --top_reward_percentage implies", "top_reward_percentage", lambda _: None)
-_SAME_TEMPERATURE = Derived("the value of --temperature", "", lambda flags: flags["temperature"])
+def _learned_reward(flags: Flags) -> bool:
+    if not _raft.function(flags):
+        return False
+    wants_anchor = flags.given.get("kl_budget") or flags.given.get("kl_loss_coefficient")
+    if not wants_anchor and reason_against_anchor(flags):
+        return False
+    return has_learned_reward(flags)
 
-# ------------------------------------------------------------------ messages that a run prints
+
+@derived("RAFT on checkers of conditions", reads=_CHECKER_FLAGS, facts="reason_to_move_far")
+def _checks_conditions(flags: Flags) -> bool:
+    return _checkers_decide_anchor(flags) and not _why_no_anchor(flags)
+
+
+@derived("RAFT on other checkers", reads=_CHECKER_FLAGS, facts="reason_to_move_far")
+def _other_checkers(flags: Flags) -> bool:
+    return _checkers_decide_anchor(flags) and bool(_why_no_anchor(flags))
+
+
+def _checkers_decide_anchor(flags: Flags) -> bool:
+    """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided on the anchor."""
+    is_set = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
+    is_decided = is_set or has_learned_reward(flags)
+    return is_like_raft(_algorithm(flags)) and not is_decided and flags.facts["reason_to_move_far"] is not None
+
+
+def _why_no_anchor(flags: Flags) -> str | None:
+    return flags.facts["reason_to_move_far"] or reason_against_anchor(flags)
 
 
 def _anchor_message(flags: Flags, value: float) -> str:
@@ -441,188 +275,255 @@ def _anchor_message(flags: Flags, value: float) -> str:
     )
 
 
-def _steps_message(flags: Flags, value: int) -> str:
-    advice = f"--per_device_train_batch_size {_batch_size_for_labels(flags)} --num_train_epochs {_enough_epochs(flags)}"
-    if given := _tuned_flags(flags):
-        return f"with --{given[0]}, this run takes one pass. A small set of labels often needs more steps: {advice}"
-    return f"a small set of labels needs more steps, so this run has {advice}"
+# The length of a run, and how often it evaluates
 
 
-def why_thinking_follows_data(settings: str) -> str:
-    """Announce the ``--chat_template_kwargs`` that a run has derived from its data."""
-    return f"--chat_template_kwargs '{settings}': the model thinks by default only if answers in the data have thoughts"
+@derived("enough for all prompts", reads=_RUN_SIZE_FLAGS, facts="iterations_per_pass")
+def _iterations_for_all_prompts(flags: Flags) -> int:
+    return int(max(flags["num_raft_iteration"], flags.facts["iterations_per_pass"]))
 
 
-def _length_message(flags: Flags, value: int) -> str:
-    change = f"from {flags['max_length']} to {value}"
-    if value < flags["max_length"]:
-        return f"--max_length: lowered {change}, the model's context"
-    return f"--max_length: raised {change}, for the long rows of the data" if value > flags["max_length"] else ""
+def _eval_interval(flags: Flags, training_per_held_out: int) -> int:
+    """Return the iterations between evaluations that give at least this many training responses per held-out one.
+
+    ``held_out_share`` is the number of responses in an evaluation, divided by the number in an iteration.
+    """
+    return int(max(flags["eval_every_n_iterations"], math.ceil(flags.facts["held_out_share"] * training_per_held_out)))
+
+
+@derived(
+    "enough that evaluations sample an eighth as much as training",
+    reads=f"{_RUN_SIZE_FLAGS} num_eval_prompts",
+    facts="held_out_share",
+)
+def _timed_eval_interval(flags: Flags) -> int:
+    return _eval_interval(flags, training_per_held_out=8)
+
+
+@derived(
+    "3 or more, so that evaluations sample a quarter as much as training",
+    reads=" ".join([_RUN_SIZE_FLAGS, "num_eval_prompts early_stopping", *_BEST_MODEL_LIMITS]),
+    facts="held_out_share",
+)
+def _checker_eval_interval(flags: Flags) -> int:
+    return _eval_interval(flags, training_per_held_out=4)
+
+
+@derived("many held-out prompts, without --early_stopping or a limit for best/", facts="held_out_share")
+def _evaluates_too_often(flags: Flags) -> bool:
+    limits_best_model = any(flags[name] is not None for name in _BEST_MODEL_LIMITS)
+    needs_evaluations = flags["early_stopping"] != "none" or limits_best_model
+    return _checker_eval_interval.function(flags) > flags["eval_every_n_iterations"] and not needs_evaluations
+
+
+# Data and rewards
+
+_environment = user_sets("environment")
+_has_dataset = Derived("--dataset_path", "dataset_path environment", lambda flags: flags.get("dataset_path"))
+_no_config_file = Derived("no --config", "config", lambda flags: "config" not in flags)
+
+
+@derived("the matching held-out prompts, or none")
+def _matching_held_out(flags: Flags) -> str | None:
+    return held_out_of(flags["dataset_path"])
+
+
+@derived("tasks of reasoning_gym", reads=_FILE_FLAGS)
+def _reasoning_gym(flags: Flags) -> bool:
+    return str(flags.get("dataset_path") or flags.get("eval_dataset_path")).startswith(GYM)
+
+
+@derived("no reward model", reads="reward_model_or_path")
+def _no_reward_model(flags: Flags) -> bool:
+    return not flags.get("reward_model_or_path")
+
+
+@derived("--discard_below none", reads="discard_below")
+def _no_discard_threshold(flags: Flags) -> bool:
+    return flags.get("discard_below", 0) is None
+
+
+@derived("your data", reads=_FILE_FLAGS)
+def _user_data(flags: Flags) -> Any:
+    return flags.given.get("eval_dataset_path") or flags.given.get("dataset_path")
+
+
+@derived("all your data, unless you set --validation_split_percentage")
+def _all_user_data(flags: Flags) -> Any:
+    return None if "validation_split_percentage" in flags else _user_data.function(flags)
 
 
 def _response_limit_message(flags: Flags, value: int) -> str:
-    reason = flags.facts.get("first_responses")
+    reason = flags.facts.get("response_limit_reason")
     return f"--output_max_length {value}: {reason}" if reason else ""
 
 
-# ------------------------------------------------------------------ the table
+# The tables, and the reasons that several rows share
 
+TRAINER_BENCHMARK = "benchmarks/trainers.md"
+LORA_NEEDS_MORE = "Adapters need higher rates"
+UNTUNED = "Common, but untuned"
+_RAFT_BENCHMARK = "benchmarks/decisions.md"
 _MORE_PROMPTS = "The same time then covers more prompts and more steps"
-_DECISIONS = "benchmarks/decisions.md"
-_TRAINERS = "benchmarks/trainers.md"
-_LORA_NEEDS_MORE = "Adapters need higher rates"
-_ENOUGH_ROWS = "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows"
-_WHY_RESPONSE_LIMIT = "It ranges from 64 to 256 on a CPU, or to 1,024 on a GPU"
-_WHY_LONG_ROWS = "A cut row may lose its answer"
 _TIME_TO_TRAIN = "It leaves more time for training"
 _MUST_STOP = "Favouring a response that was cut off teaches the model not to stop"
-_UNTUNED = "Common, but untuned"
+_ALL_HELD_OUT = "All rows count as held out"
 
-_DATA = (
-    Default("dataset_path", (ENVIRONMENT,), OWN_PROMPTS, "An environment poses its own tasks"),
-    Default("eval_dataset_path", (OWN_DATA,), _HELD_OUT, "They must be like the training prompts"),
-    Default("reward", (GENERATED, NO_REWARD_MODEL), ["rule:reasoning_gym"], "These tasks have their own checker"),
-    Default("reward", (ENVIRONMENT, NO_REWARD_MODEL), [ENVIRONMENT_REWARD], "An environment scores its own episodes"),
-    Default("reference_columns", (), _REFERENCES, "The model must not see the answers"),
-    Default("reward_dtype", (), _POLICY_DTYPE, "It suits the hardware"),
-    Default("stop", (), _TRAINED_STOP_STRINGS, "The model has learned to end with them"),
-    Default("discard_wrong", (NO_THRESHOLD,), False, "That flag asks to keep every response"),
-)
-_LIMITS = (
-    Default("validation_split_percentage", (), _HELD_OUT_PERCENTAGE, _ENOUGH_ROWS),
-    Default("prompt_max_length", (), _PROMPT_LIMIT, "A longer prompt is dropped"),
-    Default("output_max_length", (), _RESPONSE_LIMIT, _WHY_RESPONSE_LIMIT, _response_limit_message),
-)
-_MODE = Default(
-    "chat_template_kwargs",
-    (),
-    _THINKING,
-    "The saved model then answers in the mode in which it was trained",
-    lambda _, settings: why_thinking_follows_data(settings),
-)
-_LENGTH = (
-    Default("max_length", (KEEPS_LONG_ROWS,), _FOR_LONG_ROWS, _WHY_LONG_ROWS, _length_message),
-    Default("max_length", (SHORT_CONTEXT,), _CONTEXT, "A model cannot read more", _length_message),
-)
-_TIME = (
-    Default("num_raft_iteration", (BUDGET,), _ALL_PROMPTS, "The time then ends the run"),
-    Default("eval_every_n_iterations", (BUDGET,), _TIMED_EVAL_INTERVAL, _TIME_TO_TRAIN),
-)
-ON_POLICY = (*_DATA, *_LIMITS, *_TIME)
-ALIGN = (
-    *_DATA,
-    *_LIMITS,
-    Default("raft_batch_size", (RAFT,), 32, _DECISIONS),
-    Default("num_samples_per_prompt", (), _DEFAULT_K, "The smallest k of the paper"),
-    Default("num_samples_per_prompt", (RAFT, _without("top_reward_percentage"), KEEPS_ONE), 4, _MORE_PROMPTS),
-    Default("temperature", (RAFT,), 0.85, _DECISIONS),
-    Default("loss_distribution", (RAFT, CHECKER), "model", f"One answer is right, so sharpening helps: {_DECISIONS}"),
-    Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
-    Default("num_train_epochs", (RAFT,), 1, _MORE_PROMPTS),
-    Default("per_device_train_batch_size", (RAFT, _without("gradient_accumulation_steps")), 4, _MORE_PROMPTS),
-    Default("kl_num_responses", (RAFT, CHECKER), 4, "Measuring takes less of a short iteration"),
-    Default("eval_every_n_iterations", (RAFT, CHECKER), 3, "The training samples show the accuracy, too"),
-    Default("eval_every_n_iterations", (RAFT, CHECKER, MANY), _CHECKER_EVAL_INTERVAL, _TIME_TO_TRAIN),
-    Default("kl_loss_coefficient", (LEARNED,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"),
-    Default("kl_loss_coefficient", (_given("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
-    Default("kl_budget", (LEARNED, _without("kl_loss_coefficient")), KL_BUDGET, _DECISIONS),
-    Default("kl_loss_coefficient", (OTHER_CHECKERS,), 0.0, "The model may have to move far", _anchor_message),
-    Default("kl_loss_coefficient", (FREE_TEXT,), KL_COEFFICIENT, "The checker may accept nonsense", _anchor_message),
-    Default("kl_budget", (FREE_TEXT, _without("kl_loss_coefficient")), CHECKER_BUDGET, _DECISIONS),
-    Default("missing_eos_penalty", (RANKS_ALL,), math.inf, _MUST_STOP),
-    Default("lr_scheduler_type", (_given("restart_from_initial"),), "constant", "Every iteration starts afresh"),
-    Default("target_step", (ADAPTING,), TARGET_STEP, f"No fixed rate suits every model: {_DECISIONS}"),
-    Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),
-    Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
-    Default("learning_rate", (DPO_FIRST,), 5e-7, "The rate of RLHFlow's recipe (arXiv 2405.07863)"),
-    Default("learning_rate", (DPO_FIRST, LORA), 5e-6, _LORA_NEEDS_MORE),
-    Default("learning_rate", (RAFT, LORA), 1e-4, "At 5e-4, some models got worse"),
+_DATA_ROWS = (
+    Default("dataset_path", (_environment,), OWN_PROMPTS, "An environment poses its own tasks"),
+    Default("eval_dataset_path", (_has_dataset,), _matching_held_out, "They must be like the training prompts"),
+    Default("reward", (_reasoning_gym, _no_reward_model), ["rule:reasoning_gym"], "These tasks have their own checker"),
+    Default("reward", (_environment, _no_reward_model), [ENVIRONMENT_REWARD], "An environment scores its own episodes"),
     Default(
-        "learning_rate", (ADAPTING,), _FIRST_RAFT_RATE, "Scaled by --target_step / 4, and by LoRA's effective scale"
+        "reference_columns",
+        (),
+        measured("references", "those that the rewards read", reads="reward judge"),
+        "The model must not see the answers",
     ),
-    Default("learning_rate", (ADAPTING, LORA, LARGE_WEIGHTS), _SCALED_AT_FIRST, _DECISIONS, why_scaled),
+    Default("reward_dtype", (), measured("policy_dtype", "that of the policy", reads="dtype"), "It suits the hardware"),
     Default(
-        "switch_learning_rate",
-        (SWITCH, _without("learning_rate")),
-        _SECOND_ALGORITHM_RATE,
-        "Each algorithm has its own",
+        "stop",
+        (),
+        measured("stop_strings", "those of the model's training", reads="model_name_or_path"),
+        "The model has learned to end with them",
     ),
-    *_TIME,
+    Default("discard_wrong", (_no_discard_threshold,), False, "That flag asks to keep every response"),
 )
-PPO_ENDS = Default("missing_eos_penalty", (Derived("any reward", "", lambda _: True),), math.inf, _MUST_STOP)
-PPO_RATES = (
-    Default("learning_rate", (), 1e-6, _UNTUNED),
-    Default("learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
-    Default("learning_rate", (ADAPTER, LARGE_WEIGHTS), _SCALED_RATE, _TRAINERS, why_scaled),
-    Default("critic_learning_rate", (), 1e-5, "The critic must learn faster than the policy changes"),
-    Default("critic_learning_rate", (LORA,), 5e-5, _LORA_NEEDS_MORE),
-)
-SFT = (
-    Default("learning_rate", (), TrainingConfig.default("learning_rate"), _UNTUNED),
-    Default("learning_rate", (SMALL_ADAPTER,), _SFT_LORA_RATE, _TRAINERS),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED_RATE, _TRAINERS, why_scaled),
-    Default("learning_rate", (LORA, SHORT_RUN, LARGE_WEIGHTS), _SCALED_FOR_SFT, _TRAINERS, why_scaled),
-    Default("per_device_train_batch_size", (FEW_LABELS,), SMALL_BATCH, _TRAINERS),
-    Default("num_train_epochs", (FEW_LABELS,), _ENOUGH_EPOCHS, _TRAINERS, _steps_message),
-    Default("num_train_epochs", (TUNED_LABELS,), 1, "A recipe has its own steps", _steps_message),
-    Default("num_train_epochs", (LABELS,), _ENOUGH_EPOCHS, "One pass over a small set does not teach them"),
-    Default("kl_loss_coefficient", (UNTUNED_CHATS,), SFT_COEFFICIENT, _TRAINERS),
-    Default("validation_split_percentage", (TASK,), 5.0, "As in raft align"),
+_SIZE_ROWS = (
     Default(
         "validation_split_percentage",
-        (TASK, Derived("no held-out file", "", _lacks_eval_file)),
-        _SFT_HELD_OUT_PERCENTAGE,
-        "As in raft align",
+        (),
+        measured("held_out_percentage", "5, or more for 100 to 4,000 rows", reads=f"{ROW_FLAGS} model_name_or_path"),
+        "Few rows show only large gains. Files of at least 100 rows hold out up to 20%, aiming at 200 rows",
     ),
-    _MODE,
-    *_LENGTH,
-)
-REWARD = (
-    Default("learning_rate", (), 3e-4, "With few pairs, a higher one gained nothing"),
-    Default("learning_rate", (MANY_PAIRS, LARGE_WEIGHTS), _scaled("9e-4", 3), _TRAINERS, why_scaled),
-    Default("learning_rate", (ALL_WEIGHTS,), 1e-5, _UNTUNED),
-    Default("learning_rate", (ALL_WEIGHTS, LARGE_WEIGHTS), _SCALED_RATE, "As in raft sft", why_scaled),
-    Default("score_head_init", (), Derived("fitted", "", lambda _: "fitted", "is_new_run"), _TRAINERS),
     Default(
-        "max_length",
-        (KEEPS_LONG_ROWS,),
-        _FOR_LONG_PAIRS,
-        f"{_WHY_LONG_ROWS}. A shorter context lowers it",
-        _length_message,
+        "prompt_max_length",
+        (),
+        measured(
+            "needed_by_prompts",
+            "at least 256, and enough for all but outliers",
+            reads=f"{PROMPT_FLAGS} output_max_length",
+        ),
+        "A longer prompt is dropped",
     ),
-    Default("max_length", (TRAINED_REWARD_MODEL,), _REWARD_MODEL_LIMIT, "It has learned to read that much"),
+    Default(
+        "output_max_length",
+        (),
+        measured(
+            "needed_by_responses",
+            "measured on 16 trial responses",
+            reads=f"{PROMPT_FLAGS} stop sampling_system sampling_examples output_min_length output_max_length_from",
+        ),
+        "It ranges from 64 to 256 on a CPU, or to 1,024 on a GPU",
+        _response_limit_message,
+    ),
 )
-DPO = (
-    Default("learning_rate", (), 5e-7, _UNTUNED),
-    Default("learning_rate", (LORA,), 5e-6, _LORA_NEEDS_MORE),
-    Default("learning_rate", (LARGE_WEIGHTS,), _SCALED_RATE, _TRAINERS, why_scaled),
-    _MODE,
-    *_LENGTH,
+_TIME_LIMIT_ROWS = (
+    Default(
+        "num_raft_iteration", (user_sets("max_minutes"),), _iterations_for_all_prompts, "The time then ends the run"
+    ),
+    Default("eval_every_n_iterations", (user_sets("max_minutes"),), _timed_eval_interval, _TIME_TO_TRAIN),
 )
-_ALL_ROWS = "All rows count as held out"
+ON_POLICY = (*_DATA_ROWS, *_SIZE_ROWS, *_TIME_LIMIT_ROWS)
+ALIGN = (
+    *_DATA_ROWS,
+    *_SIZE_ROWS,
+    Default("raft_batch_size", (_raft,), 32, _RAFT_BENCHMARK),
+    Default(
+        "num_samples_per_prompt",
+        (),
+        Derived(
+            "8, or what --top_reward_percentage implies", "top_reward_percentage", lambda _: None
+        ),  # see RaftConfig.k
+        "The smallest k of the paper",
+    ),
+    Default(
+        "num_samples_per_prompt", (_raft, _user_omits("top_reward_percentage"), _keeps_one_or_all), 4, _MORE_PROMPTS
+    ),
+    Default("temperature", (_raft,), 0.85, _RAFT_BENCHMARK),
+    Default(
+        "loss_distribution", (_raft, _checker), "model", f"One answer is right, so sharpening helps: {_RAFT_BENCHMARK}"
+    ),
+    Default("num_train_epochs", (), 2, "An iteration has few responses to train on"),
+    Default("num_train_epochs", (_raft,), 1, _MORE_PROMPTS),
+    Default("per_device_train_batch_size", (_raft, _user_omits("gradient_accumulation_steps")), 4, _MORE_PROMPTS),
+    Default("kl_num_responses", (_raft, _checker), 4, "Measuring takes less of a short iteration"),
+    Default("eval_every_n_iterations", (_raft, _checker), 3, "The training samples show the accuracy, too"),
+    Default("eval_every_n_iterations", (_raft, _checker, _evaluates_too_often), _checker_eval_interval, _TIME_TO_TRAIN),
+    Default(
+        "kl_loss_coefficient", (_learned_reward,), KL_COEFFICIENT, "Without the anchor, a long run ruins the model"
+    ),
+    Default("kl_loss_coefficient", (user_sets("kl_budget"),), KL_COEFFICIENT, "The budget raises this weight"),
+    Default("kl_budget", (_learned_reward, _user_omits("kl_loss_coefficient")), KL_BUDGET, _RAFT_BENCHMARK),
+    Default("kl_loss_coefficient", (_other_checkers,), 0.0, "The model may have to move far", _anchor_message),
+    Default(
+        "kl_loss_coefficient", (_checks_conditions,), KL_COEFFICIENT, "The checker may accept nonsense", _anchor_message
+    ),
+    Default("kl_budget", (_checks_conditions, _user_omits("kl_loss_coefficient")), CHECKER_BUDGET, _RAFT_BENCHMARK),
+    Default("missing_eos_penalty", (_trains_on_all_responses,), math.inf, _MUST_STOP),
+    Default("lr_scheduler_type", (user_sets("restart_from_initial"),), "constant", "Every iteration starts afresh"),
+    Default("target_step", (_searches_rate,), TARGET_STEP, f"No fixed rate suits every model: {_RAFT_BENCHMARK}"),
+    Default("learning_rate", (), 1e-5, "A fixed rate for full fine-tuning"),
+    Default("learning_rate", (with_lora,), 5e-5, LORA_NEEDS_MORE),
+    Default("learning_rate", (_starts_with_dpo,), 5e-7, "The rate of RLHFlow's recipe (arXiv 2405.07863)"),
+    Default("learning_rate", (_starts_with_dpo, with_lora), 5e-6, LORA_NEEDS_MORE),
+    Default("learning_rate", (_raft, with_lora), 1e-4, "At 5e-4, some models got worse"),
+    Default(
+        "learning_rate",
+        (_searches_rate,),
+        _first_searched_rate,
+        "Scaled by --target_step / 4, and by LoRA's effective scale",
+    ),
+    Default(
+        "learning_rate",
+        (_searches_rate, with_lora, large_weights),
+        scaled_rate("up to 6 times the usual rate at first"),
+        _RAFT_BENCHMARK,
+        explain_scaled_rate,
+    ),
+    Default(
+        "switch_learning_rate",
+        (_switches, _user_omits("learning_rate")),
+        _second_algorithm_rate,
+        "Each algorithm has its own",
+    ),
+    *_TIME_LIMIT_ROWS,
+)
+PPO_EOS_PENALTY = Default("missing_eos_penalty", (Derived("any reward", "", lambda _: True),), math.inf, _MUST_STOP)
+PPO_RATES = (
+    Default("learning_rate", (), 1e-6, UNTUNED),
+    Default("learning_rate", (with_lora,), 5e-5, LORA_NEEDS_MORE),
+    Default("learning_rate", (uses_lora, large_weights), scaled_rate(), TRAINER_BENCHMARK, explain_scaled_rate),
+    Default("critic_learning_rate", (), 1e-5, "The critic must learn faster than the policy changes"),
+    Default("critic_learning_rate", (with_lora,), 5e-5, LORA_NEEDS_MORE),
+)
 EVALUATE = (
-    *_LIMITS,
-    Default("eval_temperature", (NO_CONFIG, TEMPERATURE), _SAME_TEMPERATURE, "Other commands use that name"),
-    Default("dataset_path", (NO_CONFIG, FILE), "", "No rows are needed for training"),
-    Default("eval_dataset_path", (NO_CONFIG, FILE), _WHOLE_FILE, _ALL_ROWS),
-    Default("num_rows", (NO_CONFIG, FILE), None, _ALL_ROWS),
-    Default("num_eval_prompts", (NO_CONFIG, FILE), None, _ALL_ROWS),
-    Default("prompt_max_length", (NO_CONFIG, FILE), ANY_LENGTH, "Only the model's context limits a prompt"),
+    *_SIZE_ROWS,
+    Default(
+        "eval_temperature",
+        (_no_config_file, Derived("--temperature", "temperature", lambda flags: "temperature" in flags)),
+        Derived("the value of --temperature", "", lambda flags: flags["temperature"]),
+        "Other commands use that name",
+    ),
+    Default("dataset_path", (_no_config_file, _user_data), "", "No rows are needed for training"),
+    Default("eval_dataset_path", (_no_config_file, _user_data), _all_user_data, _ALL_HELD_OUT),
+    Default("num_rows", (_no_config_file, _user_data), None, _ALL_HELD_OUT),
+    Default("num_eval_prompts", (_no_config_file, _user_data), None, _ALL_HELD_OUT),
+    Default("prompt_max_length", (_no_config_file, _user_data), ANY_LENGTH, "Only the model's context limits a prompt"),
 )
 
 
-def of_align(given: Mapping[str, Any]) -> dict[str, Any]:
-    """Derive the defaults of ``raft align``. An algorithm that a user has registered can bring its own."""
-    needs = needs_of(given.get("algorithm", "raft"))
-    first, *later = (phase.lora_defaults if given.get("use_lora") else phase.defaults for phase in needs)
-    defaults = derive(ALIGN, given) | dict(first)
-    second_has_temperature = later and "temperature" in later[0]
-    if second_has_temperature and "temperature" not in given:
-        defaults["switch_temperature"] = later[0]["temperature"]
+def align_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
+    """Derive the defaults of ``raft align`` from the user's flags. A registered algorithm can override the table."""
+    all_needs = needs_of(given.get("algorithm", "raft"))
+    overrides = [needs.lora_defaults if given.get("use_lora") else needs.defaults for needs in all_needs]
+    defaults = derive(ALIGN, given) | dict(overrides[0])
+    if len(overrides) > 1 and "temperature" in overrides[1] and "temperature" not in given:
+        defaults["switch_temperature"] = overrides[1]["temperature"]
     return defaults
 
 
-def of_raft(given: Mapping[str, Any]) -> dict[str, Any]:
+def raft_only_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     """Derive only the RAFT-specific defaults, except for the learning rate and the anchor."""
-    rows = (row for row in ALIGN if RAFT in row.when and row.flag != "learning_rate")
+    rows = (row for row in ALIGN if _raft in row.when and row.flag != "learning_rate")
     return derive(rows, derive(ON_POLICY, given) | dict(given))

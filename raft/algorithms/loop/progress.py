@@ -13,8 +13,7 @@ from dataclasses import dataclass, field, replace
 from statistics import fmean
 from typing import Any
 
-from raft.algorithms.loop.config import OnPolicyConfig
-from raft.algorithms.loop.config_groups import StoppingConfig
+from raft.algorithms.loop.config import OnPolicyConfig, StoppingConfig
 from raft.core import distributed, text_files
 from raft.core.distributed import from_rank_0
 from raft.core.settings import is_given, with_derived

@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Sequence
 from math import ceil, isnan
 
-from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
-from raft.algorithms.loop.config import OnPolicyConfig, RaftConfig
+from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT, RaftConfig
+from raft.algorithms.loop.config import OnPolicyConfig
 from raft.functional.selection import prompts_with_signal, reward_above
 from raft.rollout.samples import Sample, rewards_of
 

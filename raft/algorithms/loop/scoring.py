@@ -14,7 +14,8 @@ from typing import Any
 
 import numpy as np
 
-from raft.algorithms.loop.config import OnPolicyConfig, RaftConfig
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.reporter import say
 from raft.algorithms.loop.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty

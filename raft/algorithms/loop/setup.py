@@ -1,29 +1,40 @@
-"""Build an on-policy run: load its task (see ``task_setup``) and its models, then assemble the loop's objects."""
+"""Build an on-policy run: load its task and its models, and create the objects that the loop calls.
 
+Start at :func:`load_run`. Several defaults depend on the data or the model, so some steps return a new ``config``.
+``task_setup`` loads the data, and ``sampler_setup`` starts the sampler.
+
+The *anchor* is a KL term in RAFT's loss. The *reference policy* is the initial model, to which the KL is measured.
+"""
+
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from copy import replace
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from raft.algorithms.loop.algorithm import Configured, Phase, Phases, Plan, Switch, parts_of
-from raft.algorithms.loop.benchmarks import Benchmarks
-from raft.algorithms.loop.candidates import Candidates
 from raft.algorithms.loop.checkpoints import Checkpoints
 from raft.algorithms.loop.collector import Collector
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.data import check_texts, input_digests, load_replayed_rows, replay_of
 from raft.algorithms.loop.held_out import Evaluator
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
 from raft.algorithms.loop.progress import Progress
 from raft.algorithms.loop.reporter import Reporter
+from raft.algorithms.loop.response_limit import choose_response_limit, chooses_response_limit, fit_longest_responses
 from raft.algorithms.loop.run import OnPolicyRun
 from raft.algorithms.loop.sampler_setup import check_policy_supported, load_sampler, sampling_context
 from raft.algorithms.loop.scoring import Scorer
 from raft.algorithms.loop.second_try import SecondTry, reason_against_second_try
 from raft.algorithms.loop.signal_checks import check_signal, check_until_correct
-from raft.algorithms.loop.task_defaults import chooses_response_limit, fitted_to_longest_responses, with_response_limit
-from raft.algorithms.loop.task_setup import TaskInputs, settle_task
+from raft.algorithms.loop.task_setup import (
+    TaskInputs,
+    check_texts,
+    input_digests,
+    load_replayed_rows,
+    load_task,
+)
 from raft.algorithms.loop.trainer import Schedule, Trainer
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files
@@ -58,9 +69,8 @@ from raft.rewards.models.contract import quality_warning, refuse_incomplete
 from raft.rewards.models.reward_model import RewardModel
 from raft.rewards.rewards import Rewards, check_prompts_on_resume, describe_default_reward, load_judges, load_rewards
 from raft.rollout.decoding.native_backend import Backend
-from raft.rollout.episodes.agent import Agent
 from raft.rollout.episodes.episodes import with_episodes
-from raft.rollout.prompts import Guide, Prompt
+from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.rollout.samplers.saved_model import refuse_crossing_responses
 from raft.runs.journal import Journal
@@ -72,13 +82,14 @@ def load_run[C: OnPolicyConfig](
     config: C,
     directory: RunDirectory,
     algorithm: Plan,
-    reporter: Reporter | Callable[[C], Reporter],
+    make_reporter: Callable[[C], Reporter],
     fit: Callable[[C, RunDirectory, Sequence[Prompt]], C] = lambda config, directory, prompts: config,
 ) -> OnPolicyRun:
     """Load the data and models of a run, without touching its directory. Cheap parts come first, to fail early.
 
     Args:
-        reporter: a ``Reporter``, or a function that builds one from the final settings.
+        algorithm: the run's algorithm, or a ``Switch`` of two.
+        make_reporter: builds the run's ``Reporter`` from the final settings.
         fit: adapts the settings to the memory before any model is loaded, given the prompts.
     """
     check_signal(config)
@@ -87,12 +98,14 @@ def load_run[C: OnPolicyConfig](
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = decided(config, stop_strings=[*stop_strings(tokenizer)])
+        # The tokenizer keeps its earlier system message until load_task has warned of prompts that lack one.
         record_sampling(tokenizer, config.sampling.stop, tokenizer.init_kwargs.get(SYSTEM))
-        config, task = settle_task(config, template, directory)  # warns if the trained system message is missing
+        config, task = load_task(config, template, directory)
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
+
         min_response_limit = config.sampling.output_max_length
-        config = fitted_to_longest_responses(
-            config, task.longest_context, lambda flags: fit(flags, directory, task.prompts)
+        config = fit_longest_responses(
+            config, task.longest_context, lambda candidate: fit(candidate, directory, task.prompts)
         )
         if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
             algorithm = algorithm.with_config(config)
@@ -100,50 +113,26 @@ def load_run[C: OnPolicyConfig](
             policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
         if chooses_response_limit(config):
-            config = with_response_limit(config, min_response_limit, policy, template, task.prompts, task.guide)
+            config = choose_response_limit(config, min_response_limit, policy, template, task.prompts, task.guide)
         if config.needs.ratios and not directory.resumes:
             tokens, limit = (prompt.tokens for prompt in task.prompts), config.sampling.output_max_length
             refuse_crossing_responses(policy.module.config, tokens, limit, name=config.model.model_name_or_path)
+
         task = replace(task, replayed=load_replayed_rows(config, template))
         models = _load_models(config, directory, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
         texts = {"--perplexity_dataset_path": models.measures.texts, "--replay_dataset_path": task.replayed}
         check_texts(config, models.policy, texts)
-        # Last, since vLLM takes the memory that is left. The settings are final from here on.
-        config, backend = load_sampler(config, models.engines, tokenizer, task.all_prompts, task.num_guiding)
-    sampling = config.sampling
-    end_token_ids = tuple(end_tokens(tokenizer, models.policy.module, sampling.stop))
-    made_from = input_digests(config, models.policy, task.prompts, task.held_out, texts)
-    made_from |= models.digests(config) | task.digests(config)
-    prompts, held_out = task.with_all_columns()
-    seen = task.seen and replace(task.seen, prompts=prompts)
-    loaded = Loaded(
-        config=config,
-        directory=directory,
-        algorithm=algorithm,
-        reporter=reporter(config) if callable(reporter) else reporter,
-        progress=progress,
-        journal=Journal(directory.path / "journal"),
-        tokenizer=tokenizer,
-        prompts=prompts,
-        held_out=held_out,
-        engines=models.engines,
-        batching=models.batching,
-        replay=replay_of(config, task.replayed, models.batching) if task.replayed else None,
-        rewards=models.rewards,
-        judges=models.judges,
-        measures=models.measures,
-        backend=backend,
-        source=SampledFrom(sampling.temperature, end_token_ids, sampling.output_min_length),
-        made_from=made_from,
-        guide=task.guide,
-        num_guiding=task.num_guiding,
-        candidates=task.candidates,
-        agent=task.agent,
-        benchmarks=task.benchmarks,
-        seen=seen and _seen_so_far(seen, directory, made_from),
-    )
-    return OnPolicyRun(**assemble(loaded))
+        # The sampler starts last, since vLLM takes the memory that is left. The settings are final from here on.
+        config, backend = load_sampler(config, models.engines, tokenizer, task.all_prompts, task.num_guide_tokens)
+
+    digests = input_digests(config, models.policy, task.prompts, task.held_out, texts)
+    digests |= models.digests(config) | task.digests(config)
+    task = task.with_all_columns()
+    reporter = make_reporter(config)
+    if directory.resumes and distributed.is_main():
+        _skip_recorded_prompts(task.seen, directory, digests)
+    return _build_run(config, directory, progress, algorithm, task, models, backend, reporter, digests)
 
 
 @dataclass(frozen=True)
@@ -152,10 +141,12 @@ class _Models:
 
     Attributes:
         engines: the models in training by name, ``policy`` first.
+        judges: reward sources that only evaluate, and never influence training.
         measures: holds the reference policy, and measures the policy against it.
     """
 
     engines: dict[str, Engine]
+    tokenizer: Any
     batching: Batching
     rewards: Rewards
     judges: Rewards
@@ -173,20 +164,19 @@ class _Models:
         return digests
 
 
-def _seen_so_far(seen: SeenInRun, directory: RunDirectory, made_from: Mapping[str, str]) -> SeenInRun:
-    """On resume, mark the prompts before the checkpoint as already recorded, because the data may have changed.
+def _skip_recorded_prompts(seen: SeenInRun, directory: RunDirectory, digests: Mapping[str, str]) -> None:
+    """On resume, let ``seen`` continue at the last checkpoint's position in the data.
 
-    Only rank 0 does this.
+    Otherwise it would replay the earlier positions, which may have held other prompts if the data has changed.
     """
-    if not (directory.resumes and distributed.is_main()):
-        return seen
-    differs = recorded_digests(directory.path).get("--dataset_path") not in (None, made_from["--dataset_path"])
-    is_changed = differs and directory.accepts_changed_inputs  # otherwise a newer version only parses it differently
-    with suppress(UserError, LookupError, OSError):  # the positions before the checkpoint may have had other data
-        state = entries(directory.path / "checkpoints", "*[0-9]")[-1] / "state.json"
-        if is_changed or (directory.path / seen_prompts.FILE).is_file():  # the record is written before each checkpoint
-            seen.num_drawn = text_files.read_json_object(state)["cursor"]
-    return seen
+    stored_digest = recorded_digests(directory.path).get("--dataset_path")
+    # Without --changed_inputs accept, another digest only means that this version parses the same file differently.
+    has_other_data = stored_digest not in (None, digests["--dataset_path"]) and directory.accepts_changed_inputs
+    with suppress(UserError, LookupError, OSError):  # the run may have no checkpoint yet
+        last_checkpoint = entries(directory.path / "checkpoints", "*[0-9]")[-1]
+        has_record = (directory.path / seen_prompts.FILE).is_file()  # it is written before each checkpoint
+        if has_other_data or has_record:
+            seen.num_drawn = text_files.read_json_object(last_checkpoint / "state.json")["cursor"]
 
 
 def _load_models(
@@ -205,8 +195,8 @@ def _load_models(
     batching = text_batching([*engines.values()], template.tokenizer)
 
     rewards, judges = load_scorers(config, share_base(config, policy))
-    for scorer in () if directory.resumes else (*rewards.sources, *judges.sources):
-        if isinstance(scorer.source, RewardModel):
+    for scorer in (*rewards.sources, *judges.sources):
+        if not directory.resumes and isinstance(scorer.source, RewardModel):
             refuse_incomplete(scorer.source.contract_file)
     if task.agent:
         rewards = task.agent.connect(rewards, judges)
@@ -221,7 +211,7 @@ def _load_models(
         reference = load_reference(config, policy, every_rank=algorithm.reads_reference)
     context_length = max_context_length(policy.module.config)
     measures = PolicyMetrics(config, template, batching, reference, context_length, task.held_out_sources)
-    return _Models(engines, batching, rewards, judges, measures)
+    return _Models(engines, template.tokenizer, batching, rewards, judges, measures)
 
 
 def load_policy(config: OnPolicyConfig, algorithm: Plan) -> Engine:
@@ -234,17 +224,20 @@ def load_policy(config: OnPolicyConfig, algorithm: Plan) -> Engine:
 
 
 def micro_batches_per_step(config: OnPolicyConfig, algorithm: Plan, num_processes: int) -> int:
-    """Count the most micro-batches of an optimizer step on one rank; supervised replay doubles them."""
-
-    def count(plan: Plan, its: OnPolicyConfig) -> int:
-        """Count the micro-batches of one algorithm. ``its`` is that algorithm's config."""
-        if not its.needs.own_steps:
-            return its.training.gradient_accumulation_steps
-        num_steps = plan.num_steps(replace(its.training, num_train_epochs=1, max_steps=-1), num_iterations=1)
-        return -(-plan.num_rows // (num_steps * its.training.per_device_train_batch_size * num_processes))
-
-    max_count = max(count(plan, phase_config) for plan, phase_config in parts_of(algorithm, config))
-    return max_count * (2 if config.replay.replay_dataset_path else 1)
+    """Count the most micro-batches that an optimizer step has on one rank."""
+    counts = []
+    for phase_algorithm, phase_config in parts_of(algorithm, config):
+        training = phase_config.training
+        if phase_config.needs.own_steps:  # the algorithm divides its rows among a fixed number of steps
+            one_epoch = replace(training, num_train_epochs=1, max_steps=-1)
+            num_steps = phase_algorithm.num_steps(one_epoch, num_iterations=1)
+            rows_per_micro_batch = training.per_device_train_batch_size * num_processes
+            counts.append(math.ceil(phase_algorithm.num_rows / (num_steps * rows_per_micro_batch)))
+        else:
+            counts.append(training.gradient_accumulation_steps)
+    if config.replay.replay_dataset_path:  # replay adds as many rows as responses
+        return 2 * max(counts)
+    return max(counts)
 
 
 def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rewards, Rewards]:
@@ -263,13 +256,14 @@ def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rew
         if doubt := quality_warning(scorer.source.contract):
             warn_once(f"{scorer.flag}: this reward model {doubt}. Its scores may be noise: train it on more pairs.")
     if distributed.is_main():
+        # spec.flag is a text such as "--reward rule:math", or only the name of a flag.
         names = ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs())
         print(describe_default_reward(config.reward, rewards) or f"reward: {names}")
     return rewards, judges
 
 
 def lends_base(config: OnPolicyConfig) -> bool:
-    """Whether the flags let other models use the base of the policy's adapter."""
+    """Whether the reference policy and reward models may share the base model of the policy's LoRA adapter."""
     return config.lora.use_lora and config.sharing.share_base_model is not False
 
 
@@ -280,7 +274,8 @@ def needs_reference_copy(config: OnPolicyConfig, *, every_rank: bool) -> bool:
         every_rank: whether the loss or a KL penalty needs the reference, and not only metrics or RAFT's anchor.
     """
     measures_kl = (config.measuring.kl_num_responses > 0 or config.is_anchored) and not config.lora.use_lora
-    return (every_rank or measures_kl) and not (lends_base(config) or config.lora.bits)
+    can_disable_adapter = lends_base(config) or config.lora.bits  # the policy without it is the reference policy
+    return (every_rank or measures_kl) and not can_disable_adapter
 
 
 def share_base(config: OnPolicyConfig, engine: Engine) -> SharedBase | None:
@@ -323,129 +318,104 @@ def load_reference(config: OnPolicyConfig, engine: Engine, *, every_rank: bool) 
     return model
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Join the loaded data and models of a run into the objects that its loop calls.
+def _build_run(
+    config: OnPolicyConfig,
+    directory: RunDirectory,
+    progress: Progress,
+    algorithm: Plan,
+    task: TaskInputs,
+    models: _Models,
+    backend: Backend,
+    reporter: Reporter,
+    digests: Mapping[str, str],
+) -> OnPolicyRun:
+    """Create the objects of the loop from the loaded data and models, with the final settings."""
+    engine, engines, tokenizer = models.policy, models.engines, models.tokenizer
+    template = ConversationTemplate(tokenizer, config.model.template)  # load_task may have changed the chat template
+    ready_backend = ReadyBackend(backend, config.sampling.rollout_batch_size, may_stream=True)
+    weights = partial(engine.generating, by_layer=config.backend.reads_by_layer)
+    single_turn_sampler = ModelSampler(template, LiveModel(ready_backend, weights, sampling_context(config, engine)))
+    sampler = with_episodes(single_turn_sampler, task.agent, config.sampling.prompt_max_length + task.num_guide_tokens)
+    schedule = Schedule(config, algorithm, engines)
+    journal = Journal(directory.path / "journal")
+    checkpoints = Checkpoints(config, directory, progress, journal, engines, tokenizer, seen=task.seen)
+    replay = None
+    if task.replayed:
+        is_convex = config.replay.replay_mix == "convex"
+        replay = Replay(task.replayed, config.replay.replay_coef, config.run.seed, models.batching, is_convex=is_convex)
 
-
-@dataclass(frozen=True)
-class Loaded:
-    """Everything that a run has loaded, with its final settings.
-
-    Attributes:
-        engines: the models in training by name, ``policy`` first.
-        source: the distribution that responses are sampled from.
-        made_from: digests of data, weights and rewards, by flag.
-        num_guiding: tokens that the guide adds to a prompt.
-    """
-
-    config: OnPolicyConfig
-    directory: RunDirectory
-    algorithm: Plan
-    reporter: Reporter
-    progress: Progress
-    journal: Journal
-    tokenizer: Any
-    prompts: Sequence[Prompt]
-    held_out: Sequence[Prompt]
-    engines: Mapping[str, Engine]
-    batching: Batching
-    replay: Replay | None
-    rewards: Rewards
-    judges: Rewards
-    measures: PolicyMetrics
-    backend: Backend
-    source: SampledFrom
-    made_from: Mapping[str, str]
-    guide: Guide
-    num_guiding: int
-    candidates: Sequence[Candidates]
-    agent: Agent | None
-    benchmarks: Benchmarks
-    seen: SeenInRun | None
-
-
-def assemble(loaded: Loaded) -> dict[str, Any]:
-    """Return the arguments of :class:`raft.algorithms.loop.run.OnPolicyRun`."""
-    config, directory, progress, engines = loaded.config, loaded.directory, loaded.progress, loaded.engines
-    engine = engines["policy"]
-    template = ConversationTemplate(loaded.tokenizer, config.model.template)
-    policy = _policy_sampler(loaded, template)
-    sampler = with_episodes(policy, loaded.agent, config.sampling.prompt_max_length + loaded.num_guiding)
-    schedule = Schedule(config, loaded.algorithm, engines)
-    checkpoints = Checkpoints(config, directory, progress, loaded.journal, engines, loaded.tokenizer, seen=loaded.seen)
-
-    def position() -> dict[str, Any]:
-        epoch = progress.cursor / len(loaded.prompts)
+    def trainer_state() -> dict[str, Any]:
+        """Return the position of the run, for reward functions that ask for it."""
+        epoch = progress.cursor / len(task.prompts)
         return {"global_step": engine.num_steps, "max_steps": schedule.length, "epoch": epoch}
 
-    scorer = Scorer(loaded.rewards, loaded.judges, directory, progress, position)
+    scorer = Scorer(models.rewards, models.judges, directory, progress, trainer_state)
     evaluator = Evaluator(
         config=config,
         directory=directory,
         progress=progress,
         engine=engine,
-        prompts=loaded.held_out,
+        prompts=task.held_out,
         sampler=sampler,
-        unaided=policy,
+        unaided=single_turn_sampler,
         scorer=scorer,
-        measures=loaded.measures,
-        benchmarks=loaded.benchmarks,
+        measures=models.measures,
+        benchmarks=task.benchmarks,
         export=checkpoints.export,
-        seen=loaded.seen,
+        seen=task.seen,
     )
-    collector = Collector(loaded.prompts, sampler, scorer, loaded.measures, engine, progress)
-    trainer = Trainer(directory, progress, engines, loaded.batching, loaded.replay, schedule, checkpoints)
-    return {
-        "config": config,
-        "directory": directory,
-        "progress": progress,
-        "engines": engines,
-        "template": template,
-        "phases": _phases(loaded, template),
-        "collector": collector,
-        "measures": loaded.measures,
-        "trainer": trainer,
-        "evaluator": evaluator,
-        "checkpoints": checkpoints,
-        "reporter": loaded.reporter,
-        "made_from": loaded.made_from,
-    }
+    collector = Collector(task.prompts, sampler, scorer, models.measures, engine, progress)
+    trainer = Trainer(directory, progress, engines, models.batching, replay, schedule, checkpoints)
+    return OnPolicyRun(
+        config=config,
+        directory=directory,
+        progress=progress,
+        engines=engines,
+        template=template,
+        phases=_build_phases(config, progress, algorithm, task, models, template),
+        collector=collector,
+        measures=models.measures,
+        trainer=trainer,
+        evaluator=evaluator,
+        checkpoints=checkpoints,
+        reporter=reporter,
+        made_from=digests,
+    )
 
 
-def _policy_sampler(loaded: Loaded, template: ConversationTemplate) -> ModelSampler:
-    """Build the sampler of the model in training."""
-    config, engine = loaded.config, loaded.engines["policy"]
-    running = ReadyBackend(loaded.backend, config.sampling.rollout_batch_size, may_stream=True)
-    context = sampling_context(config, engine)
-    model = LiveModel(running, lambda: engine.generating(by_layer=config.backend.reads_by_layer), context)
-    return ModelSampler(template, model)
-
-
-def _phases(loaded: Loaded, template: ConversationTemplate) -> Phases:
+def _build_phases(
+    config: OnPolicyConfig,
+    progress: Progress,
+    plan: Plan,
+    task: TaskInputs,
+    models: _Models,
+    template: ConversationTemplate,
+) -> Phases:
     """Give each algorithm its final settings. Only the first gets the guide, the candidates and the second try."""
-    plan, phases = loaded.algorithm, []
-    for algorithm, config in parts_of(plan, loaded.config):
-        configured = algorithm.with_config(config) if isinstance(algorithm, Configured) else algorithm
-        phases.append(Phase(configured, config, replace(loaded.source, temperature=config.sampling.temperature)))
-    phases[0].guide, phases[0].candidates = loaded.guide, loaded.candidates
-    phases[0].second_try = _second_try(loaded, phases[0].config, template)
-    rule = plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None
-    return Phases(phases, loaded.progress, rule)
+    end_token_ids = tuple(end_tokens(models.tokenizer, models.policy.module, config.sampling.stop))
+    phases = []
+    for algorithm, phase_config in parts_of(plan, config):
+        configured = algorithm.with_config(phase_config) if isinstance(algorithm, Configured) else algorithm
+        distribution = SampledFrom(phase_config.sampling.temperature, end_token_ids, config.sampling.output_min_length)
+        phases.append(Phase(configured, phase_config, distribution))
+
+    first = phases[0]
+    first.guide, first.candidates = task.guide, task.candidates
+    if isinstance(first.config, AlignConfig) and _announce_second_try(first.config, models.rewards):
+        max_prompt_length = sampling_context(config, models.policy) - config.sampling.output_max_length
+        first.second_try = SecondTry(
+            first.config, progress, template, task.guide, task.prompts, task.held_out, max_prompt_length
+        )
+    switch_rule = plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None
+    return Phases(phases, progress, switch_rule)
 
 
-def _second_try(loaded: Loaded, config: OnPolicyConfig, template: ConversationTemplate) -> SecondTry | None:
-    """Build the second try, or return None. A RAFT run with a checker prints that it has one, or why it has none."""
-    if not isinstance(config, AlignConfig):
-        return None
-    if reason := reason_against_second_try(config, loaded.rewards):
-        if config.needs.pool and loaded.rewards.checkers:
-            _announce(f"no second try, because {reason}")
-        return None
-    room = sampling_context(loaded.config, loaded.engines["policy"]) - config.sampling.output_max_length
-    _announce("second try: unsolved prompts get variants of their wrong responses, and then worked examples")
-    return SecondTry(config, loaded.progress, template, loaded.guide, loaded.prompts, loaded.held_out, room)
-
-
-def _announce(line: str) -> None:
+def _announce_second_try(config: AlignConfig, rewards: Rewards) -> bool:
+    """Return whether the run samples its unsolved prompts again. A RAFT run with a checker also prints the answer."""
+    reason = reason_against_second_try(config, rewards)
     if distributed.is_main():
-        print(line)
+        if not reason:
+            print("second try: unsolved prompts get variants of their wrong responses, and then worked examples")
+        elif config.needs.pool and rewards.checkers:
+            print(f"no second try, because {reason}")
+    return not reason

@@ -16,8 +16,7 @@ from statistics import fmean
 from typing import Any, cast
 
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.config_groups import highest_rate
-from raft.algorithms.loop.defaults import TARGET_STEP, rate_scale
+from raft.algorithms.loop.defaults import TARGET_STEP, highest_rate, rate_scale
 from raft.algorithms.loop.progress import Progress
 from raft.core import distributed
 from raft.data.tokens.batching import Batching

@@ -1,20 +1,31 @@
-"""The definition of a task: its rows, the roles of their columns, its prompts, its split and its rewards.
+"""Define a task: its rows, the roles of their columns, its prompts, its held-out split and its rewards.
 
-Every command that reads the data of a task does so through :class:`Task`, so they all see the same prompts.
+Every command reads the data of a task through :class:`Task`, so all commands see the same prompts.
+
+A *task file* is a config file of ``raft align``. A command without a reward accepts one too, as in ``raft sft --config
+task.yaml``. It must then know which columns the file's rewards read, such as ``answer``, to keep them out of the
+prompts. The functions after :class:`Task` read task files for such commands.
+
 This module does not import torch.
 """
 
 import shlex
+from collections import ChainMap
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from raft.algorithms.loop.config_groups import HeldOutConfig
-from raft.algorithms.loop.task_file import settings_in
+from raft.algorithms.loop.algorithm_config import RaftConfig
+from raft.algorithms.loop.config import AlignConfig, HeldOutConfig, SamplingConfig
+from raft.algorithms.loop.defaults import raft_only_defaults
 from raft.core.config import require
-from raft.core.settings import is_given
-from raft.core.terminal import warn_once
+from raft.core.config_files import flags_of, flattened, load_yaml, own_settings
+from raft.core.errors import UserError, brief
+from raft.core.flags import argument
+from raft.core.resources import held_out_of, located
+from raft.core.settings import flat_settings, is_given
+from raft.core.terminal import note, warn_once
 from raft.data.cells import Readers, Role
 from raft.data.chat.markup import SYSTEM
 from raft.data.files.in_memory import are_one_object
@@ -30,15 +41,19 @@ from raft.rewards.config import RewardConfig
 from raft.rewards.discard_rules import DiscardConfig, discard_rules_read
 from raft.rewards.kinds import sources_name, sources_read
 from raft.rewards.references import (
+    answer_column,
     checks_calls,
+    checks_results,
     column_roles,
     flag_strings,
+    reference_columns,
     sources_with_columns,
     stored_response_columns,
 )
 from raft.rewards.spec import RewardSpec
 from raft.rollout.episodes.config import ActingConfig
 from raft.rollout.length_limits import is_chosen, prompt_limit
+from raft.runs import upgrade
 from raft.runs.stored_run import percentage_held_out, run_of
 
 if TYPE_CHECKING:
@@ -47,19 +62,27 @@ if TYPE_CHECKING:
     from raft.rollout.prompts import Prompt
 
 
+EVALUATED = ("sampling", "backend", "guidance", "reward", "discard", "held_out", "acting")
+"""The groups of flags that an evaluation takes from a task file, also after ``raft sft``."""
+_TASK_FILE_MARKERS = frozenset({"reward", "reward_model_or_path", "environment", "num_raft_iteration"})
+"""Settings that mark a config file as a task file, unless the command has a flag of the same name."""
+_MAX_LISTED_SETTINGS = 8  # in the note about ignored settings
+
+
 @dataclass(frozen=True)
 class Task:
     """The prompts of a model, and the rewards of its responses. Most attributes are the flags of the same name.
 
     Attributes:
-        reading: renames columns, names the references, and builds the prompt.
-        is_split_open: whether the size of the file may raise ``validation_split_percentage``.
-        is_limit_open: whether the data may raise ``prompt_max_length``.
-        chosen_response_limit: ``--output_max_length`` if the user has set it, else 0.
+        reading: the flags that rename columns, name the reference columns, and build the prompt.
+        is_split_open: the user has not set ``validation_split_percentage``, so a small file may raise it.
+        is_limit_open: the user has not set ``prompt_max_length``, so long prompts may raise it.
         sources: the reward sources and the held-out judges.
-        named_columns: the columns that other flags name, such as gates and ``--group_by``.
-        agent: the loaded code of ``acting``.
-        response_columns: the columns that a flag uses as a sampler (``column:NAME``).
+        named_columns: the columns that other flags name, such as ``--group_by`` and ``--reward_combination``.
+        acting: the flags for tools and environments.
+        agent: those tools and environments, once their code is loaded.
+        chosen_response_limit: ``--output_max_length`` if the user has set it, else 0.
+        response_columns: the columns with stored responses, which a flag names as a sampler (``column:NAME``).
         splits: earlier runs, by the percentage that they held out. A split with that percentage reuses the run's split.
     """
 
@@ -84,11 +107,11 @@ class Task:
     @classmethod
     def of(cls, config: Any, agent: Agent | None = None) -> Task:
         """Resolve the task of any command's config. A command without a reward takes it from the files of --task."""
-        flags = {name: value for group in vars(config).values() for name, value in vars(group).items()}
-        file_settings = settings_in(flags.get("task", ()))
+        flags = flat_settings(config)
+        file_settings = read_task_files(flags.get("task", ()))
         reward, held_out = _find_group(config, RewardConfig), _find_group(config, HeldOutConfig)
         sources = reward.specs() if reward else sources_with_columns(file_settings)
-        gates = [reward.combination()] if reward else []
+        gates = [reward.combination()] if reward else []  # a gate such as "A if harmful else B" reads a column
         if held_out:
             sources = [*sources, *held_out.judges()]
             gates.append(held_out.gate())
@@ -97,7 +120,7 @@ class Task:
             *(condition.name for gate in gates for condition in gate.conditions),
         }
         if "group_by" in flags:
-            named_columns.add(flags["group_by"] or "harmful")
+            named_columns.add(flags["group_by"] or "harmful")  # the flag's default column
         limit = flags.get("output_max_length")
         return cls(
             dataset_path=flags["dataset_path"],
@@ -128,8 +151,9 @@ class Task:
 
     def as_split_by(self, models: Iterable[str]) -> Task:
         """Reuse the split of the first model that a run trained on this data, unless the user has chosen another."""
-        is_split = self.validation_split_percentage and not self.eval_dataset_path
-        runs = [*filter(None, map(run_of, models))] if is_split else []
+        if self.eval_dataset_path or not self.validation_split_percentage:
+            return replace(self, splits={})
+        runs = [*filter(None, map(run_of, models))]
         return replace(self, splits={percentage_held_out(run, self.dataset_path): run for run in reversed(runs)})
 
     def reads(self, column: str) -> bool:
@@ -142,7 +166,12 @@ class Task:
         )
 
     def rows(self, kinds: Collection[str], **options: Any) -> Dataset:
-        """Read ``dataset_path`` without holding out any row. The options are those of ``load_rows``."""
+        """Read ``dataset_path`` without holding out any row.
+
+        Args:
+            kinds: the accepted kinds of rows, such as ``{"prompt"}`` or ``{"conversation", "text"}``.
+            options: further arguments of ``load_rows``.
+        """
         options.setdefault("max_rows", self.num_rows)
         return load_rows(self.dataset_path, **self._loader_options(kinds), **options)
 
@@ -153,7 +182,7 @@ class Task:
         return self._without_contradictions(split_as_stored_run(run, data) if run else data)
 
     def held_out(self, kinds: Collection[str], sources: Collection[str] = ()) -> list[Row]:
-        """Read only the held-out rows. If their ``sources`` are known, no training row is parsed."""
+        """Read only the held-out rows. Passing their ``sources`` (``FILE:LINE``) avoids parsing the training rows."""
         if self.eval_dataset_path:
             return load_rows(
                 self.eval_dataset_path, flag="--eval_dataset_path", splits=HELD_OUT, **self._loader_options(kinds)
@@ -166,7 +195,10 @@ class Task:
         return replace(data, rows=self.as_asked(data.rows), held_out=self.as_asked(data.held_out))
 
     def as_asked(self, rows: Sequence[Row]) -> list[Row]:
-        """Add the tools and the system message to prompts. With rule:calls, each step of a row becomes a prompt."""
+        """Turn rows into what the model is asked: add the tools and the system message.
+
+        With rule:calls, each tool-calling turn of a conversation becomes a prompt of its own.
+        """
         if agent := self.agent:
             rows = [replace(row, messages=agent.equipped(row.messages, row.extra)) for row in rows]
         elif checks_calls(self.sources):
@@ -178,8 +210,14 @@ class Task:
         if not self.is_limit_open:
             return self.prompt_max_length
         rows = [*data.rows, *data.held_out]
-        least, reserved = self.prompt_max_length, self.chosen_response_limit
-        return prompt_limit(rows, template, system=self.system, least=least, room=room, reserved=reserved)
+        return prompt_limit(
+            rows,
+            template,
+            system=self.system,
+            least=self.prompt_max_length,
+            room=room,
+            reserved=self.chosen_response_limit,
+        )
 
     def warn_of_other_training(self, name: str, tokenizer: Any, prompts: Sequence[Prompt]) -> None:
         """Warn if a model was trained with a system message or a prompt template that these prompts lack."""
@@ -198,7 +236,8 @@ class Task:
             return data
 
         def consistent(rows: list[Row]) -> list[Row]:
-            if not (conflicting := references.contradicting_rows(rows, self.sources)):
+            conflicting = references.contradicting_rows(rows, self.sources)
+            if not conflicting:
                 return rows
             require(
                 len(conflicting) < len(rows),
@@ -214,7 +253,7 @@ class Task:
         held_out = consistent(data.held_out) if self.measures_training_rows else data.held_out
         return replace(data, rows=consistent(data.rows), held_out=held_out)
 
-    def _is_own(self, column: str) -> bool:
+    def _user_code_reads(self, column: str) -> bool:
         """Whether the user's own code may read a column: a function, a remote scorer or an environment."""
         user_rewards = [spec for spec in self.sources if spec.kind not in ("rule", "llm")]
         return sources_read(user_rewards, column) or (self.agent is not None and self.agent.reads(column))
@@ -224,10 +263,10 @@ class Task:
         reading = self.acting.reading(self.reading) if "prompt" in kinds else self.reading
         roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | column_roles(self.sources)
         readers = Readers(
-            self.reads,
-            lambda column: sources_name(self.sources, column),
-            self._is_own,
-            roles,
+            reads=self.reads,
+            names=lambda column: sources_name(self.sources, column),
+            is_own=self._user_code_reads,
+            roles=roles,
             has_rewards=bool(self.sources),
         )
         return {"kinds": kinds, "reading": reading, "readers": readers}
@@ -242,3 +281,179 @@ def _acting_in(settings: Mapping[str, Any]) -> ActingConfig:
     return ActingConfig(
         tools=flag_strings(settings.get("tools")), environment=flag_strings(settings.get("environment"))
     )
+
+
+def task_argument() -> Any:
+    """Declare the flag ``task`` of a command that has no reward."""
+    return argument(
+        [],
+        "Configs of raft align whose rewards belong to this data. Default: those among --config.",
+        metavar="FILE",
+        commas=False,
+        on_resume="free",
+    )
+
+
+def read_task_files(files: Sequence[str]) -> dict[str, Any]:
+    """Read the files of ``--task`` into one flat dict of settings."""
+    settings: dict[str, Any] = {}
+    for path in files:
+        try:
+            settings |= flattened(upgrade.settings(load_yaml(located(path, "--task"))))
+        except UserError as error:  # a run can continue without its task, if that does not change its rows
+            warn_once(f"--task is ignored: {error}")
+    return settings
+
+
+def task_decoding_settings(files: Sequence[str], output_max_length: int) -> dict[str, Any]:
+    """Return the decoding settings that ``raft evaluate`` uses for a task, under the names of ``ModelTask``.
+
+    ``output_max_length`` applies only if the task's files set no limit.
+    """
+    settings = read_task_files(files)
+    if "max_new_tokens" in settings:  # an alias
+        settings["output_max_length"] = settings["max_new_tokens"]
+    defaults = vars(SamplingConfig()) | vars(HeldOutConfig())
+    values = defaults | {"output_max_length": output_max_length} | settings
+    try:
+        return {
+            "temperature": float(values["eval_temperature"]),
+            "top_p": float(values["top_p"]),
+            "top_k": int(values["top_k"]),
+            "min_new_tokens": int(values["output_min_length"]),
+            "max_new_tokens": int(values["output_max_length"]),
+        }
+    except TypeError, ValueError:  # the evaluation itself reports the invalid setting
+        return {}
+
+
+def matches_references(files: Sequence[str]) -> bool:
+    """Whether the reward of a task accepts only the data's own response, such as a label or an object."""
+    settings = read_task_files(files)
+    return answer_column(settings) is not None and not checks_results(settings)
+
+
+def flag_names(config_class: type, *groups: str) -> set[str]:
+    """Name the flags of a command, with their aliases. With ``groups``, name only the flags in these groups."""
+    return {name for group, name in flags_of(config_class) if not groups or group in groups}
+
+
+def is_task_file(config_class: type, settings: Mapping[str, Any]) -> bool:
+    """Whether the settings come from a config file of ``raft align``, and not from one of this command."""
+    markers = _TASK_FILE_MARKERS - flag_names(config_class)
+    return not markers.isdisjoint(flattened(settings))
+
+
+def usable_settings(
+    config_class: type, settings: Mapping[str, Any], runs: Sequence[type] = (AlignConfig,), *, evaluates: bool = False
+) -> Mapping[str, Any]:
+    """Keep only the settings of a task file that the command has flags for. Return other files unchanged.
+
+    Args:
+        runs: the config classes that such a file may belong to.
+        evaluates: the command ends with an evaluation, which reads the file again.
+    """
+    if not is_task_file(config_class, settings):
+        return settings
+    return settings_of_task(config_class, settings, runs, evaluates=evaluates)
+
+
+def settings_of_task(
+    config_class: type, settings: Mapping[str, Any], runs: Sequence[type], *, evaluates: bool = False
+) -> Mapping[str, Any]:
+    """Filter a task file as :func:`usable_settings` describes, and report the settings that are ignored."""
+    command_flags = {name: group for group, name in flags_of(config_class)}
+    if flattened(settings).get("num_samples_per_prompt") is None:  # only raft align and raft ppo accept none
+        command_flags.pop("num_samples_per_prompt", None)
+    if evaluates:  # the file's time limit, stopping rule and anchor are meant for raft align, not for this command
+        command_flags = {name: group for name, group in command_flags.items() if group != "stopping"}
+        command_flags.pop("kl_loss_coefficient", None)
+    usable = own_settings(settings, command_flags, {pair for run in runs for pair in flags_of(run)})
+    used = set(flattened(usable))
+    if evaluates:
+        used |= flag_names(AlignConfig, *EVALUATED)
+    if ignored := [name for name in flattened(settings) if name not in used]:
+        listed = ", ".join(ignored[:_MAX_LISTED_SETTINGS])
+        if len(ignored) > _MAX_LISTED_SETTINGS:
+            listed += f" and {len(ignored) - _MAX_LISTED_SETTINGS} more"
+        note(f"--config: ignoring the settings of raft align: {listed}")
+    return usable
+
+
+def implied_settings(
+    config_class: type, files: Sequence[Mapping[str, Any]], command_settings: Mapping[str, Any], *, trains: bool
+) -> dict[str, Any]:
+    """Return the settings that make a command read the same prompts as the task's run; {} without a task file.
+
+    Args:
+        files: the unfiltered contents of the ``--config`` files, in order.
+        command_settings: the command's settings, from all files and flags.
+        trains: whether the command trains on the answers.
+    """
+    task_files = [flattened(file) for file in files if is_task_file(config_class, file)]
+    if not task_files:
+        return {}
+    values = ChainMap(dict(command_settings), *reversed(task_files))
+    command_flags = flag_names(config_class)
+    implied: dict[str, Any] = {"reference_columns": _reference_columns(values)}
+    if "task" not in command_settings:
+        paths_and_files = zip(command_settings.get("config", ()), files, strict=False)
+        implied["task"] = [path for path, file in paths_and_files if is_task_file(config_class, file)]
+    if trains:
+        implied |= _answers_as_responses(values)
+    if "eval_dataset_path" in command_flags and "eval_dataset_path" not in values:
+        implied["eval_dataset_path"] = held_out_of(",".join(flag_strings(values.get("dataset_path"))))
+    if "num_samples_per_prompt" in command_flags:
+        is_for_ppo = any(not file.keys() <= flag_names(AlignConfig) for file in task_files)
+        implied |= _derived_sampling(values, command_settings, is_for_ppo=is_for_ppo)
+    return implied
+
+
+def _derived_sampling(
+    values: Mapping[str, Any], command_settings: Mapping[str, Any], *, is_for_ppo: bool
+) -> dict[str, Any]:
+    """Return the responses per prompt and the temperature that ``raft align`` would derive for the task."""
+    derived: dict[str, Any] = {}
+    unset = {"num_samples_per_prompt", "temperature"} - values.keys()
+    is_greedy = command_settings.get("temperature") == 0
+    if unset and not is_for_ppo and not is_greedy:
+        derived = {name: value for name, value in raft_only_defaults(values).items() if name in unset}
+    fraction = values.get("top_reward_percentage")
+    if fraction and "num_samples_per_prompt" not in command_settings:
+        derived["num_samples_per_prompt"] = _k_from_percentage(fraction)
+    return derived
+
+
+def _k_from_percentage(value: Any) -> int:
+    """Derive k from ``top_reward_percentage``, which YAML may have read as a text."""
+    try:
+        fraction = float(value)
+    except TypeError, ValueError:
+        raise UserError(f"--config: top_reward_percentage: got {brief(value)}, expected a number.") from None
+    return RaftConfig(top_reward_percentage=fraction).k
+
+
+def _reference_columns(values: Mapping[str, Any]) -> list[str]:
+    """List the columns that the run keeps out of its prompts."""
+    columns = [*flag_strings(values.get("reference_columns")), *reference_columns(values), answer_column(values)]
+    return [*dict.fromkeys(filter(None, columns))]
+
+
+def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Give the column that the checker reads the name ``answer``, which SFT trains on if there is no response."""
+    answer, columns = answer_column(values), flag_strings(values.get("columns"))
+    renamed = column_renames(columns)
+    if answer and checks_results(values) and not renamed.keys() & {"response", "completion", "output"}:
+        note(
+            f"--config: rows without a response are trained on their column {answer}. That needs whole solutions or "
+            "queries; on final answers or expected rows, use raft align. raft probe tells them apart."
+        )
+    if not answer or "answer" in (answer, *renamed):
+        return {}
+    return {"columns": [*columns, f"answer={renamed.get(answer, answer)}"]}
+
+
+def column_renames(texts: Iterable[str]) -> dict[str, str]:
+    """Parse the values of ``--columns``: ``["prompt=question"]`` gives ``{"prompt": "question"}``."""
+    parts = (text.partition("=") for text in texts)
+    return {new_name: column for new_name, _, column in parts}

@@ -1,4 +1,9 @@
-"""Keep the prompts that a model has trained on out of its evaluation, and record the prompts that a run trains on."""
+"""Keep the prompts that a model has trained on out of its evaluation, and track the prompts that a run trains on.
+
+A model has *seen* a prompt if it was trained on it. A saved model has a *record* with the *digests* (64-bit hashes) of
+those prompts: see ``raft.data.seen_prompts``. Two special digests are markers. ``UNRECORDED`` says that some
+fine-tuning left no record, and ``FIVE_PERCENT`` says that this fine-tuning held out only 5% of its file.
+"""
 
 import shlex
 from collections.abc import Mapping, Sequence
@@ -25,7 +30,7 @@ from raft.models.adapter_settings import is_adapter, local_base, read_settings
 from raft.models.pretrained import model_in
 from raft.rollout.prompts import Prompt, draw_prompts
 
-_MIN_SPLIT_PERCENTAGE = 5.0  # a split with a larger percentage includes the rows of this one
+_EARLIER_SPLIT_PERCENTAGE = 5.0  # the split that the marker FIVE_PERCENT stands for
 
 
 def seen_by_model(name: str) -> Digests:
@@ -34,7 +39,7 @@ def seen_by_model(name: str) -> Digests:
     return seen_prompts.seen_by(path, _base_of(path))
 
 
-def seen_at_start(config: OnPolicyConfig) -> Digests:
+def seen_by_initial_model(config: OnPolicyConfig) -> Digests:
     """Read the digests of the prompts that the initial model has seen, on rank 0. Return them on all ranks.
 
     An adapter's base model adds only the markers ``UNRECORDED`` and ``FIVE_PERCENT``. Adding its prompts would change
@@ -44,29 +49,37 @@ def seen_at_start(config: OnPolicyConfig) -> Digests:
     def read() -> Digests:
         path = model_in(config.model.model_name_or_path)
         base_digests = seen_prompts.seen_by(_base_of(path))
-        return seen_prompts.union(
-            seen_prompts.seen_by(path), base_digests[np.isin(base_digests, (UNRECORDED, FIVE_PERCENT))]
-        )
+        base_markers = base_digests[np.isin(base_digests, (UNRECORDED, FIVE_PERCENT))]
+        return seen_prompts.union(seen_prompts.seen_by(path), base_markers)
 
     return from_rank_0(read)
 
 
 def _base_of(path: str) -> str | None:
-    """Locate the base of an adapter, without downloading a pinned revision."""
-    name = read_settings(path).get("base_model_name_or_path") if is_adapter(path) else None
-    return (local_base(Path(path), name) or name) if name and isinstance(name, str) else None
+    """Locate the base model of an adapter, without downloading a pinned revision. Return None for a full model."""
+    if not is_adapter(path):
+        return None
+    name = read_settings(path).get("base_model_name_or_path")
+    if not name or not isinstance(name, str):
+        return None
+    return local_base(Path(path), name) or name
 
 
-def with_models_split[C: OnPolicyConfig](config: C, seen: Mapping[str, Digests]) -> C:
-    """Hold out only 5% by default if a model's training did so. A larger split would include rows it trained on."""
+def keep_earlier_split[C: OnPolicyConfig](config: C, seen: Mapping[str, Digests]) -> C:
+    """Hold out only 5% by default if a model's training did so. A larger split would include rows it trained on.
+
+    Args:
+        seen: the digests of each model, by its name.
+    """
     name = next((name for name, digests in seen.items() if FIVE_PERCENT in digests), None)
     if name is None or config.held_out.eval_dataset_path or not config.held_out.is_split_open:
         return config
     note(
-        f"holding out {_MIN_SPLIT_PERCENTAGE:g}%, because {name} may have trained on the other rows. "
+        f"holding out {_EARLIER_SPLIT_PERCENTAGE:g}%, because {name} may have trained on the other rows. "
         "If this data is new to it, you can raise --validation_split_percentage"
     )
-    split = Given({"validation_split_percentage": _MIN_SPLIT_PERCENTAGE}, "inherited")  # fixed, but not a choice
+    # With the origin "inherited", no later default replaces the value, and it does not count as the user's choice.
+    split = Given({"validation_split_percentage": _EARLIER_SPLIT_PERCENTAGE}, "inherited")
     return with_given(config, split)
 
 
@@ -75,26 +88,16 @@ def unknown_training(name: str, seen: Digests, task: Task) -> str:
 
     The text is a warning if the model was fine-tuned, and the evaluated rows may come from the file of that training.
     """
-    if len(seen) and UNRECORDED not in seen:
+    has_record = len(seen) > 0
+    if has_record and UNRECORDED not in seen:
         return ""
-    if not len(seen) or task.eval_dataset_path not in (None, task.dataset_path):
+    has_separate_eval_file = task.eval_dataset_path not in (None, task.dataset_path)
+    if not has_record or has_separate_eval_file:
         return f"The training prompts of {name} are not fully known, so an overlap with these cannot be ruled out."
     return (
         f"warning: {name} stems from training that left no record, and may have seen these prompts. "
         "Pass other rows as --eval_dataset_path."
     )
-
-
-def seen_beside_prompts(config: OnPolicyConfig, at_start: Digests) -> Digests:
-    """Digest what the policy sees besides the run's prompts: earlier training, replayed rows and worked examples."""
-    parts = [at_start]
-    if path := config.replay.replay_dataset_path:
-        kinds = {"conversation", "text"}
-        data = load_rows(path, kinds=kinds, reading=config.reading, flag="--replay_dataset_path", say=lambda _: None)
-        parts.append(seen_prompts.digests_of_rows(data.rows))
-    if isinstance(config, AlignConfig):
-        parts.append(seen_in_examples(config.guidance.sampling_examples))
-    return seen_prompts.union(*parts)
 
 
 def seen_in_examples(path: str | None) -> Digests:
@@ -106,7 +109,7 @@ def seen_in_examples(path: str | None) -> Digests:
 
 
 def only_unseen[P: (Prompt, Row)](prompts: Sequence[P], template: PromptTemplate | None, seen: Digests) -> list[P]:
-    """Remove the prompts that are among the digests."""
+    """Remove the prompts whose digests are in ``seen``."""
     were_seen = seen_prompts.were_seen([prompt.messages for prompt in prompts], template, seen)
     return [prompt for prompt, was_seen in zip(prompts, were_seen, strict=True) if not was_seen]
 
@@ -128,10 +131,10 @@ def describe_left_out(count: int, noun: str) -> str:
 
 @dataclass
 class SeenInRun:
-    """The prompts that the policy of a run has seen.
+    """The prompts that the policy of a run has seen. The run *draws* its training prompts in a seeded random order.
 
     Attributes:
-        digests: the result of :func:`seen_beside_prompts`, plus the first ``num_drawn`` prompts in the run's order.
+        digests: of earlier training, replayed rows, worked examples, and the first ``num_drawn`` training prompts.
         prompts: the training prompts.
         same: the rule that decides when two prompts count as the same.
         in_the_end: the digests once the run has drawn all training prompts.
@@ -149,18 +152,39 @@ class SeenInRun:
 
     def among(self, held_out: Sequence[Prompt], num_drawn: int) -> list[int]:
         """List the indices of the held-out prompts that the policy has seen after this many training prompts."""
-        were_seen = seen_prompts.were_seen(
-            [prompt.messages for prompt in held_out], self.template, self.after(num_drawn)
-        )
+        conversations = [prompt.messages for prompt in held_out]
+        were_seen = seen_prompts.were_seen(conversations, self.template, self.after(num_drawn))
         return [i for i, was_seen in enumerate(were_seen) if was_seen]
 
     def after(self, num_drawn: int) -> Digests:
         """Return the digests once the run has drawn this many prompts."""
         total = len(self.prompts)
         if num_drawn > self.num_drawn:
-            count = min(num_drawn - self.num_drawn, 2 * total)  # this many positions include a full epoch
+            count = min(num_drawn - self.num_drawn, 2 * total)  # any 2 * total draws include every prompt
             drawn = draw_prompts(total, seed=self.seed, cursor=self.num_drawn, count=count)
             new_digests, _ = seen_prompts.digests_of([self.prompts[i].messages for i in drawn], self.same)
             self.digests = seen_prompts.union(self.digests, new_digests)
             self.num_drawn = num_drawn
         return self.digests
+
+
+def track_seen_prompts(
+    config: OnPolicyConfig, prompts: Sequence[Prompt], seen_before: Digests
+) -> tuple[SeenInRun, int]:
+    """Start tracking the prompts of a run. Also return the number of distinct training prompts."""
+    conversations = [prompt.messages for prompt in prompts]
+    template = config.reading.template
+    same = SamePrompts(conversations, template)
+
+    parts = [seen_before]
+    if path := config.replay.replay_dataset_path:
+        kinds = {"conversation", "text"}
+        data = load_rows(path, kinds=kinds, reading=config.reading, flag="--replay_dataset_path", say=lambda _: None)
+        parts.append(seen_prompts.digests_of_rows(data.rows))
+    if isinstance(config, AlignConfig):
+        parts.append(seen_in_examples(config.guidance.sampling_examples))
+    at_start = seen_prompts.union(*parts)
+
+    training_digests, num_distinct = seen_prompts.digests_of(conversations, same)
+    in_the_end = seen_prompts.union(at_start, training_digests)
+    return SeenInRun(at_start, prompts, template, same, in_the_end, config.run.seed), num_distinct

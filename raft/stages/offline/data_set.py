@@ -12,9 +12,8 @@ from typing import Any
 
 import numpy as np
 
-from raft.algorithms.loop.defaults import why_thinking_follows_data
+from raft.algorithms.loop.response_limit import context_length_of
 from raft.algorithms.loop.task import Task
-from raft.algorithms.loop.task_defaults import context_length_of
 from raft.algorithms.loop.unseen_prompts import describe_left_out, refuse_all_seen, seen_by_model, unknown_training
 from raft.core import distributed
 from raft.core.config import require
@@ -33,6 +32,7 @@ from raft.data.tokens.encoding import IDENTICAL
 from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 from raft.evaluation.verdict.offline import HeldOutRows
 from raft.runs.run_directory import RunDirectory
+from raft.stages.offline.defaults import why_thinking_follows_data
 
 SFT_KINDS = {"conversation", "text"}  # the kinds of row that SFT trains on
 

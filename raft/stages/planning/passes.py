@@ -23,7 +23,7 @@ import torch
 from raft.algorithms.clipped_loss import clipped_loss
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.policy_metrics import ROWS_AT_ONCE
-from raft.algorithms.loop.sampler_setup import filling_advice
+from raft.algorithms.loop.sampler_setup import batch_size_advice
 from raft.algorithms.raft import anchored_loss, with_predictions
 from raft.core.config import PreferenceLossConfig, TrainingConfig
 from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes
@@ -98,7 +98,7 @@ def sampling_pass(
     batch_size, advice = sampling.inference_batch_size_per_device, None
     if machine.on_gpu and not batch_size:
         slot_memory, bytes_per_slot = _memory_for_slots(config, policy, memory, machine)
-        advice = filling_advice(config, policy.module, slot_memory, bytes_per_slot, machine.num_processes)
+        advice = batch_size_advice(config, policy.module, slot_memory, bytes_per_slot, machine.num_processes)
         batch_size = num_slots(
             policy.module, slot_memory, bytes_per_slot, num_samples=num_samples, num_processes=machine.num_processes
         )

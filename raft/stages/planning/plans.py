@@ -12,9 +12,9 @@ from typing import Any, cast
 
 from raft.algorithms.loop.checkpoints import writes_in_background
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.data import load_prompts
 from raft.algorithms.loop.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.algorithms.loop.signal_checks import check_discarding, check_signal
+from raft.algorithms.loop.task_setup import load_prompts
 from raft.algorithms.ppo import Ppo, critic_lora, critic_source, critic_training, own_base_reason, reward_base
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.registry import algorithm_of
@@ -36,7 +36,7 @@ from raft.models.tokenizer import load_tokenizer
 from raft.rewards.models.contract import RewardContract
 from raft.rewards.models.contract_resolution import context_length
 from raft.rewards.spec import RewardSpec
-from raft.rollout.length_limits import given_limits
+from raft.rollout.length_limits import given_length_flags
 from raft.rollout.prompts import Prompt
 from raft.stages.offline.checks import with_checks
 from raft.stages.offline.data_set import SFT_KINDS, load_data_set
@@ -183,7 +183,7 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
         prompts, held_out = planned_prompts(config)
     prompt_length, iteration_prompts = _longest_and_sampled_prompts(config, prompts)
     row_length = prompt_length + config.sampling.output_max_length
-    check_context_length(policy.module.config, row_length, flags=given_limits(config))
+    check_context_length(policy.module.config, row_length, flags=given_length_flags(config))
 
     passes = []
     if not only_training:

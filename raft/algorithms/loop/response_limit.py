@@ -1,19 +1,22 @@
-"""Measure a run's data and model, for the defaults that depend on them: see ``raft.algorithms.loop.defaults``.
+"""Choose ``--output_max_length`` from a few trial responses of the model, unless the user has set it.
 
-The results become part of the config before the run starts, so config.yaml stores them and a resumed run keeps them.
+A run must plan its memory before it can sample, so it takes two steps:
+
+1. :func:`fit_longest_responses` raises the limit to the highest that the run may choose, and plans memory for that.
+2. :func:`choose_response_limit` samples once the model is loaded, and lowers the limit to what the responses need.
+
+``raft evaluate`` calls :func:`choose_common_limit` instead. A run stores the result in config.yaml, and keeps it on
+resume. ``decided(config, needed_by_responses=N)`` sets the limit through its row in ``defaults``.
 """
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from fractions import Fraction
 from functools import partial
 
 from transformers import AutoModelForCausalLM
 
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.sampler_setup import samples_by_layer_now
-from raft.algorithms.loop.task import Task
 from raft.core import distributed
 from raft.core.config import StageConfig
 from raft.core.default_rules import decided
@@ -21,7 +24,6 @@ from raft.core.errors import UserError
 from raft.core.settings import is_open, with_derived
 from raft.core.terminal import note, warn_once
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.loading import Dataset
 from raft.data.split import spread
 from raft.engine.engine import Engine
 from raft.models.adapter_loading import load_merged_config
@@ -38,26 +40,6 @@ _LONGEST_ON_CPU, _LONGEST_ON_GPU = 256, 1024  # tokens; longer responses could t
 _SET_HIGHER = ". If this model needs longer responses, set a higher limit"
 
 
-def with_data_defaults[C: OnPolicyConfig](config: C, template: ConversationTemplate, task: Task, data: Dataset) -> C:
-    """Resolve the defaults of ``--validation_split_percentage`` and ``--prompt_max_length`` from the data."""
-
-    def prompt_limit() -> int:
-        return task.prompt_limit(data, template, context_length_of(config) - config.sampling.output_max_length)
-
-    percentage = data.held_out_percentage or config.held_out.validation_split_percentage
-    return decided(config, held_out_percentage=percentage, needed_by_prompts=prompt_limit)
-
-
-def with_budget_defaults[C: OnPolicyConfig](config: C, num_prompts: int, num_held_out: int) -> C:
-    """Let a run with ``--max_minutes`` plan for all of its prompts, and keep evaluations to a small part of a run."""
-    raft = config.raft
-    return decided(
-        config,
-        iterations_per_pass=math.ceil(num_prompts / raft.num_prompts),
-        held_out_share=Fraction(num_held_out, raft.num_prompts * raft.samples_per_prompt),
-    )
-
-
 def chooses_response_limit(config: OnPolicyConfig) -> bool:
     """Whether trial responses of the model decide ``--output_max_length``."""
     return is_open(config, "output_max_length") and _can_measure_responses(config)
@@ -70,10 +52,15 @@ def _can_measure_responses(config: OnPolicyConfig) -> bool:
     return not has_other_length_flag and not config.acting.acts
 
 
-def fitted_to_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, fit: Callable[[C], C]) -> C:
-    """Plan memory for the highest ``--output_max_length`` that the run may choose. Lower it if it does not fit."""
+def fit_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, fit: Callable[[C], C]) -> C:
+    """Plan memory for the highest ``--output_max_length`` that the run may choose. Lower it if it does not fit.
+
+    Args:
+        longest_prompt: in tokens.
+        fit: adapts a config to the memory, and raises UserError if that is impossible.
+    """
     min_limit = config.sampling.output_max_length
-    config = with_longest_responses(config, longest_prompt, on_gpu=distributed.device().type != "cpu")
+    config = assume_longest_responses(config, longest_prompt, on_gpu=distributed.device().type != "cpu")
     wanted = config.sampling.output_max_length
     while True:
         limit = config.sampling.output_max_length
@@ -89,7 +76,7 @@ def fitted_to_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: in
         return fitted
 
 
-def with_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, *, on_gpu: bool) -> C:
+def assume_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, *, on_gpu: bool) -> C:
     """Set ``--output_max_length`` to the highest value that the run may choose, so that memory is planned for it."""
     if not chooses_response_limit(config):
         return config
@@ -98,58 +85,66 @@ def with_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, *,
     return decided(config, needed_by_responses=max(config.sampling.output_max_length, longest))
 
 
-def with_response_limit[C: OnPolicyConfig](
-    config: C, least: int, engine: Engine, template: ConversationTemplate, prompts: Sequence[Prompt], guide: Guide
+def choose_response_limit[C: OnPolicyConfig](
+    config: C, min_limit: int, engine: Engine, template: ConversationTemplate, prompts: Sequence[Prompt], guide: Guide
 ) -> C:
-    """Sample a few responses, and lower the limit of :func:`with_longest_responses` to what they need.
+    """Sample a few responses, and lower the limit of :func:`assume_longest_responses` to what they need.
 
-    The built-in sampler generates them, because vLLM needs the limit to start. If that sampler would have to gather
-    each layer for each token, a vLLM run keeps the highest limit instead. vLLM reserves no KV cache for that limit.
+    The built-in sampler generates them, because vLLM needs the limit to start. Under ZeRO-3, that sampler may have
+    to gather each layer for each token, which is too slow. A vLLM run then keeps the highest limit, which costs nothing
+    because vLLM reserves no KV cache for it.
 
     Args:
-        least: the lowest limit to choose.
+        min_limit: the lowest limit to choose.
         prompts: the training prompts.
+        guide: the system text and worked examples that are added to prompts for sampling.
     """
     sampling, by_layer = config.sampling, samples_by_layer_now(config, engine)
     if by_layer and config.backend.rollout_backend == "vllm":
         reason = "the longest default, because the model is too large to sample before vLLM starts"
-        return decided(config, needed_by_responses=sampling.output_max_length, first_responses=reason)
-    size = sampling.inference_batch_size_per_device or _NUM_TRIAL_RESPONSES
-    running = ReadyBackend(NativeBackend(template.tokenizer), size, may_stream=False)
+        return decided(config, needed_by_responses=sampling.output_max_length, response_limit_reason=reason)
+    batch_size = sampling.inference_batch_size_per_device or _NUM_TRIAL_RESPONSES
+    backend = ReadyBackend(NativeBackend(template.tokenizer), batch_size, may_stream=False)
     weights = partial(engine.generating, by_layer=by_layer)
-    sampler = ModelSampler(template, LiveModel(running, weights, UNLIMITED))
+    sampler = ModelSampler(template, LiveModel(backend, weights, UNLIMITED))
     guided = [guide.applied(prompt, template) for prompt in spread(prompts, _NUM_TRIAL_RESPONSES)]
-    limit, reason = _measure_response_limit(sampler, guided, sampling.for_training(), least=least, seed=config.run.seed)
-    return decided(config, needed_by_responses=limit, first_responses=reason)
+    limit, reason = _measure_response_limit(sampler, guided, sampling.for_training(), min_limit, config.run.seed)
+    return decided(config, needed_by_responses=limit, response_limit_reason=reason)
 
 
-def with_common_limit[C: OnPolicyConfig](
-    config: C, asked: Mapping[str, tuple[Sampler, Sequence[Prompt]]], room: int
+def choose_common_limit[C: OnPolicyConfig](
+    config: C, samplers: Mapping[str, tuple[Sampler, Sequence[Prompt]]], room: int
 ) -> C:
     """Choose one limit on responses for an evaluation: the highest that a run would choose for any of its samplers.
 
-    A limit that a stored run has derived is the minimum.
+    The config's limit, which a stored run may have derived, is the minimum.
 
     Args:
-        asked: each sampler with its prompts, by name.
-        room: the tokens that every model's context has for a response.
+        samplers: each sampler with its prompts, by name.
+        room: the tokens that every model's context has left for a response.
     """
-    asked = {name: pair for name, pair in asked.items() if not pair[0].is_recorded}
-    if not asked or is_chosen(config, "output_max_length") or not _can_measure_responses(config):
+    samplers = {name: (sampler, prompts) for name, (sampler, prompts) in samplers.items() if not sampler.is_recorded}
+    if not samplers or is_chosen(config, "output_max_length") or not _can_measure_responses(config):
         return config
     min_limit = config.sampling.output_max_length
-    remote = next((name for name, (sampler, _) in asked.items() if not sampler.base_model), None)
-    longest = _LONGEST_ON_GPU if remote or distributed.device().type != "cpu" else _LONGEST_ON_CPU
+    remote_name = next((name for name, (sampler, _) in samplers.items() if not sampler.base_model), None)
+    samples_quickly = remote_name or distributed.device().type != "cpu"
+    longest = _LONGEST_ON_GPU if samples_quickly else _LONGEST_ON_CPU
     if longest <= min_limit or room < min_limit:
         return config
+
     max_limit = min(longest, room)
-    limit, reason = (max_limit, f"the longest default, because {remote} is not a local model") if remote else (0, "")
+    limit, reason = 0, ""
+    if remote_name:
+        limit, reason = max_limit, f"the longest default, because {remote_name} is not a local model"
     params = replace(config.sampling.at(config.held_out.eval_temperature), max_tokens=max_limit)
-    for name, (sampler, prompts) in asked.items():
-        if limit < max_limit:
-            needed, why = _measure_response_limit(sampler, prompts, params, least=min_limit, seed=config.run.seed)
-            if needed > limit:
-                limit, reason = needed, f"with {name}, {why}" if len(asked) > 1 else why
+    for name, (sampler, prompts) in samplers.items():
+        if limit >= max_limit:
+            break
+        needed, why = _measure_response_limit(sampler, prompts, params, min_limit, config.run.seed)
+        if needed > limit:
+            limit = needed
+            reason = f"with {name}, {why}" if len(samplers) > 1 else why
     if limit == room:
         reason = (
             f"{reason.removesuffix(_SET_HIGHER)}. The longest prompt leaves only {room} tokens of the context. For "
@@ -160,14 +155,14 @@ def with_common_limit[C: OnPolicyConfig](
 
 
 def _measure_response_limit(
-    sampler: Sampler, prompts: Sequence[Prompt], params: SamplingParams, *, least: int, seed: int
+    sampler: Sampler, prompts: Sequence[Prompt], params: SamplingParams, min_limit: int, seed: int
 ) -> tuple[int, str]:
     """Sample a few responses. Return the length limit that they need, at most ``params.max_tokens``, and the reason."""
     assert sampler.template is not None
     prompts = spread(prompts, _NUM_TRIAL_RESPONSES)
     samples = sampler.sample(prompts, _NUM_TRIAL_RESPONSES // len(prompts), params, Draw(seed, "first_responses"))
     responses = [GeneratedResponse.from_json([sample.response_tokens, sample.finish_reason]) for sample in samples]
-    limit = response_limit(responses, least=least, most=params.max_tokens, template=sampler.template.template)
+    limit = response_limit(responses, least=min_limit, most=params.max_tokens, template=sampler.template.template)
 
     num_ended = sum(response.finish_reason != "length" for response in responses)
     longest = max(len(response.tokens) for response in responses)
