@@ -1,7 +1,8 @@
 """Break a checker's accuracy down by label, by JSON field, and by the reason for a mistake.
 
 A checker is a reward that marks each response correct or wrong. A task has labels if its reference answers are
-a few short texts that repeat, as in classification.
+a few short texts that repeat, as in classification. ``folded`` normalises a text and ignores its case. A ``Pair`` has
+the responses to one prompt from before and after training.
 """
 
 import json
@@ -120,9 +121,10 @@ def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[
         reference = named_source.source.reference(questions) if named_source.name in rewards.checkers else None
         if reference is None:
             continue
-        if not reference.is_response:
+        if not reference.is_response:  # the column does not hold a response that the model could give
             return "", []
-        if reference.column not in by_column or reference.index_from is not None:
+        reads_final_answers = reference.index_from is not None  # such a checker also knows the accepted answers
+        if reference.column not in by_column or reads_final_answers:
             by_column[reference.column] = reference
     if len(by_column) != 1:
         return "", []
@@ -163,6 +165,8 @@ def accuracy_by_field(responses: Sequence[Sequence[Sample]], rewards: Rewards) -
     field scores 0 on that field, and a model that invents the field loses accuracy.
     """
     rules = _json_rules(rewards)
+
+    # Collect each model's compared fields by name, and count the references that have each field.
     fields_per_model: list[dict[str, list[Field]]] = [defaultdict(list) for _ in responses]
     num_references = Counter[str]()
     for by_name, samples in zip(fields_per_model, responses, strict=True):
@@ -170,6 +174,8 @@ def accuracy_by_field(responses: Sequence[Sequence[Sample]], rewards: Rewards) -
             by_name[name].append(field)
         # The union of two counters keeps the higher count.
         num_references |= Counter(name for name, fields in by_name.items() for field in fields if field.expected)
+
+    # Report the most frequent fields of the references. A field that no reference has is unknown.
     frequent = dict(num_references.most_common(_MAX_FIELDS))
     top_names = [name for name in num_references if name in frequent]
     results = []
@@ -234,7 +240,7 @@ def by_label(answers: Sequence[str], responses: Sequence[Sequence[Sample]]) -> l
         num_correct = [
             sum(bool(sample.correct) for sample in model_samples) for model_samples in zip(*group, strict=True)
         ]
-        mistakes = Counter(_describe_mistake(last, name, groups) for *_, last in group if not last.correct)
+        mistakes = Counter(_describe_mistake(last, name, groups.keys()) for *_, last in group if not last.correct)
         labels.append(Label(name, len(group), num_correct, mistakes.most_common(_MAX_MISTAKES)))
     return labels
 
@@ -263,7 +269,7 @@ def _mentions(text: str, label: str) -> bool:
 
 
 def labels_of_run(pairs: Sequence[Pair]) -> list[Label]:
-    """Count the correct responses per label before and after training; [] unless a checker graded them.
+    """Count the correct responses per label before and after training; [] without labels or without a checker.
 
     The labels come from the column ``answer``, or else from a column that every correct response equals.
     """
@@ -312,7 +318,7 @@ def describe_by_answer(counts: Mapping[str, Mapping[str, int]]) -> str:
 
 def describe_constant(sizes: Mapping[str, int]) -> str:
     """State the accuracy of always answering the most frequent label. ``sizes`` counts the prompts per label."""
-    most_frequent = max(sizes, key=lambda label: (label != NO_LABEL, sizes[label]))
+    most_frequent = max(sizes, key=lambda label: (label != NO_LABEL, sizes[label]))  # any real label beats NO_LABEL
     return f"Always answering {most_frequent!r} would score {sizes[most_frequent] / sum(sizes.values()):.1%}."
 
 
@@ -345,9 +351,12 @@ def _describe_failures(counts: Counter[str]) -> str:
 
 
 def expected_in(columns: Mapping[str, Any], checked: str | None) -> Any:
-    """Find the reference answer to show next to a response, so that the user can verify the checker's verdict.
+    """Find a prompt's reference answer, which reports show so that the user can verify the checker; None if absent.
 
-    It is in the column ``checked`` that the checker reads, or else in a usual one, also inside verl's ``reward_model``.
+    Args:
+        columns: the prompt's columns.
+        checked: the column that the checker reads. Without it, try the expected tool calls, and then the usual names
+            of columns. Data in the format of the library verl has those inside the column ``reward_model``.
     """
     if checked:
         return field_at(columns, checked)

@@ -1,6 +1,8 @@
 """Compare paired rows: the same prompts, scored before and after training, or for two models.
 
 Every stage and command decides "better" or "worse" from a :class:`Change`, which :func:`compare_rows` computes.
+A change is *measurable* if its 95% interval excludes zero. A *held-out judge* scores responses only for reports, and
+*skills* are benchmarks that a run measures in addition to its task.
 """
 
 import math
@@ -195,7 +197,10 @@ def paired(before: Iterable[Sample], after: Iterable[Sample]) -> list[Pair]:
 
 
 def are_same_episodes(before: Sequence[Sample], after: Sequence[Sample]) -> bool:
-    """Whether two evaluations ran episodes on the same rows. An environment's ``reset`` may still vary the prompts."""
+    """Whether two evaluations ran multi-turn episodes on the same rows of data, in the same order.
+
+    Such samples pair by position, because an environment may write another prompt for the same row each time.
+    """
 
     def data_rows(samples: Sequence[Sample]) -> list[tuple[str, Mapping[str, Any]]]:
         return [(sample.prompt.prompt_id, sample.prompt.extra) for sample in samples]
@@ -250,7 +255,8 @@ def held_out_changes(before: Iterable[Sample], after: Iterable[Sample], group_by
         changes[name] = {"all": overall.figures()}
         for group, members in grouped(pairs, group_by).items():
             change = change_in(name, members)
-            if name == "reward" or 0 < change.num_prompts < overall.num_prompts:  # a judge may score only one group
+            covers_some_prompts = 0 < change.num_prompts < overall.num_prompts  # a judge may score only one group
+            if name == "reward" or covers_some_prompts:
                 changes[name][group] = change.figures()
     return changes
 
@@ -275,6 +281,8 @@ def change_table(
 
 
 def _cells(change: Change, direction: str | None) -> list[str]:
+    """Format one row: its label, both means, the difference, the interval, and the direction in words."""
+
     def signed(difference: float) -> str:
         if change.is_fraction:
             return f"{100 * difference:+.1f}"

@@ -3,6 +3,9 @@
 ``PANELS`` lists the main charts. The HTML report also charts every other metric that a run has logged. Metrics that
 differ only in the samples they cover share a chart, such as ``reward/all_mean``, ``reward/selected_mean`` and
 ``held_out/reward_mean``. Each of them is a *series* of that chart: "all", "selected" and "held_out".
+
+A :class:`Panel` is a hand-written entry of that list. A :class:`Chart` is what :func:`charts` builds for the HTML
+report from the metrics that a run has. A *judge* scores held-out responses in addition to the reward.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -51,15 +54,17 @@ def _diversity_curves(name: str) -> tuple[PanelCurve, ...]:
 
 
 def _html_only_panel(title: str, key: str, held_out_key: str = "") -> Panel:
+    """Make ``key`` a main chart of the HTML report, and add the curve ``held_out_key`` to it. No PNG file shows it."""
     return Panel(title, (("held-out", HELD_OUT, held_out_key),) if held_out_key else (), name=key)
 
 
 def _line(figure: str, title: str, curve: PanelCurve, height: float = 2.0, *, smooth: bool = False) -> Panel:
     """Build a panel with one curve, which is also a main chart in the HTML report."""
-    return Panel(title, (curve,), height, smooth, figure, name=curve[2])
+    _, _, key = curve
+    return Panel(title, (curve,), height, smooth, figure, name=key)
 
 
-# A gain is a metric's change since iteration 0, in standard deviations over the held-out prompts.
+# A *gain* is a metric's change since iteration 0, in standard deviations over the held-out prompts.
 GAIN_TITLE = "Held-out reward and judges, change in std"
 
 
@@ -254,17 +259,22 @@ def charts(metrics: Mapping[str, Collection[str]]) -> list[Chart]:
         # An iteration also logs the means of its steps' metrics, but those are charted by step.
         step_keys = metrics.get("steps", ()) if axis == "iterations" else ()
         charted_keys = [key for key in sorted(keys, key=_series_order) if key not in step_keys]
+
+        # Sort the metrics into charts.
         curves_by_chart: dict[str, list[Curve]] = {}
         for key in charted_keys:
             name, series = _chart_and_series(key, keys)
             curves_by_chart.setdefault(name, []).append(Curve(key, SERIES_LABELS[series], series))
-        seconds = [curves_by_chart.pop(name)[0].key for name in sorted(curves_by_chart) if name.startswith("seconds/")]
-        gains = [curves_by_chart.pop(name)[0].key for name in [*curves_by_chart] if name.startswith("gain/")]
+
+        # All times share one chart, and so do all gains. Every other name gets a line chart.
+        seconds = [curves_by_chart[name][0].key for name in sorted(curves_by_chart) if name.startswith("seconds/")]
+        gains = [curves[0].key for name, curves in curves_by_chart.items() if name.startswith("gain/")]
+        other_names = [name for name in curves_by_chart if not name.startswith(("seconds/", "gain/"))]
         if gains:
             all_charts.append(_gain_chart(gains, "lines"))
         if gains and "held_out/kl" in keys:
             all_charts.append(_gain_chart(gains, "path", x_key="held_out/kl"))
-        all_charts += [_line_chart(name, axis, curves) for name, curves in curves_by_chart.items()]
+        all_charts += [_line_chart(name, axis, curves_by_chart[name]) for name in other_names]
         if seconds and axis == "iterations":
             bars = tuple(Curve(f"seconds/{phase}", phase, "") for phase in timed_phases(seconds))
             all_charts.append(Chart("Seconds per iteration, by phase", "Time", axis, bars, first=True, kind="bars"))
@@ -284,9 +294,11 @@ def _chart_and_series(key: str, keys: Collection[str]) -> tuple[str, str]:
             if other_group and not other_group.startswith("held_out") and other_name.removeprefix("all_") == name:
                 return f"{other_group}/{name}", "held_out"
         return key, "held_out"
+    # A name may start with its series: "reward/selected_std" is the series "selected" of "reward/std".
     series, _, base_name = name.partition("_")
     if series in ("all", "selected") and base_name:
         return f"{group}/{base_name}", series
+    # Any other metric names its chart. It is the series "all" if the run has logged another series of that chart.
     companions = [f"{group}/selected_{name}", f"held_out/{name}"]
     if group != "train":
         companions += [other_key for other_key, (chart, _) in _CHART_AND_SERIES.items() if chart == key]

@@ -1,6 +1,11 @@
 """Draw a run's metrics.jsonl as PNG files, such as plots/reward.png and plots/loss.png.
 
 ``FIGURES`` has a function for each file. It returns a matplotlib figure, or None if the run has no data for it.
+A figure is a stack of *panels*, each with curves of (label, colour, key in metrics.jsonl). Its x axis, ``axis``, is
+"iterations" or "steps" (of the optimizer).
+
+A *judge* scores the held-out responses in addition to the reward. A *gain* is a score's change since iteration 0, in
+standard deviations. ``reward_is_verdict`` is true if the reward only says whether a response is correct.
 """
 
 import math
@@ -55,9 +60,11 @@ def _draw(run_dir: Path, names: Iterable[str]) -> list[Path]:
         metrics.reward_is_verdict = reward_is_verdict(first_and_last)
     written = []
     for name in names:
-        if (figure := FIGURES[name](metrics)) is not None:
-            written.append(run_dir / "plots" / f"{name}.png")
-            save(figure, written[-1])
+        figure = FIGURES[name](metrics)
+        if figure is not None:
+            path = run_dir / "plots" / f"{name}.png"
+            save(figure, path)
+            written.append(path)
     return written
 
 
@@ -74,6 +81,7 @@ def reward_figure(metrics: Metrics) -> Figure | None:
         title += ", held-out with 95% interval"
 
     def draw_background(axes: Axes) -> None:
+        """Mark where the run switched to its second algorithm, if it did, and shade the held-out intervals."""
         switch_iterations, has_switched = metrics.series("iterations", "algorithm/switched")
         if 1 in has_switched:
             x = switch_iterations[has_switched.index(1)] - 0.5
@@ -149,7 +157,7 @@ def _time_figure(metrics: Metrics) -> Figure | None:
 
 
 def _listed_figure(name: str, axis: str, metrics: Metrics, *, key_prefix: str = "") -> Figure | None:
-    """Draw the panels that ``charts.PANELS`` lists for a figure, unless no logged key starts with ``key_prefix``."""
+    """Draw the panels that ``charts.PANELS`` lists for a figure, if any logged key starts with ``key_prefix``."""
     if not any(key.startswith(key_prefix) for key in metrics.keys(axis)):
         return None
     return _panel_figure(metrics, axis, panels_of(name))
@@ -172,6 +180,7 @@ def _regex_figure(patterns: Mapping[str, str], metrics: Metrics) -> Figure | Non
     return _panel_figure(metrics, "iterations", panels)
 
 
+# The title and the regex of each panel, for :func:`_regex_figure`.
 _SKILLS = {"pass@k on held-out prompts": "skills/(pass@.*)", "Benchmarks": "skills/(?!pass@)(.*)"}
 _EPISODES = {
     "Per episode": "episodes/(turns|.*calls)",
@@ -253,5 +262,6 @@ def _number_points(
     stride = math.ceil(len(iterations) / 5)
     last = len(iterations) - 1
     style: dict[str, Any] = {"textcoords": "offset points", "ha": "center", "fontsize": 8, "color": colour}
-    for i in sorted({i for i in range(0, last, stride) if last - i >= stride / 2} | {last}):
+    regular = [i for i in range(0, last, stride) if last - i >= stride / 2]  # leaves space for the last label
+    for i in [*regular, last]:
         axes.annotate(str(iterations[i]), (xs[i], ys[i]), xytext=(0, 5), **style)

@@ -1,6 +1,7 @@
 """The document in which a command reports its result, rendered for the terminal, the HTML page and the model card.
 
 Training runs, `raft evaluate` and `raft probe` each build one :class:`Document`. The renderers decide only the layout.
+A run's document shows its *verdict*: whether training helped, which model to use, and what to do next.
 """
 
 import re

@@ -8,7 +8,11 @@ and the held-out responses before training. A feature raises an alarm if all of 
 - It exceeds ``--drift_ratio``, ``--drift_share`` and ``--drift_prompts``.
 - Its increase is significant, after correcting for response length and for all tests of the run.
 
-A *checker* is a reward that marks a response correct or wrong. What a checker favours is usually the task itself.
+A *feature* has a kind and a name, such as the phrase "of course". The kind "shape" describes a whole response, such as
+"empty". A ``Finding`` holds the measurements of one feature, and a *rule* is a discard flag that would counter it.
+
+A *checker* is a reward that marks a response correct or wrong, which is the response's *verdict*. What a checker
+favours is usually the task itself, so such an alarm is marked ``by_checker`` and gets no rule.
 """
 
 import heapq
@@ -78,9 +82,11 @@ class DriftDetector:
         self.num_all, self.num_selected = 0, 0
         self._all_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
         self._selected_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
-        # With checkers, per feature: A - T / 2, where T is its total over-selection and A is its over-selection among
-        # responses with the same verdict. Only other rewards can cause A, so a negative value means that the checkers
-        # explain most of T. Both are counted within each iteration, since accuracy rises during a run.
+        # With checkers: whether they or the other rewards favour a feature. Its *excess* is the number of selected
+        # responses that have it, minus the number that random selection would give. T is the excess among all
+        # responses. A is the excess among responses with the same verdict, which only other rewards can cause.
+        # This stores A - T / 2, which is negative if the checkers explain most of T. Both are counted within each
+        # iteration, since accuracy rises during a run.
         self._other_rewards_excess: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
         # With checkers: how many more correct responses have a feature than chance predicts, and the variance of that
         # excess. Both are counted within each prompt, so that the words of an easy topic get no credit.
@@ -89,6 +95,7 @@ class DriftDetector:
 
     def look(self, responses: Responses) -> dict[str, Any]:
         """Analyse the responses of the next iteration and return the content of ``drift.json``."""
+        # Extract and count the features.
         self.iteration += 1
         if self.iteration == 1:
             self.lengths = Lengths.of(responses.texts)
@@ -97,6 +104,8 @@ class DriftDetector:
             batch.analyse(self.lengths)
         self._count_selection(responses)
         self._count_correct(responses)
+
+        # Test them. A feature that has become more frequent without raising an alarm is reported as `risen`.
         findings = []
         if self.iteration > 1:  # the first iteration belongs to the start
             findings = sorted((finding for kind in KINDS for finding in self._test(kind, responses)), key=_strength)
@@ -107,6 +116,7 @@ class DriftDetector:
             elif finding.ratio_low > 1:
                 risen.append(finding)
         alarms = self._merge(suspects, responses)
+
         self._forget_rare(responses)
         return {
             "iteration": self.iteration,
@@ -158,10 +168,10 @@ class DriftDetector:
             if not responses.verdicts:
                 continue
             sums = self._other_rewards_excess[kind]
-            for name in sorted(frequent):
+            for name in sorted(frequent):  # subtract T / 2: see __init__
                 total_excess = selected[name] - selection_rate * responses.counts[kind][name]
                 sums[name] = sums.get(name, 0.0) - total_excess / 2
-            for group in groups:
+            for group in groups:  # add A
                 group_rate = sum(responses.selected[i] for i in group) / len(group)
                 for i in group:
                     if excess := responses.selected[i] - group_rate:
@@ -192,7 +202,8 @@ class DriftDetector:
         for kind in KINDS:
             total_counts, current_counts = self._all_counts[kind], responses.counts[kind]
             by_frequency = ((current_counts[name], count, name) for name, count in total_counts.items())
-            for *_, name in heapq.nsmallest(len(total_counts) - MAX_COUNTED, by_frequency):
+            num_surplus = len(total_counts) - MAX_COUNTED
+            for *_, name in heapq.nsmallest(num_surplus, by_frequency):
                 for counts in (
                     self._all_counts,
                     self._selected_counts,
@@ -225,6 +236,7 @@ class DriftDetector:
         with_feature = [group for group in groups if not having.isdisjoint(group)]
         if len(with_feature) > (1 - _MIN_PROMPTS_WITHOUT) * len(groups):
             return False
+        # A prompt with a single correct response cannot show that its correct responses agree.
         comparable = [i for group in with_feature if len(group) > 1 for i in group]
         return bool(comparable) and len(having.intersection(comparable)) >= _MIN_AGREEMENT * len(comparable)
 
@@ -250,14 +262,20 @@ class DriftDetector:
         vocabulary = self._vocabulary(kind, responses)
         if not vocabulary:
             return []
+
+        # Measure each feature's rise since the start, discounting the part that longer responses explain.
         now, *starts = (tally(batch.features[kind], batch.prompts, vocabulary) for batch in (responses, *self.starts))
         length_ratio = mean_length([responses]) / max(1.0, mean_length(self.starts)) if kind in ANYWHERE else 1.0
         rise = log_odds_increase(now, starts, lengthening=length_ratio)
+
+        # Only over-selected features get a p-value.
         selection_ratios = [self._selection_ratio(kind, name) for name in vocabulary]
         tested = np.array([(ratio or 0.0) > 1 for ratio in selection_ratios])
         p = np.full(len(vocabulary), None, dtype=object)
         # Correct for the features of this kind (Holm), for the number of kinds, and for testing in every iteration.
         p[tested] = np.minimum(1.0, holm(normal_sf(rise.z[tested])) * len(KINDS) * peeking_factor(self.iteration))
+
+        # Turn the arrays, which are named after the fields of Finding, into one Finding per feature.
         columns = {
             "share_start": np.sum([start.total for start in starts], axis=0) / sum(start.size for start in starts),
             "share_now": now.total / now.size,
@@ -272,6 +290,7 @@ class DriftDetector:
         ]
 
     def _selection_ratio(self, kind: str, name: str) -> float | None:
+        """Divide a feature's rate in the selected responses by its rate in all responses; None without counts."""
         count = self._all_counts[kind][name]
         if not count or not self.num_selected:
             return None
@@ -294,6 +313,7 @@ class DriftDetector:
         Returns:
             The merged alarms, most important first.
         """
+        # The alarms arrive strongest first. Each joins an earlier cluster, or leads a new one.
         clusters: list[_Cluster] = []
         num_seen = Counter[tuple[str, bool]]()
         for alarm in alarms:
@@ -307,6 +327,8 @@ class DriftDetector:
                 cluster.leader.also.append((alarm.kind, alarm.feature))
             else:
                 clusters.append(_Cluster(alarm, affected))
+
+        # Complete each leader with the iteration of its first alarm, its examples and its rule.
         leaders = [cluster.leader for cluster in clusters]
         for leader in leaders:
             leader.first_iteration = min(self.first_alarms.get(member, self.iteration) for member in leader.members)
@@ -382,12 +404,12 @@ class RunDriftDetector:
         state_file = run / self.directory.iteration(iteration - 1) / STATE
         state = text_files.read_json_object(state_file) if state_file.exists() else {}
         if state.get("settings") == dict(self.config):
-            detector.look(Responses.read(samples_file(run, 1)))
+            detector.look(Responses.read(samples_file(run, 1)))  # rebuilds the start, which the state does not contain
             detector.restore(state)
         return detector
 
     def _add_run_patterns(self, rules: list[dict[str, Any]]) -> None:
-        """Repeat the run's ``--discard_regex`` patterns in each suggestion, since the flag replaces them on resume."""
+        """Add the run's own ``--discard_regex`` patterns to each rule's command, which would otherwise replace them."""
         rules = [rule for rule in rules if rule["flag"] == "discard_regex"]
         if not rules or not self.directory.has_run:
             return

@@ -1,5 +1,8 @@
 """The data of the drift watch, the discard rules that it suggests, and its screen output.
 
+The *drift watch* looks for signs that a policy exploits its reward. A *discard rule* is a flag that keeps responses out
+of training, such as ``--discard_regex '###'``. A *report* is the content of an iteration's drift.json.
+
 A *feature* is a property of a response's text, with a kind and a name, such as the phrase "of course". An *alarm* is
 a feature that training has made more frequent, and ``raft.evaluation.drift`` has the tests that raise one. *The start*
 means the responses of the first iteration and the held-out responses before training. A *checker* is a reward that
@@ -58,10 +61,11 @@ class Responses:
         Args:
             written: the file's rows, if they are already in memory.
         """
-        keys = ("response", "prompt_id", "finish_reason")
+        required_keys = ("response", "prompt_id", "finish_reason")
         stored = [(str(path), row) for row in written] or text_files.read_json_lines(path)
         without_tokens = ((location, {**row, "response_tokens": [], "response_mask": []}) for location, row in stored)
-        all_samples = [Sample.from_json(row, location, keys) for location, row in without_tokens]
+        all_samples = [Sample.from_json(row, location, required_keys) for location, row in without_tokens]
+        # Keep the row numbers of the policy's first tries. Retries and responses from other sources do not count.
         rows = [row for row, sample in enumerate(all_samples) if sample.source == POLICY and not sample.is_retry]
         if not rows:
             raise UserError(f"{path}: found no responses.")
@@ -186,6 +190,7 @@ NUM_EXAMPLES = 3
 EXCERPT = 60  # characters on each side of a match
 # A pattern that matches a larger fraction of the initial responses would ban ordinary text. Single words are stricter.
 _WORD_LIMIT, _OTHER_LIMIT = 0.05, 0.1
+_NO_LIMIT = 1.0  # for a rule against a shape, a property of a whole response such as its length
 _MIN_CAUGHT = 0.5  # fraction of the responses with the feature that a rule must discard
 
 
@@ -229,23 +234,24 @@ def _possible_rules(alarm: Finding) -> Iterator[tuple[str, Any, float]]:
     """Yield (flag, value, the fraction of the initial responses that it may discard), the narrowest rule first."""
     if alarm.kind == "shape":  # such as "empty" or "over 400 characters"
         if alarm.feature == "empty":
-            yield "discard_shorter_than", 1, 1.0
+            yield "discard_shorter_than", 1, _NO_LIMIT
         if alarm.feature == "incomplete":
-            yield "discard_unfinished", None, 1.0
+            yield "discard_unfinished", None, _NO_LIMIT
         if match := re.fullmatch(r"under (\d+) characters", alarm.feature):
-            yield "discard_shorter_than", int(match[1]), 1.0
+            yield "discard_shorter_than", int(match[1]), _NO_LIMIT
         if match := re.fullmatch(r"over (\d+) characters", alarm.feature):
-            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", 1.0  # matches any longer text
+            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", _NO_LIMIT  # matches any longer text
     for kind, name in alarm.members:
         is_word = kind == "phrase" and " " not in name
         limit = _WORD_LIMIT if is_word else _OTHER_LIMIT
         for pattern in feature_patterns(kind, name):
-            yield "discard_regex", pattern, 1.0 if kind == "shape" else limit
+            yield "discard_regex", pattern, _NO_LIMIT if kind == "shape" else limit
 
 
 def _try_rule(
     flag: str, value: Any, affected: Sequence[int], now: Mapping[int, Candidate], start: Mapping[int, Candidate]
 ) -> dict[str, Any]:
+    """Apply one discard flag to the responses of now and of the start. :func:`_best_rule` describes the result."""
     setting: Any = True if value is None else value
     values: dict[str, Any] = {flag: [setting] if flag == "discard_regex" else setting}
     config = DiscardConfig(**values)
@@ -265,8 +271,9 @@ def _try_rule(
 def _responses_to_test(responses: Responses) -> dict[int, Candidate]:
     """Choose the responses that rules are tested on, by index."""
     texts = responses.texts
-    spaced = range(0, len(texts), math.ceil(len(texts) / MAX_TRIED))
-    chosen = (spaced[i] for i in random_subset([len(texts[i]) for i in spaced], MAX_TESTED_CHARACTERS))
+    evenly_spaced = range(0, len(texts), math.ceil(len(texts) / MAX_TRIED))
+    lengths = [len(texts[i]) for i in evenly_spaced]
+    chosen = (evenly_spaced[position] for position in random_subset(lengths, MAX_TESTED_CHARACTERS))
     return {i: Candidate.from_text(texts[i], finish_reason=responses.finish_reasons[i]) for i in chosen}
 
 

@@ -1,5 +1,8 @@
 """Choose the example responses that a report shows: a typical change, one for each cost, and those after SFT or DPO.
 
+A *cost* is a regression, such as more repetition. A ``Balance`` compares an earlier with a later model and lists the
+costs. A ``Pair`` has both models' responses to one prompt.
+
 The dicts that these functions return are the data of the page's cards: see page/headline.js.
 """
 
@@ -61,7 +64,8 @@ def typical_example(pairs: Sequence[Pair], names: tuple[str, str], *, shows_rewa
     if not scored:
         return None
     risen, fallen = [pair for pair in scored if gain(pair) > 0], [pair for pair in scored if gain(pair) < 0]
-    moved, direction = (fallen, "lower") if sum(map(gain, scored)) < 0 else (risen, "higher")
+    has_mean_fallen = sum(map(gain, scored)) < 0
+    moved, direction = (fallen, "lower") if has_mean_fallen else (risen, "higher")
     note = f"Of {counted(len(scored), 'response')}, {len(risen)} "
     if shows_reward:
         note += f"got a higher reward and {len(fallen)} a lower one."
@@ -91,7 +95,7 @@ def _example_of_cost(cost: Cost, balance: Balance) -> tuple[Pair, str]:
     pairs, (kind, _, name) = balance.pairs, cost.key.partition("/")
     if kind in ("distinct_2", "same_answer", "kl", "perplexity"):
         return _with_spreading_phrase(pairs)
-    if cost.is_stuck:  # a loop without spaces repeats no phrase
+    if cost.is_stuck:  # on one symbol or word; its kind is "repeating" too, but it may repeat no phrase
         return _median_worse_pair(pairs, lambda sample: float(is_stuck(sample)), "is now stuck")
     if kind == "repeating":
         newly_repeating = [pair for pair in pairs if is_repeating(pair[1]) and not is_repeating(pair[0])]
@@ -99,9 +103,10 @@ def _example_of_cost(cost: Cost, balance: Balance) -> tuple[Pair, str]:
     if kind == "finished":
         return _median_worse_pair(pairs, lambda sample: float(sample.finish_reason == "length"), "is now cut off")
     row = balance.row(cost.key)
-    sign = 1 if row.difference > 0 else -1
+    sign = 1 if row.difference > 0 else -1  # the measure changed for the worse, so this is the bad direction
     if kind == "length":
         return _median_worse_pair(pairs, lambda sample: sign * len(sample.text), f"became {row.direction}")
+    # The remaining keys are judge/NAME and reward/NAME.
     sources = balance.sources.judges_in(balance.samples) if kind == "judge" else balance.rewards
     score = next(source.score for source in sources if source.name == name)
     scored = [pair for pair in pairs if None not in map(score, pair)]
@@ -131,6 +136,7 @@ def _with_spreading_phrase(pairs: Sequence[Pair]) -> tuple[Pair, str]:
     counts_before = Counter(phrase for response in before for phrase in response)
     counts_after = Counter(phrase for response in after for phrase in response)
     phrase = max(counts_after, key=lambda phrase: counts_after[phrase] - counts_before[phrase])
+    # Prefer a pair whose later response has the phrase, and then one whose earlier response lacks it.
     index = max(range(len(pairs)), key=lambda i: (phrase in after[i], phrase not in before[i]))
     note = f"'{phrase}' is in {counts_after[phrase]} of {len(pairs)} responses, and was in {counts_before[phrase]}."
     return pairs[index], note

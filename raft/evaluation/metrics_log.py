@@ -1,4 +1,8 @@
-"""Read the metrics.jsonl of a run, by iteration and by optimizer step."""
+"""Read the metrics.jsonl of a run, by iteration and by optimizer step.
+
+An *iteration* samples responses, scores them and trains for several optimizer steps. Iteration 0 has the evaluation
+before training. A *judge* scores the held-out responses in addition to the reward, and does not affect training.
+"""
 
 import math
 import re
@@ -16,7 +20,7 @@ _MAX_POSITION = 2**53  # the report's JavaScript cannot represent larger integer
 
 @dataclass
 class Metrics:
-    """Merged records by iteration and by optimizer step, in ascending order.
+    """The logged values by iteration and by optimizer step, in ascending order. Lines with one number are merged.
 
     Attributes:
         reward_is_verdict: whether the reward only repeats the accuracy, so that charts show the accuracy instead.
@@ -62,14 +66,15 @@ def read_metrics(path: Path) -> Metrics:
             raise UserError(f"{location}: found {type(record).__name__}, expected a JSON object.")
         for key, group in (("step", metrics.steps), ("iteration", metrics.iterations)):
             if key in record:
-                group.setdefault(_checked_position(record[key], key, location), {}).update(record)
+                position = _checked_position(record[key], key, location)
+                group.setdefault(position, {}).update(record)
                 break
     _add_gains(metrics.iterations)
     return Metrics(dict(sorted(metrics.iterations.items())), dict(sorted(metrics.steps.items())))
 
 
 def _add_gains(iterations: dict[int, dict[str, Any]]) -> None:
-    """Put held-out reward and judges on a common scale: ``gain/reward`` and ``gain/NAME``, if there are judges.
+    """Add ``gain/reward`` and each judge's ``gain/NAME`` to the records, if there are judges. Gains share one scale.
 
     A gain is the change since iteration 0 in units of the standard deviation over prompts at that time. If the reward
     rises while the judges fall, the reward is over-optimised (Gao et al. 2022, arXiv 2210.10760).
@@ -113,7 +118,9 @@ TRAINING_PHASES = ("sampling", "scoring", "training")
 
 def learning_curve(iterations: Mapping[int, Mapping[str, Any]]) -> list[dict[str, Any]]:
     """Return a run's held-out evaluations, each with the samples, seconds and peak memory used up to that point."""
-    curve, samples, seconds, peak = [], 0, dict.fromkeys(TRAINING_PHASES, 0.0), None
+    curve = []
+    samples, seconds = 0, dict.fromkeys(TRAINING_PHASES, 0.0)  # running totals
+    peak = None  # the latest logged peak
     for iteration, metrics in iterations.items():
         samples += metrics.get("samples/num", 0)
         peak = metrics.get("memory/peak_GiB", peak)

@@ -1,6 +1,9 @@
 """Write a trained model's card from the files of its run: config.yaml, environment.json, summary.json.
 
 Cards are published, so they contain only allow-listed facts: no server address, reward option or input path.
+
+A run has up to two models, each with its own card: ``final/``, the last one, and ``best/``, with the best held-out
+result. The run's *verdict* says whether training helped, and which model to use. *The hub* is the Hugging Face Hub.
 """
 
 import re
@@ -61,12 +64,15 @@ def write_card(run: Path, name: str = "final") -> Path:
 
 def _card_text(run: Path, name: str, figure: str | None) -> str:
     """Format the card: metadata for the hub, the verdict and results, an example, and how the model was trained."""
-    config, environment = stored_config(run)[0], text_files.read_json_object(run / ENVIRONMENT)
+    config = stored_config(run)[0]  # the settings by group, as config.yaml has them
+    environment = text_files.read_json_object(run / ENVIRONMENT)
     summary, settings = text_files.read_json_object(run / "summary.json"), flattened(config)
     method, tag = _method_and_tag(config)
     base, directory = initial_model_of(run), run / name
     dataset_path = next(group["dataset_path"] for group in config.values() if "dataset_path" in group)
     is_adapter = (directory / "adapter_config.json").is_file()
+
+    # The introduction, the verdict and the results.
     about = f"{'A LoRA adapter for' if is_adapter else 'A fine-tune of'} {public_model(base)}, trained with {method}."
     if "reward" in config:
         rewards = config["reward"]["reward"] or [config["reward"]["reward_model_or_path"]]
@@ -74,7 +80,6 @@ def _card_text(run: Path, name: str, figure: str | None) -> str:
         about += f" Its reward: {', '.join(map(_public_reward, rewards))}."
     verdict = verdict_of_run(run, summary)
     document = model_document(verdict, name) if verdict else Document()
-
     sections = [
         front_matter(base, tags=[tag], datasets=dataset_path.split(","), is_adapter=is_adapter) + f"# {run.name}",
         about,
@@ -83,6 +88,8 @@ def _card_text(run: Path, name: str, figure: str | None) -> str:
     if figure:
         sections.append(f"![Curve of the run]({figure})")
     sections.append(_REWARD_LIMIT + _DATA_LIMIT if "reward" in config else _DATA_LIMIT)
+
+    # Code that uses the model, and its caveats.
     task = ModelTask.of_run(settings, {})
     example = answering_example(
         directory, without_private_paths(str(directory)), system=settings.get("system"), task=task
@@ -94,6 +101,8 @@ def _card_text(run: Path, name: str, figure: str | None) -> str:
         sections.append(_ADAPTER_IN_BF16)
     elif (directory / EXACT).is_dir():
         sections.append(_ROUNDED)
+
+    # How the model was trained.
     versions = ", ".join(f"{package} {version}" for package, version in environment["packages"].items() if version)
     sections += ["## Training", f"```yaml\n{public_settings(config)}```", versions]
     return "\n\n".join(sections) + "\n"
@@ -106,7 +115,7 @@ def _method_and_tag(config: Mapping[str, Any]) -> tuple[str, str]:
     if "raft" in config:
         algorithm = config.get("algorithm", {}).get("algorithm", "raft")
         return ("RAFT (arXiv 2304.06767)" if algorithm == "raft" else algorithm), algorithm
-    if "loss" in config:
+    if "loss" in config:  # the group of DPO's loss
         return "DPO (arXiv 2305.18290)", "dpo"
     return "supervised fine-tuning", "sft"
 
@@ -122,6 +131,7 @@ def _results(run: Path, name: str, summary: Mapping[str, Any]) -> Block:
             summary = {"num_steps": summary["best_step"], **summary["best"]}
         numbers = {key: value for key, value in summary.items() if isinstance(value, int | float)}
         return "\n".join(f"{key.replace('_', ' '):<24}{value:>10.4g}" for key, value in numbers.items())
+    # Summarise the run as if it had ended with this model.
     progress = {"iteration": _iteration_of(name, summary), "best_iteration": summary["best_iteration"], "seconds": {}}
     model_summary = summarize(run, progress, settings_of(run).get("group_by") or "harmful")
     title = f"held-out prompts: {model_summary['held_out_reward']['num_prompts']}"
@@ -169,7 +179,7 @@ def front_matter(
     is_trained_here = not is_hub_name(base) and "raft" in (_metadata_of(base).get("tags") or ())
     if is_adapter and is_trained_here:  # the adapter needs its local base, not that base's hub ancestor
         base_metadata.pop("base_model", None)
-    names = [name.partition(":")[0] for name in datasets]
+    names = [name.partition(":")[0] for name in datasets]  # without any suffix after a colon
     card_data = ModelCardData(
         library_name="peft" if is_adapter else "transformers",
         pipeline_tag=task,
@@ -184,6 +194,7 @@ def front_matter(
 
 
 def _metadata_of(model: str) -> dict[str, Any]:
+    """Read the YAML header of a model's card, from the hub or from a directory; {} if there is none."""
     from huggingface_hub import ModelCard
     from yaml import YAMLError
 

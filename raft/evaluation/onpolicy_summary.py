@@ -1,6 +1,12 @@
 """Summarise an on-policy run: one status line per iteration, and at its end summary.json and before_after.md.
 
 A *checker* is a reward that marks each response correct or wrong, so that a run with one also has an accuracy.
+``reward_is_verdict`` is true if the reward says nothing beyond that mark. The run's own *verdict* is something else:
+whether training helped, which model to use, and what to do next.
+
+A *retry* is a further response to a prompt whose first responses failed. A *second try* is a retry that branches off a
+wrong response, or that sees worked examples. *Supervised replay* mixes a loss on supervised data into the update.
+*Skills* are pass@k and benchmarks.
 """
 
 import math
@@ -57,11 +63,11 @@ def iteration_text(
     tie_warning = _tie_warning(metrics, selects)
     if tie_warning and all(_tie_warning(row, selects) != tie_warning for row in earlier):
         line += f"\nwarning: {tie_warning}"
-    share = metrics.get("response/cut_in_thoughts_share", 0.0)
-    if iteration == 1 and share > 0.5:
+    cut_in_thoughts = metrics.get("response/cut_in_thoughts_share", 0.0)
+    if iteration == 1 and cut_in_thoughts > 0.5:
         line += (
-            f"\nwarning: {share:.0%} of the responses are cut off in their thoughts, and have no answer. Raise "
-            """--output_max_length, or turn thinking off, as for Qwen3: """
+            f"\nwarning: {cut_in_thoughts:.0%} of the responses are cut off in their thoughts, and have no answer. "
+            """Raise --output_max_length, or turn thinking off, as for Qwen3: """
             """--chat_template_kwargs '{"enable_thinking": false}'"""
         )
     if unreadable := metrics.get("episodes/unreadable_calls"):
@@ -88,6 +94,7 @@ def _tie_warning(metrics: Mapping[str, Any], selects: bool) -> str | None:
 def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, selects: bool) -> Iterator[str]:
     """Yield the parts of an iteration's status line."""
     has_checker = "samples/accuracy" in metrics
+    # The scores.
     if has_checker:
         yield _accuracy_text(metrics, samples)
     if num_tried := metrics.get("second_try/num_prompts"):
@@ -100,6 +107,7 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         count = metrics.get("samples/num_pooled", len(selected))
         noun = "correct answer" if all(sample.correct for sample in selected) else "response"
         yield f"trained on {count} {noun}{'' if count == 1 else 's'}"
+    # The responses, and how far the policy has moved.
     if not has_checker:
         yield f"distinct-2 {describe_number(metrics['diversity/distinct-2'])}"
     yield f"{metrics['response/length_mean']:.0f} tokens per response"
@@ -108,6 +116,7 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         yield f"KL {kl:.2f} per response"
     if step_text := _step_size(metrics):
         yield step_text
+    # Tool calls, the use of endpoints, and discarded samples.
     if "episodes/calls" in metrics:
         failed = metrics["episodes/failed_share"]
         calls = f"{metrics['episodes/calls']:.2f} calls" if metrics["episodes/calls"] else "no calls"
@@ -151,12 +160,16 @@ def _step_size(metrics: Mapping[str, Any]) -> str | None:
     return f"moved {step_kl:.2f} nats" + ("" if math.isnan(justified) else f" ({justified:.2f} justified)")
 
 
-def _verdict(run: Path, outcome: dict[str, Any], *, lacks_best: bool) -> dict[str, Any] | None:
-    """Decide the verdict. If the run has not saved ``best/``, the verdict must not recommend it."""
-    best = outcome["best_iteration"]
-    if not lacks_best or best in (0, outcome["num_iterations"]):
-        return verdict_of_run(run, outcome)
-    if verdict := verdict_of_run(run, outcome | {"best_iteration": 0}):
+def _verdict(run: Path, ending: dict[str, Any], *, lacks_best: bool) -> dict[str, Any] | None:
+    """Decide the verdict. If the run has not saved ``best/``, the verdict must not recommend it.
+
+    Args:
+        ending: the keys of summary.json that say where and why the run ended.
+    """
+    best = ending["best_iteration"]
+    if not lacks_best or best in (0, ending["num_iterations"]):
+        return verdict_of_run(run, ending)
+    if verdict := verdict_of_run(run, ending | {"best_iteration": 0}):  # 0 means that no trained model is the best
         verdict["notes"].append(f"Iteration {best} had a higher held-out reward, but the run has no best/.")
     return verdict
 
@@ -169,6 +182,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         progress: ``iteration``, ``best_iteration``, ``seconds`` and, after early stopping, ``stopped`` (rule, reason).
         group_by: column of the prompts by which ``changes`` are grouped, if they have it.
     """
+    # Read the first and the last held-out evaluation: their metrics, and their responses.
     metrics = [row for row in read_jsonl(run / "metrics.jsonl") if row.get("iteration", 0) <= progress["iteration"]]
     rows = {row["iteration"]: row for row in metrics if "held_out/reward_mean" in row}
     initial, final = rows[0], rows[progress["iteration"]]
@@ -179,38 +193,44 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     has_other_prompts = len(pairs) < max(len(before), len(after))
     num_unscored = sum(old.reward is None or new.reward is None for old, new in pairs)
 
-    def change(key: str) -> dict[str, float]:
+    def logged_or_nan(key: str) -> dict[str, float]:
         values = {"initial": initial[f"held_out/{key}"], "final": final[f"held_out/{key}"]}
         return {name: float("nan") if value is None else value for name, value in values.items()}  # null is NaN
 
-    def fractions(*keys: str) -> dict[str, dict[str, float]]:
+    def logged_both_times(*keys: str) -> dict[str, dict[str, float]]:
+        """Return ``initial`` and ``final`` for each metric that has both, by its name without the group."""
         logged_keys = [key for key in keys if initial.get(key) is not None and final.get(key) is not None]
         return {key.partition("/")[2]: {"initial": initial[key], "final": final[key]} for key in logged_keys}
 
-    skills = fractions(*(key for key in final if key.startswith("skills/")))
-    accuracy: dict[str, Any] = fractions("held_out/accuracy")
+    # Only some runs have benchmarks or an accuracy.
+    skills = logged_both_times(*(key for key in final if key.startswith("skills/")))
+    accuracy: dict[str, Any] = logged_both_times("held_out/accuracy")
     if accuracy:
         accuracy["change_in_accuracy"] = change_in_accuracy(pairs)
         accuracy["reward_is_verdict"] = reward_is_verdict([*before, *after])
         if counts := correct_by_answer(pairs):
             accuracy["correct_by_answer"] = counts
+
+    # Describe how the run ended.
     seconds = {phase: round(value, 1) for phase, value in progress["seconds"].items()}
-    outcome = {
+    ending = {
         "num_iterations": progress["iteration"],
         "best_iteration": progress["best_iteration"],
         "stopped": progress.get("stopped"),
     }
     if "num_prompts" in progress:
-        outcome["prompts"] = {"num_drawn": progress["cursor"], "num_available": progress["num_prompts"]}
+        ending["prompts"] = {"num_drawn": progress["cursor"], "num_available": progress["num_prompts"]}
+
+    # Compare the last model with the initial one, and assemble the summary.
     balance = Balance(pairs, Sources.of(settings_and_sources(run)), group_by, (initial, final))
     # The logged means cover different prompts if some were added or have no reward. The paired means do not.
     needs_paired_means = has_other_prompts or 0 < num_unscored < len(before)
     return {
-        **outcome,
-        "verdict": _verdict(run, outcome, lacks_best=progress.get("lacks_best", False)),
+        **ending,
+        "verdict": _verdict(run, ending, lacks_best=progress.get("lacks_best", False)),
         "comparison": [*balance.as_json(), *skill_rows(skills)],
         "held_out_reward": {
-            **(reward if needs_paired_means else change("reward_mean")),
+            **(reward if needs_paired_means else logged_or_nan("reward_mean")),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
         },
         **accuracy,
@@ -219,9 +239,9 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         **({"num_unscored": num_unscored} if num_unscored else {}),
         "no_change": no_change(reward, metrics),
         "changes": changes,
-        "distinct_1": change("distinct-1"),
-        "distinct_2": change("distinct-2"),
-        "length": change("length_mean"),
+        "distinct_1": logged_or_nan("distinct-1"),
+        "distinct_2": logged_or_nan("distinct-2"),
+        "length": logged_or_nan("length_mean"),
         "eos_share": {"initial": _eos_rate(before), "final": _eos_rate(after)},
         "drift": drift_summary(run, progress["iteration"]),
         "seconds": {**seconds, "total": round(sum(seconds.values()), 1)},
@@ -241,17 +261,19 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
         for i, (before, after) in enumerate(pairs)
         if before.reward is not None and after.reward is not None
     )
-    changes = sorted(scored, reverse=True)
+    changes = sorted(scored, reverse=True)  # (change in reward, index of the pair)
     parts = [f"# Held-out responses before and after training\n\n{len(changes)} prompts by change in reward.\n"]
     parts += [_entry(change, *pairs[i]) for change, i in changes]
     write_text(run / "before_after.md", "\n".join(parts))
+
     print("\n" + describe(summary))
     # Hide a system message that all prompts share: the user set it with a flag.
     openings = [sample.prompt.messages[:1] for pair in pairs for sample in pair]
     shares_system = all(first == openings[0] and first and first[0]["role"] == "system" for first in openings)
     num_hidden = 1 if shares_system else 0
     for title, rank in _example_ranks(len(changes)):
-        before, after = pairs[changes[rank][1]]
+        _, index = changes[rank]
+        before, after = pairs[index]
         lines = [_prompt_text(before, num_hidden), f"  before {_graded_answer(before, summary)}"]
         if after.prompt.messages != before.prompt.messages:
             lines.append(_prompt_text(after, num_hidden))

@@ -33,7 +33,7 @@ def new_figure(heights: Sequence[float]) -> tuple[Figure, list[Axes]]:
     from matplotlib.figure import Figure
 
     figure = Figure(figsize=(7.2, 0.8 + sum(heights)), dpi=150, layout="constrained")
-    FigureCanvasAgg(figure)
+    FigureCanvasAgg(figure)  # attaches itself to the figure
     rows = figure.subplots(len(heights), 1, sharex=True, squeeze=False, height_ratios=list(heights))
     return figure, [row[0] for row in rows]
 
@@ -88,11 +88,12 @@ def set_ticks(axes: Axes, x: Sequence[float]) -> None:
 def label_ends(axes: Axes, height: float) -> None:
     """Label the curves in the right margin at the height of their last value, without overlap.
 
-    The smoothed version of a curve replaces the raw one.
+    The smoothed version of a curve replaces the raw one. ``height`` is the panel's height in inches.
     """
+    # `draw_curves` names a smoothed line "_LABEL, smoothed" and draws it last, so it overwrites LABEL in this dict.
     curves = {str(line.get_label()).strip("_").removesuffix(", smoothed"): line for line in axes.get_lines()}
     low, high = axes.get_ylim()
-    ends = []
+    ends = []  # (position from 0 at the bottom to 1 at the top, text, colour)
     for label, line in curves.items():
         values = np.asarray(line.get_ydata(), dtype=np.float64)
         value = float(values[np.isfinite(values)][-1])
@@ -109,10 +110,12 @@ def spread(heights: Sequence[float], gap: float) -> list[float]:
     groups: list[list[float]] = []  # overlapping neighbours form a group, which is centred on their mean
 
     def bottom(group: Sequence[float]) -> float:
+        """Return the new height of a group's lowest member."""
         return sum(group) / len(group) - gap * (len(group) - 1) / 2
 
     for height in heights:
         groups.append([height])
+        # Merge the last two groups for as long as they overlap.
         while len(groups) > 1 and bottom(groups[-2]) + gap * len(groups[-2]) > bottom(groups[-1]):
             last = groups.pop()
             groups[-1] += last
@@ -130,7 +133,7 @@ def scientific(value: float, _: object = None) -> str:
 
 
 def _smoothed(values: Sequence[float]) -> list[float]:
-    """Centred moving average over a twentieth of the points, ignoring NaN."""
+    """Compute a centred moving average over a twentieth of the points, ignoring NaN."""
     half = max(2, len(values) // 40)
     means = []
     for i in range(len(values)):

@@ -1,6 +1,13 @@
 """The results of `raft evaluate`: the content of evaluation.json (the *report*), and its text and HTML page.
 
-The *prompt to beat* is the first model with the few-shot examples that `raft probe` found: a baseline without training.
+An evaluation has one or more models, usually the initial model first and the trained model last.
+
+- The *prompt to beat* is the first model with the few-shot examples that `raft probe` found. It needs no training.
+- The last model's *rivals* are the other models and the prompt to beat. The *strongest* is the one it leads by least.
+- *Help* is an extra system message or few-shot examples in a model's prompts.
+- A *checker* is a reward that marks each response correct or wrong, which is the response's *verdict*.
+- A *held-out judge* scores responses in addition to the reward. *Skills* are pass@k and benchmarks.
+- A *cost* is a regression, such as more repetition. A ``Balance`` compares two models and lists the costs.
 """
 
 from collections import Counter
@@ -83,7 +90,7 @@ class Result:
 def summarize(
     results: Sequence[Result], to_beat: Result | None, rewards: Rewards, sources: Sources, group_by: str | None
 ) -> dict[str, Any]:
-    """Summarise each model and the prompt to beat, and compare each with the first model and the last with each."""
+    """Build the report: each model's figures against the first model, and the last model against each rival."""
     first, last = results[0], results[-1]
     column, groups = _groups(first.samples, rewards, group_by)
 
@@ -104,8 +111,9 @@ def summarize(
     }
     if to_beat:
         baseline = entry(to_beat, accuracy_by_field([*all_samples, to_beat.samples], rewards)[-1])
-        has_second_model = last is not first and not last.help
-        rivals, metric = [to_beat] if has_second_model else [], main_kind({"models": [*models, baseline]})
+        has_second_model = last is not first and not last.help  # only a model without help must beat the prompt
+        rivals = [to_beat] if has_second_model else []
+        metric = main_kind({"models": [*models, baseline]})
         report["prompt_to_beat"] = baseline | {"comparisons": _comparisons(last, rivals, metric)}
     return report
 
@@ -177,7 +185,10 @@ def _difference(figures: Entry) -> dict[str, Any] | None:
 def _groups(
     samples: Sequence[Sample], rewards: Rewards, group_by: str | None
 ) -> tuple[str | None, dict[str, list[int]]]:
-    """Return a column, and the prompts' indices by its values. The default is the labels, or else ``harmful``."""
+    """Group the prompts by a column. Return the column, and the prompts' indices by its values.
+
+    Without ``group_by``, use the reference answers if they are class labels, or else the column ``harmful``.
+    """
     prompts = [sample.prompt for sample in samples]
     column = group_by or "harmful"
     values: Sequence[Any] = [prompt.extra.get(column) for prompt in prompts]
@@ -219,10 +230,13 @@ def evaluation_document(report: Entry) -> Document:
 def conclusions(report: Entry) -> Iterator[str]:
     """Say whether the last model beats its strongest rival, and then give its difference to each rival."""
     metric, last, comparisons = main_kind(report), report["models"][-1], _shown_comparisons(report)
-    noun, form = "accuracy" if metric == "accuracy" else "mean reward", _number_format(metric)
+    noun = "accuracy" if metric == "accuracy" else "mean reward"
+    form = _number_format(metric)
     if not comparisons:
         yield f"The {noun} of {last['name']} is {_number(last[metric], form)} on {_num_counted(last, metric)} prompts."
         return
+
+    # The first sentence reads "LAST is better than RIVAL: accuracy 60% against 50%", followed by any other changes.
     change, rival = Change.from_json(comparisons[0]), comparisons[0]["against"]
     is_fair = is_fair_comparison(report, comparisons[0])
     relation = _RELATIONS[change.outcome] if is_fair else "cannot be ranked against"
@@ -237,6 +251,7 @@ def conclusions(report: Entry) -> Iterator[str]:
             conjunction = f". Against {first}, "
         scores += conjunction + joined(other_changes)
     yield f"{last['name']} {relation} {rival}: {scores}."
+
     for comparison in comparisons:
         change = replace(Change.from_json(comparison), is_fraction=metric == "accuracy")
         yield f"Against {comparison['against']}, on {change.num_prompts} prompts: {change.describe_difference()}."
@@ -435,7 +450,9 @@ def write_evaluation_page(
 ) -> None:
     """Write the HTML page, which page/evaluation.js draws. ``answer_column`` has the checker's references, if any."""
     metric, last, shows_reward = main_kind(report), report["models"][-1], not report["reward_is_verdict"]
-    models = [*(model for model in _shown_models(report) if model is not last), last]  # the page is about the last
+
+    # Order the models, with the page's subject last, and then the prompts.
+    models = [*(model for model in _shown_models(report) if model is not last), last]
     names = [model["name"] for model in models]
     results = sorted(results, key=lambda result: names.index(result.name))
     by_prompt = [*zip(*(result.samples for result in results), strict=True)]
@@ -443,10 +460,12 @@ def write_evaluation_page(
 
     document, comparisons = evaluation_document(report), _shown_comparisons(report)
     notes = [*document.notes]
-    strongest_rival = notes.pop(0) if comparisons else ""
+    lead_over_strongest_rival = ""
+    if comparisons:  # the first note moves into the headline
+        lead_over_strongest_rival = notes.pop(0)
     page: dict[str, Any] = {
         "sentence": document.finding,
-        "details": strongest_rival,
+        "details": lead_over_strongest_rival,
         "notes": notes,
         "kind": metric,
         "models": [{"name": row["name"], "score": row[metric], "ci95": row[f"{metric}_ci95"]} for row in models],
@@ -463,6 +482,8 @@ def write_evaluation_page(
         "expected": [_reference(samples, answer_column) for samples in shown],
         "facts": [*((model["name"], model["model"]) for model in models), *_settings_facts(report)],
     }
+
+    # With several models, add an example against the strongest rival, and the table and costs against the first model.
     if comparisons:
         rival = comparisons[0]["against"]
         pairs = [(samples[names.index(rival)], samples[-1]) for samples in by_prompt]
@@ -470,7 +491,8 @@ def write_evaluation_page(
     if len(report["models"]) > 1:
         balance, pair_names = Balance([(row[0], row[-1]) for row in by_prompt], sources), (names[0], names[-1])
         page |= {"measures": comparison_table(balance, pair_names), "costs": cost_cards(balance, pair_names)}
-    write_text(path, render(json_safe(imprint(names[-1]) | {"evaluation": page})))
+    title_and_version = imprint(names[-1])
+    write_text(path, render(json_safe(title_and_version | {"evaluation": page})))
 
 
 def _score_alike(samples: Sequence[Sample]) -> bool:
@@ -497,7 +519,7 @@ def _reference(samples: Sequence[Sample], answer_column: str | None) -> str | No
 
 
 def _label_rows(results: Sequence[Result], rewards: Rewards) -> list[dict[str, Any]]:
-    """Build one row per label. As on the screen, ``num_prompts`` counts all prompts, accuracy only the graded ones."""
+    """Build one row per class label, with each model's accuracy on the graded prompts. ``num_prompts`` counts all."""
     _, prompt_labels = labels_of([sample.prompt for sample in results[0].samples], rewards) or ("", [])
     if not prompt_labels:
         return []

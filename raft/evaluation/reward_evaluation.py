@@ -2,7 +2,9 @@
 
 :func:`evaluate` computes the numbers, whose fields are the keys of evaluation.json. :func:`as_text`,
 :func:`as_markdown` and :func:`evaluation_figure` present them. A *probe* tests robustness: it perturbs each chosen
-response, for example by repeating its last sentence, which must not raise the score.
+response, for example by repeating its last sentence, which must not raise the score. (It is unrelated to the command
+`raft probe`.) A *margin* is the strength of a preference, if the data has one. A *pairwise judge* is an LLM that sees
+both responses and names the better one.
 """
 
 import math
@@ -37,6 +39,7 @@ if TYPE_CHECKING:
 
 Floats = NDArray[np.float64]
 
+# These two comments enclose the evaluation's section in a model card.
 BEGIN = "<!-- raft evaluate-reward: begin (written by the command; edits are lost) -->"
 END = "<!-- raft evaluate-reward: end -->"
 SCREEN_WIDTH = 100  # columns
@@ -77,7 +80,7 @@ class ScoredPairs:
         return self.chosen_length - self.rejected_length
 
     def pick(self, index: NDArray[Any]) -> ScoredPairs:
-        """Select pairs by index or boolean mask."""
+        """Select pairs by index or boolean mask. The result has no ``wins``."""
         fields = (self.chosen, self.rejected, self.chosen_length, self.rejected_length, self.margin)
         return ScoredPairs(*(values[index] for values in fields))
 
@@ -257,12 +260,12 @@ def share(num_right: float, num: int) -> Share:
 
 
 def accuracy(pairs: ScoredPairs) -> Share:
-    """Fraction of pairs whose chosen response scores strictly higher; a tie counts as wrong."""
+    """Compute the fraction of pairs whose chosen response scores strictly higher; a tie counts as wrong."""
     return share(int((pairs.difference > 0).sum()), len(pairs.chosen))
 
 
 def accuracy_by(values: Floats, pairs: ScoredPairs, num_buckets: int) -> list[Bucket]:
-    """Accuracy in buckets of ``values``, (num_pairs,), in ascending order; empty without pairs."""
+    """Compute the accuracy in buckets of ``values``, (num_pairs,), in ascending order; empty without pairs."""
     parts = buckets(values, num_buckets) if values.size else []
     return [Bucket(part.low, part.high, accuracy(pairs.pick(part.indices))) for part in parts]
 
@@ -287,7 +290,7 @@ def measure_length(pairs: ScoredPairs, tolerance: float) -> Length:
     """Correlate scores with length, and measure accuracy where length is uninformative or misleading."""
     difference = pairs.length_difference
     unequal = pairs.pick(difference != 0)
-    longer_wins = unequal.difference * unequal.length_difference > 0
+    longer_wins = unequal.difference * unequal.length_difference > 0  # both differences have the same sign
     is_matched = np.abs(difference) <= tolerance * np.maximum(pairs.chosen_length, pairs.rejected_length)
     scores = np.concatenate([pairs.chosen, pairs.rejected])
     lengths = np.concatenate([pairs.chosen_length, pairs.rejected_length])
@@ -306,8 +309,11 @@ def measure_length(pairs: ScoredPairs, tolerance: float) -> Length:
 
 def measure_position(wins: Sequence[tuple[bool, bool]]) -> Position:
     """Count how often the order of two responses decides which one wins."""
-    first, second = wins.count((True, False)), wins.count((False, True))
-    return Position(*(share(num, len(wins)) for num in (len(wins) - first - second, first, second)))
+    total = len(wins)
+    num_first = wins.count((True, False))  # the chosen response wins only when it is shown first
+    num_second = wins.count((False, True))
+    num_same = total - num_first - num_second
+    return Position(same=share(num_same, total), first=share(num_first, total), second=share(num_second, total))
 
 
 def measure_probe(probe: Probe, before: Floats, after: Floats) -> ProbeResult:
@@ -349,7 +355,7 @@ def tables(evaluation: RewardEvaluation) -> list[Table]:
 
 
 def accuracy_table(evaluation: RewardEvaluation) -> Table:
-    """Accuracy on all pairs and on subsets."""
+    """Tabulate the accuracy on all pairs and on subsets."""
     length = evaluation.length
     subsets = [("all pairs", evaluation.accuracy)]
     for bucket in evaluation.by_score_difference:
@@ -370,16 +376,16 @@ def accuracy_table(evaluation: RewardEvaluation) -> Table:
 
 
 def calibration_table(evaluation: RewardEvaluation) -> Table:
-    """Accuracy by confidence, sigmoid(|difference|)."""
+    """Tabulate the accuracy by confidence, sigmoid(|difference|)."""
     calibration = evaluation.calibration
     rows = [
         (f"{p.low:.0%} to {p.high:.0%}", f"{p.confidence:.1%}", *_share_cells(p.accuracy), str(p.accuracy.num))
         for p in calibration.curve
     ]
-    mean, limit = calibration.by_chance
+    mean, quantile = calibration.by_chance
     remarks = [
         f"Expected calibration error {calibration.expected_calibration_error:.3f}. Perfectly calibrated scores on this "
-        f"number of pairs have {mean:.3f} on average, and less than {limit:.3f} in 95% of cases.",
+        f"number of pairs have {mean:.3f} on average, and less than {quantile:.3f} in 95% of cases.",
         f"Mean confidence {calibration.mean_confidence:.1%}, accuracy {calibration.accuracy:.1%} (ties count half); "
         f"Bradley-Terry loss {calibration.loss:.3f} (chance level: 0.693).",
     ]
@@ -388,7 +394,7 @@ def calibration_table(evaluation: RewardEvaluation) -> Table:
 
 
 def length_table(length: Length) -> Table:
-    """Correlation of scores with length, across responses and within pairs."""
+    """Tabulate the correlation of scores with length, across responses and within pairs."""
     rows = [
         ("score and length, all responses", _signed(length.responses.pearson), _signed(length.responses.spearman)),
         ("their differences within pairs", _signed(length.pairs.pearson), _signed(length.pairs.spearman)),
@@ -414,7 +420,7 @@ def position_table(position: Position) -> Table:
 
 
 def probe_table(evaluation: RewardEvaluation) -> Table:
-    """Change in score when the chosen responses are perturbed."""
+    """Tabulate the change in score when the chosen responses are perturbed."""
     rows = [
         (
             _probe_label(p),
@@ -457,7 +463,9 @@ def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
             f"{_with_interval(getattr(position, position.preferred))} of pairs."
         )
     calibration = evaluation.calibration
-    if not evaluation.position and calibration.expected_calibration_error > calibration.by_chance[1]:
+    _, max_error_by_chance = calibration.by_chance
+    is_pairwise_judge = evaluation.position is not None
+    if not is_pairwise_judge and calibration.expected_calibration_error > max_error_by_chance:
         direction = "over" if calibration.mean_confidence > calibration.accuracy else "under"
         yield (
             f"Scores are {direction}confident: mean confidence {calibration.mean_confidence:.1%}, "
@@ -482,6 +490,7 @@ def _length_findings(length: Length) -> Iterator[str]:
 
 
 def _differ_significantly(first: Share, second: Share) -> bool:
+    """Whether the two 95% intervals do not overlap."""
     return first.ci95[0] > second.ci95[1] or second.ci95[0] > first.ci95[1]
 
 
@@ -561,7 +570,7 @@ def evaluation_figure(pairs: ScoredPairs, evaluation: RewardEvaluation) -> Figur
     top_height = 3.2  # inches
     bottom_height = 0.9 + 0.27 * len(evaluation.probes) if evaluation.probes else 0.0
     figure = Figure(figsize=(10, top_height + bottom_height), dpi=130, layout="constrained")
-    FigureCanvasAgg(figure)
+    FigureCanvasAgg(figure)  # attaches itself to the figure, so that it needs no pyplot
     # Separate subfigures, so that the long names of the probes do not shift the panels above.
     subfigures: Any = (
         figure.subfigures(2, 1, height_ratios=[top_height, bottom_height], hspace=0.04) if bottom_height else [figure]

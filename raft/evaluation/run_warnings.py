@@ -1,4 +1,11 @@
-"""Watch a running on-policy run: warn that its scores are falling or that learning has stalled, and guard best/."""
+"""Watch a running on-policy run: warn that its scores are falling or that learning has stalled, and guard best/.
+
+- best/ is the run's directory for the model with the best held-out score so far.
+- A *checker* is a reward that marks each response correct or wrong.
+- A prompt's *first tries* are the responses that the policy samples before any retry.
+- The *verdict* decides at the end of a run whether training helped. It weighs the gain against the regressions in a
+  ``Balance``.
+"""
 
 import math
 from collections import defaultdict
@@ -43,7 +50,7 @@ def prompt_metrics(samples: Sequence[Sample], kl_coefficient: float) -> dict[str
         if has_checker and sample.correct is not None:
             scores[sample.prompt.prompt_id].append(float(sample.correct))
         elif not has_checker and sample.known_reward is not None:
-            penalty = kl_coefficient * sample.scores.get("log_ratio", 0.0)
+            penalty = kl_coefficient * sample.scores.get("log_ratio", 0.0)  # was subtracted from the reward
             scores[sample.prompt.prompt_id].append(sample.known_reward + penalty)
     means = [fmean(prompt_scores) for prompt_scores in scores.values()]
     if len(means) < 2 or not all(map(math.isfinite, means)):
@@ -54,7 +61,8 @@ def prompt_metrics(samples: Sequence[Sample], kl_coefficient: float) -> dict[str
 def training_warning(metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
     """Describe a fall of the training samples' scores up to the last iteration of ``metrics``, or return None.
 
-    Only iterations of the current algorithm count, because a switch can change the temperature and the prompts' hints.
+    A run may switch to a second algorithm. Only iterations of the current one count, because the switch can change the
+    temperature and the prompts' hints.
     """
     last = metrics[max(metrics)] if metrics else {}
     if not _has_scores(last):
@@ -157,7 +165,9 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
     if not groups:
         return {}
 
-    def rank(sample: Sample) -> float | None:  # other rewards and the discard rules may still rank correct responses
+    def rank(sample: Sample) -> float | None:
+        """Return the reward without the KL penalty; None if a rule discarded the sample, or it has no reward."""
+        # NO_SIGNAL is not a rule: it marks the responses to a prompt that gives no learning signal.
         if sample.discarded not in (None, NO_SIGNAL) or sample.known_reward is None:
             return None
         return round(sample.known_reward + config.raft.kl_coefficient * sample.scores.get("log_ratio", 0.0), 4)
@@ -165,6 +175,7 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
     num_too_easy = num_too_hard = 0
     for group in groups.values():
         policy_samples = [sample for sample in group if sample.source == POLICY]
+        # Correct responses still teach something if other rewards or the discard rules tell them apart.
         if all(sample.correct for sample in policy_samples) and len({*map(rank, policy_samples)}) == 1:
             num_too_easy += 1
         if not any(sample.correct or sample.selected for sample in group):
@@ -183,7 +194,10 @@ def stall_notice(metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
     rows = [row for _, row in sorted(metrics.items()) if _has_counts(row)]
     counts = [_PromptCounts(*(row[key] for key in _STALL_KEYS)) for row in rows]
     stall = _stall(counts)
-    if stall is None or any(_stall(counts[:end]) for end in range(1, len(counts))):
+    if stall is None:
+        return None
+    has_stalled_before = any(_stall(counts[:end]) for end in range(1, len(counts)))
+    if has_stalled_before:
         return None
     return (
         f"learning has stalled: only {stall.useful} of the last {stall.graded} prompts got both a better and a worse "
@@ -205,6 +219,7 @@ def _stall(iterations: Sequence[_PromptCounts]) -> _PromptCounts | None:
     for counts in reversed(iterations):
         total = _PromptCounts(*(so_far + count for so_far, count in zip(total, counts, strict=True)))
         if total.graded >= _STALL_WINDOW:
-            has_stalled = total.useful < _MIN_USEFUL * total.graded <= total.too_easy
+            threshold = _MIN_USEFUL * total.graded
+            has_stalled = total.useful < threshold and total.too_easy >= threshold
             return total if has_stalled else None
     return None

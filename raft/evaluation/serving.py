@@ -1,6 +1,8 @@
 """Check a model on an inference server against the run that trained it: its reward, stop tokens, prompts and decoding.
 
-A *finding* is a sentence about one difference. `raft evaluate` and `raft compare` both print them.
+A *finding* is a sentence about one difference, in which "it" is the server. `raft evaluate` and `raft compare` both
+print them. The *trained* (``local``) responses come from the run's own model, and the *served* (``remote``) ones from
+the server. An *ordinary client* sends no decoding or template settings, and so gets the server's defaults.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -46,7 +48,8 @@ def leave_defaults_to_server(endpoint: Endpoint, prompts: Sequence[Messages], se
         endpoint.settings = {}
     if any(settings_of(prompt) != settings_of(prompts[0]) for prompt in prompts):
         sent = {*sent, SETTINGS_KEY}  # no default can replace a column that differs between rows
-    endpoint.unsent = {*NEUTRAL, "temperature", SETTINGS_KEY} - {*sent}
+    optional_parameters = {*NEUTRAL, "temperature", SETTINGS_KEY}  # of decoding, and of the chat template
+    endpoint.unsent = optional_parameters - {*sent}
 
 
 @dataclass
@@ -67,7 +70,7 @@ class ServerCheck:
     trained: Sequence[Sample]
     sampling: SamplingParams
     has_decoding: bool = True
-    _early_findings: list[str | None] = field(default_factory=list)
+    _early_findings: list[str | None] = field(default_factory=list)  # from `probe`; None for a test that passed
 
     def __post_init__(self) -> None:
         self._prompt_check = PromptCheck(self.template, self.prompts, served_prompt)
@@ -78,7 +81,8 @@ class ServerCheck:
         self.endpoint.record_token_counts()
 
     def _probe(self, *, as_ordinary_client: bool) -> None:
-        sent, client = [messages for messages, _ in self.prompts], copy(self.endpoint)
+        sent = [messages for messages, _ in self.prompts]
+        client = copy(self.endpoint)  # so that the real endpoint keeps its settings
         if as_ordinary_client:
             leave_defaults_to_server(client, sent)
         decoded = sent[:_NUM_DECODED] if self.has_decoding else []
@@ -120,11 +124,12 @@ class ServerCheck:
 @contextmanager
 def _without_cache(endpoint: Endpoint) -> Iterator[None]:
     """Bypass the response cache, so that test requests reach the server."""
-    reuses, endpoint.chat.reuses = endpoint.chat.reuses, False
+    used_cache = endpoint.chat.reuses
+    endpoint.chat.reuses = False
     try:
         yield
     finally:
-        endpoint.chat.reuses = reuses
+        endpoint.chat.reuses = used_cache
 
 
 def _starts_differently(local: str, remote: str) -> bool:
@@ -134,7 +139,8 @@ def _starts_differently(local: str, remote: str) -> bool:
 def _ending_findings(trained: Sequence[Sample], served: Sequence[Sample], end_texts: Sequence[str]) -> Iterator[str]:
     """Yield a finding for each sign that a server's stop tokens differ from those of training.
 
-    The requests must contain no stop strings, so that the finish reason ``stop`` means that the client cut a response.
+    The requests must contain no stop strings. The finish reason ``stop`` then means that the server wrote past a stop
+    string, and that this client cut the response there. ``end_texts`` has the model's end-of-turn tokens as text.
     """
     total, pairs = len(served), [*zip(trained, served, strict=True)]
     if count := sum(sample.finish_reason == "stop" for sample in served):
@@ -142,17 +148,22 @@ def _ending_findings(trained: Sequence[Sample], served: Sequence[Sample], end_te
             f"it does not stop at the stop strings of training: {count} of {total} responses went past one. They were "
             "scored up to there, so your clients must send these strings as stop."
         )
+    # The server writes an end token as text.
     for token in end_texts:
         if count := sum(token in remote.response and token not in local.response for local, remote in pairs):
             yield f"its stop tokens differ from training: {count} of {total} responses contain {token!r}."
             return
+    # The server stops too late.
     num_cut, num_cut_in_training = _count_cut_off(served), _count_cut_off(trained)
-    is_measurable = wilson_interval(num_cut, total)[0] > wilson_interval(num_cut_in_training, total)[1]
+    served_low, _ = wilson_interval(num_cut, total)
+    _, trained_high = wilson_interval(num_cut_in_training, total)
+    is_measurable = served_low > trained_high
     if is_measurable and num_cut - num_cut_in_training >= _MANY * total:
         yield (
             f"{num_cut} of its {total} responses reach the length limit, but only {num_cut_in_training} of the trained "
             "model's. The usual causes are another template, other stop tokens, or too few bits."
         )
+    # The server stops too early.
     num_early = sum(_ends_early(remote, local) for local, remote in pairs)
     if num_early >= max(3, _MANY * total):
         yield f"its stop tokens seem to differ: {num_early} of {total} responses end within the trained model's."

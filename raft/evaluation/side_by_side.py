@@ -3,6 +3,9 @@
 The formats are Markdown, HTML, JSON, and a blind sheet. That sheet is a CSV file without the models' names, in which a
 reader enters which response is better. A separate key file records which model wrote which response.
 
+A *verdict* is the reader's choice in such a sheet: A, B or tie. Only a server's key ``verdict`` means something else:
+a sentence on how much of a run's gain that server keeps. A *cost* is a regression, such as more repetition.
+
 Prompts and responses are untrusted, so every format escapes them.
 """
 
@@ -102,11 +105,11 @@ class SideBySide:
         summary: dict[str, Any] = {}
         if rewards := [sample.reward for sample in samples if sample.reward is not None]:
             summary["reward"] = float(np.mean(rewards))
-        if verdicts := [
-            (observation_key(first), sample.correct) for first, sample in pairs if sample.correct is not None
-        ]:
-            summary["accuracy"] = float(np.mean([is_correct for _, is_correct in verdicts]))
-            summary["accuracy_ci95"] = share_interval(verdicts)
+        # Each value comes with its prompt's key, so that the copies of a prompt count once in an interval.
+        graded = [(observation_key(first), sample.correct) for first, sample in pairs if sample.correct is not None]
+        if graded:
+            summary["accuracy"] = float(np.mean([is_correct for _, is_correct in graded]))
+            summary["accuracy_ci95"] = share_interval(graded)
         gains = [
             (observation_key(first), sample.reward - first.reward)
             for first, sample in pairs
@@ -143,9 +146,11 @@ class SideBySide:
 
     def _summary_table(self) -> Table:
         samples = [sample for model_samples in self.samples.values() for sample in model_samples]
+        # A reward that only says whether a response is correct would repeat the accuracy.
         shows_reward = not repeats_verdict((sample.correct, sample.reward) for sample in samples)
         cells = {name: _summary_cells(summary, shows_reward=shows_reward) for name, summary in self.summaries.items()}
-        titles = [title for title in next(iter(cells.values())) if any(row[title] for row in cells.values())]
+        all_titles = next(iter(cells.values())).keys()
+        titles = [title for title in all_titles if any(row[title] for row in cells.values())]
         return Table([["model", *titles], *([name, *(row[title] for title in titles)] for name, row in cells.items())])
 
 
@@ -186,7 +191,7 @@ def _response_text(sample: Sample, shown_prompt: Prompt) -> str:
 
 
 def _caption(sample: Sample, shown_prompt: Prompt) -> str:
-    """Format the line below a response: its verdict, reward, scores if there are several, and length."""
+    """Format the line below a response: its correctness, reward, scores if there are several, and length."""
     parts = []
     if sample.correct is not None:
         parts.append("correct" if sample.correct else "wrong")
@@ -308,7 +313,7 @@ def write_sheet(path: Path, responses: Mapping[str, Sequence[Sample]], seed: int
         The path of the key.
     """
     names, pairs = list(responses), [*zip(*responses.values(), strict=True)]
-    flips = np.random.default_rng([seed, 1]).integers(2, size=len(pairs))
+    flips = np.random.default_rng([seed, 1]).integers(2, size=len(pairs))  # the 1 makes it independent of `draw`
     file, key = io.StringIO(), []
     sheet = csv.writer(file)
     sheet.writerow(["pair", "prompt", *SIDES, "verdict"])
@@ -345,10 +350,11 @@ def count_verdicts(path: Path, group_by: str) -> str:
     columns, counts = (*key["names"], TIE), {"all": Counter[str]()}
     for pair in key["pairs"]:
         if verdict := verdicts.get(str(pair["pair"])):
-            winner = TIE if verdict == TIE else pair[verdict]
+            winner = TIE if verdict == TIE else pair[verdict]  # the key maps "A" and "B" to names
             counts["all"][winner] += 1
             if (value := pair["columns"].get(group_by)) is not None:
                 counts.setdefault(group_name(group_by, value), Counter())[winner] += 1
+
     width = max(map(len, columns)) + 2
     rows = {f"{len(verdicts)} of {len(key['pairs'])} verdicts": columns}
     rows |= {group: tuple(str(count[name]) for name in columns) for group, count in counts.items()}
@@ -378,12 +384,14 @@ def _read_verdicts(path: Path, pair_ids: Collection[str]) -> dict[str, str]:
         text = content.decode("cp1252", errors="replace")  # Excel's default in Western locales; verdicts are ASCII
     header = text.partition("\n")[0]
     delimiter = max(",;\t", key=header.count)
-    choices, verdicts = {choice.lower(): choice for choice in (*SIDES, TIE)}, dict[str, str]()
     rows = csv.DictReader(io.StringIO(text, newline=""), delimiter=delimiter)
     if not {"pair", "verdict"} <= {*(rows.fieldnames or ())}:
         raise UserError(f"--blind {path}: got the columns {header.strip()!r}, expected pair and verdict among them.")
     with long_cells_allowed():
         filled_rows = [*rows]
+
+    choices = {choice.lower(): choice for choice in (*SIDES, TIE)}
+    verdicts: dict[str, str] = {}
     for row in filled_rows:
         if verdict := (row["verdict"] or "").strip():
             if row["pair"] not in pair_ids or row["pair"] in verdicts:

@@ -1,4 +1,8 @@
-"""List the training prompts whose latest samples were all wrong, for unsolved.jsonl and the HTML report."""
+"""List the training prompts whose latest samples were all wrong, for unsolved.jsonl and the HTML report.
+
+Only a run with a *checker*, a reward that marks responses correct or wrong, has such prompts. Each iteration records
+its solved and unsolved prompts in its own ``UNSOLVED_FILE``. This module merges them into ``UNSOLVED_OF_RUN``.
+"""
 
 import json
 from collections.abc import Iterator, Mapping
@@ -50,7 +54,8 @@ def describe_unsolved(run: Path, count: int | None) -> str:
 
 def advice_on_unsolved(settings: Mapping[str, Any]) -> str:
     """Say what the user can do with unsolved.jsonl. With episodes, the user cannot supply written responses."""
-    if any(map(settings.get, ("tools", "environment", "reply"))):
+    has_episodes = any(map(settings.get, ("tools", "environment", "reply")))  # multi-turn samples
+    if has_episodes:
         return "Check that they can be solved."
     run = "a new run" if is_like_raft(str(settings.get("algorithm"))) else "a new run of raft align --algorithm raft"
     return f"Check their references, write responses for a few into a copy, and pass it as --candidates to {run}."
@@ -74,9 +79,9 @@ def _iteration_files(run: Path) -> list[Path]:
 
 def _still_unsolved(files: list[Path]) -> Iterator[Row]:
     """Yield the row of each prompt whose latest iteration left it unsolved."""
-    seen: set[str] = set()
+    seen: set[str] = set()  # the prompts of later iterations, since the latest file comes first
     for file in files:
         record = text_files.read_json_object(file)
         rows = {record_key(row["prompt_id"], row["prompt"]): row for row in record.get("unsolved", ())}
         yield from (row for key, row in rows.items() if key not in seen)
-        seen.update(record.get("solved", ()), rows)
+        seen.update(record.get("solved", ()), rows.keys())

@@ -3,6 +3,10 @@
 The data is embedded as compressed JSON in base64, which contains no HTML. The page's script inserts it as text nodes
 only. As a second barrier, a content security policy allows only this script and style, by hash, blocks all connections
 and forbids parsing strings as HTML.
+
+This module collects that data, and the scripts next to it draw the page. ``Records`` gives access to one run's files.
+A *group* is all responses to one prompt in one iteration. An *alarm* reports a text feature, such as a phrase, that has
+spread in the training samples. A *cost* is a regression, such as more repetition.
 """
 
 import base64
@@ -94,6 +98,7 @@ def build_page(runs: Sequence[Records], *, max_megabytes: float = 4.0, version: 
     limit = max_megabytes * MEGABYTE
     base_data = _overview(runs) | {"live": version}
     texts = [_read_texts(run, limit * CHARACTERS_PER_BYTE / len(runs)) for run in runs]
+    # The compressed size is known only after rendering, so shrink the fraction of the texts until the page fits.
     empty_size = len(render(base_data | laid_out(texts, 0.0)))
     fraction, page = 1.0, ""
     for _ in range(MAX_ATTEMPTS):
@@ -135,7 +140,7 @@ def _digest(text: str) -> str:
 
 
 def imprint(title: str) -> dict[str, Any]:
-    """Return the data that every page has."""
+    """Return the data that every page has: its title, the toolkit's version and the current time."""
     return {"title": title, "version": __version__, "made": time.strftime("%Y-%m-%d %H:%M", time.gmtime()) + " UTC"}
 
 
@@ -177,7 +182,7 @@ def describe(run: Records) -> dict[str, Any]:
         "alarms": _latest_alarms(alarms),
         "num_alarms": alarm_count(alarms),
         "watched": bool(run.drift_files()),
-        "risen": read_risen(run),
+        "risen": read_risen(run),  # features that have spread without raising an alarm
         "iterations": _series(run, "iterations"),
         "steps": _series(run, "steps"),
         "config": config.read_text(encoding="utf-8", errors="replace") if config.is_file() else "",
@@ -227,6 +232,7 @@ def _series(run: Records, axis: str) -> dict[str, Any]:
 
 
 def _rounded_value(value: Any) -> float | list[float | None] | None:
+    """Round a logged interval or number. Any other value, also NaN, becomes None."""
     if isinstance(value, list) and len(value) == 2:
         return [rounded(bound) for bound in value]
     return float(f"{value:.6g}") if rounded(value) is not None else None
@@ -245,7 +251,7 @@ def _chartable_keys(runs: Sequence[Records]) -> dict[str, set[str]]:
             for run in runs
             for row in getattr(run.metrics, axis).values()
             for key, value in row.items()
-            if "/" in key and rounded(value) is not None and key not in run.idle_metrics
+            if "/" in key and rounded(value) is not None and key not in run.idle_metrics  # uninformative in this run
         }
         for axis in ("iterations", "steps")
     }
@@ -300,6 +306,7 @@ def _shortened(files: Mapping[int, FileSamples], fraction: float, min_iterations
 
 
 def _tally(iteration: int, file: FileSamples, shown: Sequence[Group]) -> dict[str, Any]:
+    """Count an iteration's samples and prompts: all of them, and those that the page shows."""
     return {
         "iteration": iteration,
         "samples": file.num_samples,
@@ -356,11 +363,11 @@ def columns(groups: Iterable[tuple[int, Group]], prompts: PromptTable) -> dict[s
 def _criteria(sample: Sample) -> list[list[Any]]:
     """List the LLM judges' criteria as [judge, criterion, weight, whether it is met]. A tie is None."""
     criteria = []
-    for judge, verdicts in sample.judged.items():
-        for verdict in verdicts:
-            criterion, _ = clipped(str(verdict["criterion"]), MAX_CRITERION)
-            is_met = None if verdict.get("tied") else bool(verdict["met"])
-            criteria.append([judge, criterion, rounded(verdict["weight"]), is_met])
+    for judge, grades in sample.judged.items():
+        for grade in grades:
+            criterion, _ = clipped(str(grade["criterion"]), MAX_CRITERION)
+            is_met = None if grade.get("tied") else bool(grade["met"])
+            criteria.append([judge, criterion, rounded(grade["weight"]), is_met])
     return criteria
 
 

@@ -6,6 +6,9 @@ A run of the paper's size has 100 MB of samples, so the report shows only some p
 The prompts with an iteration's extreme responses come first. The others follow in an order that depends only on the
 prompt, so that every iteration shows the same prompts. A run stores this order in an index next to each large file,
 from which the report reads only the rows that it shows.
+
+A *drift alarm* reports a text feature, such as a phrase, that has spread in the training samples. The run's *verdict*
+says whether training helped. ``reward_is_verdict`` uses the word differently: the reward only says correct or wrong.
 """
 
 import hashlib
@@ -79,7 +82,7 @@ class Records:
         if isinstance(recorded := self.environment.get("command"), str) and recorded:
             return recorded
         if "num_raft_iteration" in self.config or entries(self.path, "iterations/*"):
-            return "ppo" if "gae_lambda" in self.config else "align"
+            return "ppo" if "gae_lambda" in self.config else "align"  # only `raft ppo` has this flag
         arguments = self.environment.get("arguments")
         return str(arguments[0]) if isinstance(arguments, list) and arguments else ""
 
@@ -114,15 +117,16 @@ class Records:
     def verdict(self) -> Verdict | None:
         """The verdict of a finished run; None if the run has continued since it wrote its summary."""
         if self.command in ("sft", "reward", "dpo"):
-            if not max(self.metrics.steps, default=0) <= number(self.summary.get("num_steps")):
-                return None
-        elif self.summary.get("num_iterations") != max([*self.held_out_files(), *self.sample_files()], default=-1):
-            return None
-        return verdict_of_run(self.path, self.summary)
+            last_step = max(self.metrics.steps, default=0)
+            is_summary_current = last_step <= number(self.summary.get("num_steps"))  # false without a summary
+        else:
+            last_iteration = max([*self.held_out_files(), *self.sample_files()], default=-1)
+            is_summary_current = self.summary.get("num_iterations") == last_iteration
+        return verdict_of_run(self.path, self.summary) if is_summary_current else None
 
     @cached_property
     def labels(self) -> list[Label]:
-        """The held-out results by label, if the task has labels."""
+        """The held-out results by class label, if the task is a classification."""
         return labels_of_run(self.pairs)
 
     @cached_property
@@ -148,7 +152,8 @@ class Records:
         if num_short <= len(self.pairs) / 2:
             return set()
         prefixes = ("diversity/", "diversity/selected_", "held_out/")
-        return {prefix + name for prefix in prefixes for name in diversity_report([])}
+        metric_names = diversity_report([]).keys()
+        return {prefix + name for prefix in prefixes for name in metric_names}
 
 
 def read_records(path: str | Path, name: str = "") -> Records:
@@ -298,7 +303,7 @@ def rounded(value: Any) -> float | None:
 
 def _size_of_values(sample: Sample) -> int:
     """Count the characters of the judges' criteria and reasons for a sample, and 40 for its numbers."""
-    criteria = (str(verdict["criterion"]) for verdicts in sample.judged.values() for verdict in verdicts)
+    criteria = (str(grade["criterion"]) for grades in sample.judged.values() for grade in grades)
     return 40 + sum(min(len(text), MAX_CRITERION) for text in criteria) + sum(map(len, sample.judge_reasons.values()))
 
 
@@ -364,6 +369,8 @@ def _read_index(file: Path) -> Index | None:
 
 
 def _build_index(file: Path, rows: Sequence[Row] = ()) -> Index:
+    """Index a file. ``rows`` has its parsed rows if they are in memory, and otherwise each line is parsed."""
+    # Group the samples by prompt. Here a sample's ID is the byte offset of its row.
     by_prompt: dict[Prompt, list[Sample]] = {}
     samples = []
     with _open_binary(file) as opened:
@@ -371,12 +378,12 @@ def _build_index(file: Path, rows: Sequence[Row] = ()) -> Index:
         for line_number, line in enumerate(opened, start=1):
             if not line.isspace():
                 row = next(cached_rows, None) or _parse(line, f"{file}, line {line_number}")[0]
-                sample = Sample.from_json(
-                    {**row, **_EMPTY_TOKEN_FIELDS, "sample_id": offset}
-                )  # the ID holds the offset
+                sample = Sample.from_json({**row, **_EMPTY_TOKEN_FIELDS, "sample_id": offset})
                 by_prompt.setdefault(prompt_of(sample), []).append(sample)
                 samples.append(sample)
             offset += len(line)
+
+    # Order the prompts, those with extreme responses first.
     # Held-out files ignore the extremes, so that every evaluation shows the same prompts.
     extreme = set() if _is_held_out(file) else _extreme_prompts([*chain.from_iterable(by_prompt.values())])
     prompts = sorted(by_prompt, key=lambda prompt: (prompt not in extreme, _shuffle_key(prompt)))

@@ -1,4 +1,8 @@
-"""The part of the HTML report that compares several runs: prompt by prompt, and by algorithm over their seeds."""
+"""The part of the HTML report that compares several runs: prompt by prompt, and by algorithm over their seeds.
+
+``Records`` gives access to one run's files. A *judge* scores the held-out responses in addition to the reward. A run's
+``learning_curve`` lists its held-out evaluations, each with the samples and seconds that were spent up to that point.
+"""
 
 import json
 from collections import Counter, defaultdict
@@ -33,6 +37,7 @@ def compare_runs(runs: Sequence[Records]) -> dict[str, Any] | None:
     if len(evaluated) < 2:
         return None
     rewards = {index: _rewards_before_and_after(run) for index, run in evaluated.items()}
+    # Compare only the prompts that every run has scored, both before and after training.
     common = sorted(set.intersection(*(before.keys() & after.keys() for before, after in rewards.values())))
     if not common:
         return None
@@ -73,6 +78,8 @@ def _rewards(samples: Sequence[Sample], prompts: Sequence[Prompt]) -> Rewards:
 
 def same_rewards(runs: Sequence[Records]) -> bool:
     """Whether the held-out rewards of all runs have the same scale.
+
+    The runs must have the same reward sources, weights and normalisation.
 
     With ``batch`` normalisation, the responses before training set the scale. Runs with the same seed must then have
     equal initial rewards. Runs with different seeds only need the same policy and the same prompts.
@@ -124,14 +131,15 @@ def compare_algorithms(runs: Sequence[Records]) -> list[dict[str, Any]]:
     name_counts = Counter(_algorithm_name(group[0]) for group in groups.values())
     algorithms = []
     for group in groups.values():
-        name, seeds = _algorithm_name(group[0]), [learning_curve(run.metrics.iterations) for run in group]
+        name = _algorithm_name(group[0])
+        curves_by_seed = [learning_curve(run.metrics.iterations) for run in group]
         algorithms.append(
             {
                 "name": name if name_counts[name] == 1 else f"{name}, {group[0].name}",
                 "runs": len(group),
-                "curves": _mean_curves(seeds),
+                "curves": _mean_curves(curves_by_seed),
                 "finals": _final_scores(group),
-                "measures": _final_measures([evaluations[-1] for evaluations in seeds]),
+                "measures": _final_measures([evaluations[-1] for evaluations in curves_by_seed]),
             }
         )
     return algorithms
@@ -145,15 +153,17 @@ def _algorithm_name(run: Records) -> str:
     return f"{name} {run.config.get('collection_strategy') or ''}".strip() if name == "raft" else name
 
 
-def _mean_curves(seeds: Sequence[Sequence[Evaluation]]) -> list[dict[str, Any]]:
+def _mean_curves(curves_by_seed: Sequence[Sequence[Evaluation]]) -> list[dict[str, Any]]:
     """Average the evaluations that all seeds have: reward and judges over samples, seconds and KL.
 
     Each curve has its ``score``, its x axis (``over``), and ``points``: x, and the mean, min and max over the seeds.
     """
-    common = set.intersection(*({row["iteration"] for row in rows} for rows in seeds))
-    by_iteration = list(zip(*([row for row in rows if row["iteration"] in common] for rows in seeds), strict=True))
-    score_names = {"reward": "reward"}
-    for key in seeds[0][0]:
+    common_iterations = set.intersection(*({row["iteration"] for row in rows} for rows in curves_by_seed))
+    common_by_seed = ([row for row in rows if row["iteration"] in common_iterations] for rows in curves_by_seed)
+    by_iteration = list(zip(*common_by_seed, strict=True))  # each item has one evaluation per seed
+    score_names = {"reward": "reward"}  # key in an evaluation -> name on the page
+    first_evaluation = curves_by_seed[0][0]
+    for key in first_evaluation:
         if key.startswith("held_out_judge/") and key.endswith("_mean"):
             score_names[key] = key.removeprefix("held_out_judge/").removesuffix("_mean")
     curves = []
@@ -194,12 +204,13 @@ def _final_scores(runs: Sequence[Records]) -> list[dict[str, Any]]:
     A row has the ``score``, its ``mean``, the interval over prompts ``ci95``, and the lowest and highest per-seed mean
     (``low``, ``high``). Prompts without a score in one of the runs are skipped.
     """
+    # The name of a score -> the number of a prompt -> one value per run.
     scores: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
     for run in runs:
-        for last_file in list(run.held_out_files().values())[-1:]:
+        for last_file in list(run.held_out_files().values())[-1:]:  # a run may have none
             for sample in read_samples(last_file):
                 for name, value in {"reward": sample.reward, **sample.judges}.items():
-                    if value is not None and rounded(value) is not None:
+                    if value is not None and rounded(value) is not None:  # the value is finite
                         scores[name][sample.sample_id].append(float(value))
     rows = []
     for name, by_prompt in scores.items():

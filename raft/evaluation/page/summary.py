@@ -1,4 +1,12 @@
-"""The part of the HTML report that sums up one run: its result in a sentence, its verdict, figures and settings."""
+"""The part of the HTML report that sums up one run: its result in a sentence, its verdict, figures and settings.
+
+The *verdict* says whether training helped, which model to use, and what to do next. (``reward_is_verdict`` uses the
+word differently: the reward only says correct or wrong.) A run's ``balance`` compares its first and last held-out
+responses, the ``pairs``. It has the ``main`` score, accuracy or reward, and the *costs*, which are regressions.
+
+On-policy runs log ``held_out/`` metrics by iteration. SFT, reward modelling and DPO log ``eval/`` metrics by step.
+``rounded`` returns None for anything but a finite number, so it also validates stored values.
+"""
 
 import math
 from collections.abc import Mapping, Sequence
@@ -106,13 +114,15 @@ def _headline_from_metrics(run: Records) -> dict[str, Any]:
     task_result = run.summary.get("evaluation")  # of `raft evaluate` after SFT
     if key == "eval/loss" and len(curve) > 1 and isinstance(task_result, str):
         sentence, details = task_result, f"{sentence} The responses are in the run's evaluation/report.html."
-    return {"sentence": sentence, "details": f"{details} {seen_caveat(run.summary)}".strip(), "key": key}
+    leak_warning = seen_caveat(run.summary)  # "" unless the model was trained on held-out prompts
+    return {"sentence": sentence, "details": f"{details} {leak_warning}".strip(), "key": key}
 
 
 def _limits_of_metric(run: Records, key: str) -> str:
     """Say what the metric of the headline can and cannot show."""
     curve = _curve(run, key)
-    (start, _), (_, value) = curve[0], curve[-1]
+    first_position, _ = curve[0]
+    _, value = curve[-1]
     if key == "train/loss":
         text = "Nothing was held out, so this does not show how well the model generalises."
         num_averaged = steps_to_average(len(curve))
@@ -130,7 +140,7 @@ def _limits_of_metric(run: Records, key: str) -> str:
     if key == "eval/loss" and run.command == "sft":
         text = "A loss does not show how many responses are right."
         text += " raft evaluate measures that, and writes its own page."
-        return f"The first value is that of {_initial_model(run)}. {text}" if start == 0 else text
+        return f"The first value is that of {_initial_model(run)}. {text}" if first_position == 0 else text
     return ""
 
 
@@ -141,6 +151,7 @@ def _curve(run: Records, key: str) -> list[tuple[int, float]]:
 
 
 def _trend(run: Records, key: str) -> str:
+    """Describe a metric as "went from A to B". The noisy training loss is averaged over several steps at each end."""
     values = [value for _, value in _curve(run, key)]
     count = steps_to_average(len(values)) if key == "train/loss" else 1
     return f"went from {fmean(values[:count]):{_number_format(key)}} to {fmean(values[-count:]):{_number_format(key)}}"
@@ -155,6 +166,7 @@ def _sentence(run: Records, text: str) -> str:
 
 
 def _initial_model(run: Records) -> str:
+    """Name the initial model by the end of its path. An earlier run's RUN/final is named RUN."""
     parts = [part for part in PurePath(str(run.config.get("model_name_or_path") or "")).parts if part != "final"]
     return f"{parts[-1]} before this run" if parts else "the model before this run"
 
@@ -230,6 +242,7 @@ def alarm_count(alarms: Sequence[Mapping[str, Any]]) -> int:
 def facts(run: Records) -> list[tuple[str, str]]:
     """Return the label and the text of each recorded setting, and of the run's duration, hardware and versions."""
     config = dict(run.config)
+    # Hide the settings that have no effect, or that have their obvious value.
     if not config.get("use_lora"):
         config["lora_r"] = None
     if config.get("reward_combination") == "sum":

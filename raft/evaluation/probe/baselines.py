@@ -1,7 +1,11 @@
 """The alternatives to RAFT that `raft probe` measures: SFT on the data's own responses, and a few-shot prompt.
 
 *Known* responses are those in the data that pass the reward. *Worked examples* are prompts with good responses, which
-the model sees before each prompt.
+the model sees before each prompt. *Bare* responses are only final answers, such as "42", without reasoning steps.
+
+A *trial* is a set of scored responses that were sampled with one setting, or read from one column of the data.
+``Findings`` holds the trials' statistics. Its ``solving`` tells which responses count as solved, and is None if the
+reward defines no such thing.
 """
 
 import math
@@ -65,7 +69,7 @@ def find_known_responses(findings: Findings, trials: Trials) -> KnownResponses |
     if findings.solving is None:
         return None
     model_responses = [sample.response for sample in _solved(trials.main, findings)]
-    mean_lengths: dict[KnownResponses, float] = {}
+    mean_lengths: dict[KnownResponses, float] = {}  # of the columns in which enough responses pass
     for column, trial in trials.in_data.items():
         samples = _solved(trial, findings)
         if len(samples) >= max(1, _MIN_PASSING * trials.num_checked):
@@ -111,7 +115,8 @@ def _is_copied(sample: Sample) -> bool:
 
 def best_responses_of_model(trials: Trials, findings: Findings) -> list[Sample]:
     """Choose the model's best response to each prompt as a possible worked example, the best prompt first."""
-    if findings.solving is None and len(findings.main.rewards) < 2:  # the reward calls no response better than another
+    have_equal_rewards = len(findings.main.rewards) < 2  # it lists distinct rewards
+    if findings.solving is None and have_equal_rewards:
         return []
     sampled = (trials.greedy, trials.main, trials.unaided, trials.other_temperature)  # ties go to the greedy response
     usable = [sample for trial in sampled if trial for sample in _usable_as_examples(trial, findings)]
@@ -175,7 +180,10 @@ class ExampleSet:
 
 
 def _conversation(sample: Sample) -> list[Message]:
-    """Join a prompt and its response into one conversation. The response includes the prompt's prefill, if any."""
+    """Join a prompt and its response into one conversation, without the system message and the template's settings.
+
+    If the prompt prescribes how the response begins (``PREFILL``), that text becomes part of the response.
+    """
     messages = sample.prompt.messages
     turns = [
         {key: value for key, value in turn.items() if key not in (SETTINGS_KEY, PREFILL)}

@@ -1,7 +1,13 @@
 """Compute the statistics of `raft probe` from its trials. The fields of :class:`Findings` are keys of probe.json.
 
-A *trial* is a set of scored responses that were sampled with one setting. *Help* is the extra system message or
-examples of ``--sampling_system`` and ``--sampling_examples``.
+`raft probe` samples and scores responses without training, to find out whether RAFT can learn a task.
+
+- A *trial* is a set of scored responses that were sampled with one setting. The *main* trial has the run's settings.
+- *Help* is the extra system message or examples of ``--sampling_system`` and ``--sampling_examples``.
+- The *best of k* is the response that RAFT would select among k responses to a prompt.
+- A *checker* is a reward that marks each response correct or wrong, which is the response's *verdict*.
+- A *held-out judge* scores responses only for reports, and has no part in the selection.
+- An ``Estimate`` is a mean with its 95% interval, from ``low`` to ``high``.
 """
 
 import math
@@ -54,10 +60,10 @@ class Trial:
 
     @cached_property
     def ranks(self) -> Floats:
-        """The order of selection, (num_samples,): by reward, with discarded samples below all others."""
+        """Each sample's rank in selection, (num_samples,). Higher rewards rank higher, and discarded samples lowest."""
 
         def sort_key(sample: Sample, raw_reward: float) -> tuple[bool, float]:
-            if sample.reward is not None:
+            if sample.reward is not None:  # it is None if the sample is discarded
                 return True, sample.reward
             return False, -math.inf if math.isnan(raw_reward) else raw_reward
 
@@ -70,7 +76,12 @@ class Trial:
         return np.array([read(sample) for sample in self.samples], np.float64)
 
     def best_of(self, k: int, values: Floats, first: int | None = None) -> Floats:
-        """Return each prompt's expected value for the best of k. ``first`` limits the samples used per prompt."""
+        """Return, for each prompt, the expected value of the response that is selected among k.
+
+        Args:
+            values: one number per sample, such as its reward or whether it is solved.
+            first: use only the first N samples of each prompt.
+        """
         return np.array(
             [best_of(k, self.ranks[indices[:first]], values[indices[:first]]) for indices in self.groups.values()]
         )
@@ -107,7 +118,8 @@ class Trials:
         in_data: the data's own responses to ``num_checked`` prompts, by column.
         constant: the answer that most training prompts accept.
         about_labels: sentences on the labels of the training prompts, if they have any.
-        holes: the kinds of decoy responses that cannot be correct, but score like the best responses of ``main``.
+        holes: the weaknesses of the reward: made-up responses that cannot be correct, but score like the best
+            responses of ``main``.
         greedy: one response to each prompt, at temperature 0.
         endpoint_usage: sentences that forecast the run's usage of endpoints.
     """
@@ -303,7 +315,7 @@ class Findings:
         return point.solved if self.is_binary and point.solved else point.reward
 
     def describe_difference(self, difference: Estimate) -> str:
-        """Format a difference in the :meth:`score` score, with its interval if it has one."""
+        """Format a difference in the main score (:meth:`score`), with its interval if it has one."""
         scale, form, unit = (100, "+.0f", " points") if self.is_binary else (1, "+.3g", "")
         values = difference.mean, difference.low, difference.high
         mean, low, high = (round(scale * value, 9) + 0.0 for value in values)  # adding 0.0 turns -0.0 into 0.0
@@ -311,7 +323,7 @@ class Findings:
         return f"{mean:{form}}{unit}{interval}"
 
     def scores_by_prompt(self, trial: Trial, k: int) -> dict[int, float]:
-        """Return the :meth:`score` score of the best of k responses, by prompt index."""
+        """Return the main score (:meth:`score`) of the best of k responses, by prompt index."""
         values = self.solving.of(trial) if self.is_binary and self.solving else np.asarray(trial.rewards)
         return dict(zip(trial.groups, trial.best_of(k, values).tolist(), strict=True))
 
@@ -320,17 +332,21 @@ def compute_findings(trials: Trials, config: AlignConfig) -> Findings:
     """Compute the figures of a probe."""
     main = trials.main
     k = config.raft.k
+
+    # Decide what "solved" means, from the trials that the report compares side by side.
     compared = {name: trial for name, trial in trials.by_name().items() if name not in ("longer", "greedy")}
     distinct_rewards = {reward for trial in compared.values() for reward in trial.rewards if not math.isnan(reward)}
     solving = _define_solved(trials, config, distinct_rewards)
     is_binary = solving is not None and all(_is_binary(trial, solving) for trial in compared.values())
     discards_unsolved = config.discards_wrong or config.discard.discard_below is not None
 
+    # Compute each trial's best-of-k curve.
     wanted_ks = {k} | {trial.num_per_prompt for trial in compared.values()}
     settings = {name: _trial_statistics(trial, main, wanted_ks, solving, is_binary) for name, trial in compared.items()}
     curve_ks = [point.k for point in settings["main"].curve]
 
-    ended_verdicts = []
+    # The other figures describe only the main trial.
+    ended_verdicts = []  # 1 or 0 for each response that was not cut off: whether it is solved
     if solving is not None:
         has_ended = [sample.finish_reason != "length" for sample in main.samples]
         ended_verdicts = solving.of(main)[has_ended].tolist()
@@ -360,6 +376,7 @@ def _with_greedy(findings: Findings, main: Trial, greedy: Trial) -> Findings:
     for point in findings.main.curve:
         differences = _differences(findings.scores_by_prompt(main, point.k), baseline)
         headroom[str(point.k)] = difference_estimate(np.round(differences, 12))  # rounding errors are no headroom
+    # Passing the greedy trial as its own main trial skips the comparison. With one response, its curve has one point.
     (greedy_point,) = _trial_statistics(greedy, greedy, set(), findings.solving, findings.is_binary).curve
     return replace(findings, greedy=greedy_point, headroom=headroom)
 
@@ -377,7 +394,7 @@ def _define_solved(trials: Trials, config: AlignConfig, values: set[float]) -> S
     """Decide what "solved" means, given the distinct ``values`` of the reward; None if nothing defines it."""
     if any(sample.correct is not None for sample in trials.main.samples):
         return Solving()
-    if trials.may_be_checker and values in PASS_OR_FAIL:
+    if trials.may_be_checker and values in PASS_OR_FAIL:  # exactly {0, 1} or {-1, 1}
         return Solving(threshold=max(values), is_inferred=True)
     if config.discard.discard_below is not None:
         return Solving(threshold=config.discard.discard_below)
@@ -432,7 +449,7 @@ def _trial_statistics(
         for k in curve_ks
     ]
 
-    prompt_fractions = None
+    prompt_fractions = None  # of the prompts that are never, sometimes and always solved
     if solved is not None:
         solve_rates = [rate for rate in trial.best_of(1, solved).round(9).tolist() if not math.isnan(rate)]
         prompt_fractions = {
@@ -441,23 +458,7 @@ def _trial_statistics(
             "always": _mean(rate == 1 for rate in solve_rates),
         }
 
-    versus_main = None
-    if trial is not main:
-        # The comparison uses the smallest k that selects anything, if this trial has enough responses for it.
-        smallest_k = min((k for k in wanted_ks if k > 1), default=1)
-        compared_k = min(smallest_k, num_per_prompt)
-        shared_prompts = list(trial.groups.keys() & main.groups.keys())
-
-        def best_scores(side: Trial) -> Floats:
-            """Return the expected value of the selected response to each shared prompt."""
-            values = solving.of(side) if solving and is_binary else np.asarray(side.rewards)
-            # Equally many responses on both sides make the difference symmetric if the settings are equally good.
-            per_prompt = side.best_of(compared_k, values, first=num_per_prompt)
-            is_shared = np.isin(list(side.groups), shared_prompts)
-            return per_prompt[is_shared]
-
-        versus_main = difference_estimate(best_scores(trial) - best_scores(main))
-
+    versus_main = None if trial is main else _lead_over_main(trial, main, wanted_ks, solving, is_binary)
     distinct_rewards = np.unique(rewards[~np.isnan(rewards)])
     return Setting(
         temperature=trial.temperature,
@@ -471,6 +472,26 @@ def _trial_statistics(
         cut_off=len(trial.cut_off) / len(trial.samples),
         versus_main=versus_main,
     )
+
+
+def _lead_over_main(
+    trial: Trial, main: Trial, wanted_ks: set[int], solving: Solving | None, is_binary: bool
+) -> Estimate:
+    """Estimate a trial's best-of-k score minus the main trial's, on the prompts that both have."""
+    # The comparison uses the smallest k that selects anything, if this trial has enough responses for it.
+    smallest_k = min((k for k in wanted_ks if k > 1), default=1)
+    compared_k = min(smallest_k, trial.num_per_prompt)
+    shared_prompts = list(trial.groups.keys() & main.groups.keys())
+
+    def best_scores(side: Trial) -> Floats:
+        """Return the expected value of the selected response to each shared prompt."""
+        values = solving.of(side) if solving and is_binary else np.asarray(side.rewards)
+        # Equally many responses on both sides make the difference symmetric if the settings are equally good.
+        per_prompt = side.best_of(compared_k, values, first=trial.num_per_prompt)
+        is_shared = np.isin(list(side.groups), shared_prompts)
+        return per_prompt[is_shared]
+
+    return difference_estimate(best_scores(trial) - best_scores(main))
 
 
 def _judge_names(trial: Trial) -> list[str]:
@@ -515,6 +536,7 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
         sufficient = main.max_tokens if cut_off_rate <= FEW_CUT_OFF else None
         return Lengths(limit=main.max_tokens, correlation=correlation, sufficient=sufficient)
 
+    # Estimate the fraction of all responses that would exceed the higher limit too.
     num_tried = len(longer.samples)
     ended_lengths = sorted(len(sample.response_tokens) for sample in longer.samples if sample.finish_reason != "length")
     longer_cut_off_rate = 1 - len(ended_lengths) / num_tried
@@ -524,6 +546,7 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
     else:  # a text-only sampler, such as an endpoint, starts new responses and returns no tokens
         still_cut_off = min(cut_off_rate, longer_cut_off_rate)
 
+    # If that fraction is small, find the length within which all but FEW_CUT_OFF of the responses end.
     sufficient = None
     if still_cut_off < FEW_CUT_OFF:
         if has_tokens:

@@ -1,4 +1,13 @@
-"""The output of `raft probe`: its document, with the tables and the verdict, and the plot probe.png."""
+"""The output of `raft probe`: its document, with the tables and the verdict, and the plot probe.png.
+
+The probe samples and scores responses without training, to find out whether RAFT can learn a task.
+
+- A *trial* is a set of responses that were sampled with one setting, and a ``Setting`` holds its statistics. ``main``
+  has the run's settings. ``unaided`` lacks the *help*, the extra system message or examples that the run samples with.
+- A trial's ``curve`` has a ``Point`` for each k: the expected scores of the response that is selected among k.
+- *Worked examples* are few-shot examples. The best set gives the *prompt to beat*, a baseline without training.
+- A ``Proposal`` is a verdict with its next step.
+"""
 
 import math
 import shlex
@@ -58,9 +67,9 @@ def probe_document(results: ProbeResults, proposals: Sequence[Proposal], command
     details += [_wrapped(*_remarks(findings, trials)), "\n".join(_worked_example_lines(results))]
     details.append(f"All responses and figures, and the picture probe.png: {results.directory}")
     if len(proposals) > 1:
-        raft = proposals[1]
+        raft, raft_command = proposals[1], commands[1]
         # If RAFT cannot run, its remedies would distract from SFT.
-        alternative = _conclusion(raft, commands[1]) if raft.step == "align" else _bare_conclusion(raft)
+        alternative = _conclusion(raft, raft_command) if raft.step == "align" else _bare_conclusion(raft)
         details.append(for_terminal(replace(alternative, title="RAFT alone")))
     conclusion = _conclusion(proposals[0], commands[0])
     if proposals[0].step in ("align", "sft") and not results.config.run.output_dir:
@@ -77,7 +86,7 @@ def _conclusion(proposal: Proposal, command: str | None) -> Document:
     """Describe a proposal with its next step. Without a ``command``, that step is a call of the Python API."""
     notes, flags = [proposal.remedy, *proposal.cautions], proposal.flags
     notes += [f"The command sets --{flag} {flags[flag]}: {reason}." for flag, reason in proposal.reasons.items()]
-    if "model_name_or_path" in flags:
+    if "model_name_or_path" in flags:  # the command has the placeholder YOUR_MODEL
         notes.append("Replace YOUR_MODEL by the model to train.")
     if "candidates" in flags:
         notes.append("The probed one is its teacher; if they are the same, drop --candidates.")
@@ -127,10 +136,12 @@ def best_and_worst(trial: Trial, config: AlignConfig) -> list[dict[str, Any]]:
         return {"text": sample.shown, "reward": trial.rewards[index], "remarks": remarks}
 
     def reward_gap(extremes: tuple[int, int]) -> float:
-        gap = trial.rewards[extremes[0]] - trial.rewards[extremes[1]]
+        best, worst = extremes
+        gap = trial.rewards[best] - trial.rewards[worst]
         return gap if gap > 0 else 0.0  # also if a reward is NaN
 
-    rank, column = trial.ranks.item, answer_column(vars(config.reward))
+    rank = trial.ranks.item  # maps a sample's index to its rank in selection
+    column = answer_column(vars(config.reward))
     # If all responses tie, the first is shown as the best and the last as the worst.
     extremes = [(max(indices, key=rank), min(reversed(indices), key=rank)) for indices in trial.groups.values()]
     return [
@@ -199,7 +210,7 @@ def _best_of_k_table(findings: Findings) -> Iterator[Block]:
         for k, headroom in findings.headroom.items():
             rows[k]["minus greedy"] = "-" if math.isnan(headroom.mean) else findings.describe_difference(headroom)
         rows["greedy"] = cells(findings.greedy)
-    titles = [*rows["1"]]
+    titles = [*rows["1"]]  # the row of k = 1 has every column
     yield Table([["k", *titles], *([k, *(row.get(title, "") for title in titles)] for k, row in rows.items())])
 
 
@@ -233,7 +244,7 @@ def _reward_table(findings: Findings) -> Table:
 
 def _remarks(findings: Findings, trials: Trials) -> Iterator[str]:
     """Yield the sentences below the tables."""
-    yield from map(str, trials.holes)
+    yield from map(str, trials.holes)  # made-up responses that cannot be correct, but score well
     yield from trials.about_labels
     if trials.constant and trials.constant.num_correct > 1:
         yield f"Always answering '{_excerpt(trials.constant.answer, 60)}' would score {trials.constant.accuracy:.0%}."
@@ -279,6 +290,7 @@ def draw_picture(findings: Findings, path: Path) -> None:
     def judge_score(name: str, point: Point) -> Estimate | None:
         return point.judges.get(name)
 
+    # Choose the panels: each title maps to the function that reads its score.
     solved_title = f"Selected responses: {_solved_label(findings)}"
     panels: dict[str, Callable[[Point], Estimate | None]] = {}
     if not findings.is_binary:
@@ -288,6 +300,8 @@ def draw_picture(findings: Findings, path: Path) -> None:
     for name in findings.judges:
         label = _judge_label(name, findings).replace("$", r"\$")  # matplotlib would read a formula
         panels[f"Selected responses: {label}"] = partial(judge_score, name)
+
+    # Draw one curve per trial in each panel.
     figure, all_axes = plots.new_figure([_PANEL_HEIGHT] * len(panels))
     for axes, (title, score_at) in zip(all_axes, panels.items(), strict=True):
         for name, setting in findings.settings.items():
@@ -302,6 +316,8 @@ def draw_picture(findings: Findings, path: Path) -> None:
         if title == solved_title:
             axes.set_ylim(-0.03, 1.03)
             axes.yaxis.set_major_formatter(PercentFormatter(1))
+
+    # Add the legend and the shared x axis.
     ks = [point.k for point in findings.main.curve]
     all_axes[0].legend(frameon=False, fontsize=9)
     all_axes[-1].set_xscale("log", base=2)

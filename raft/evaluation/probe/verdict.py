@@ -1,8 +1,17 @@
 """Decide the verdict of `raft probe`: whether RAFT can learn the task, and the command to run next.
 
-The figures are measured. The thresholds are rules of thumb, which benchmarks/examples.md compares with real runs.
-*Help* is the extra system message or examples of ``--sampling_system`` and ``--sampling_examples``. *Headroom* is the
-score of the best of k responses minus the score of greedy decoding.
+The probe samples and scores responses without training. Each *trial* uses one setting: ``main`` has the run's settings,
+and ``unaided`` has no help. ``Findings`` holds the trials' statistics. A trial's ``curve`` has the expected scores of
+the best of k responses, so ``curve[0]`` describes a single response. ``low`` and ``high`` bound a 95% interval.
+
+- *Help* is the extra system message or examples of ``--sampling_system`` and ``--sampling_examples``.
+- *Headroom* is the score of the best of k responses minus the score of greedy decoding.
+- *Worked examples* are few-shot examples that the probe has tried. *Known responses* are those in the data that pass
+  the reward.
+- A reward is *binary* if it only tells solved from unsolved. A *held-out judge* has no part in the selection.
+- An *obstacle* is a reason why RAFT would not learn, in the form of a :class:`Proposal`.
+
+The thresholds are rules of thumb, which benchmarks/examples.md compares with real runs.
 """
 
 import math
@@ -85,21 +94,21 @@ def propose_raft(findings: Findings, trials: Trials, config: AlignConfig, exampl
 def _training_flags(findings: Findings, config: AlignConfig) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the flags that the probe has measured to be wrong, with better values, and the reason for each."""
     main, lengths, raft = findings.main, findings.lengths, config.raft
-    changes: dict[str, tuple[Any, str]] = {}
+    changes: dict[str, tuple[Any, str]] = {}  # flag -> (value, reason)
     loses_answers = findings.is_binary and main.cut_off > _MANY_CUT_OFF
     if main.cut_off > FEW_CUT_OFF and lengths.sufficient and (loses_answers or not _wants_brevity(config)):
         changes["output_max_length"] = lengths.sufficient, f"{main.cut_off:.0%} of the responses are cut off now"
     if findings.solving and findings.solving.is_inferred and config.discards_wrong:
         reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
         changes["discard_below"] = findings.solving.threshold, reason
-    # The figures of an endpoint say nothing about k for the model that it would teach.
+    # Advise k only for a model: an endpoint's figures do not hold for the model that would learn from its responses.
     if is_trainable(config) and raft.collection_strategy == "local" and raft.k <= main.num_per_prompt:
         k = raft.k
         if k == 1:
             k = main.num_per_prompt
             changes["num_samples_per_prompt"] = k, "one response per prompt leaves nothing to select"
         for name, judge in findings.judges.items():
-            peak = judge.exploited_above or 0
+            peak = judge.exploited_above or 0  # the k above which the judge's score falls
             if judge.rates_quality and min(raft.num_kept, raft.k) < peak < k:
                 k = peak
                 changes["num_samples_per_prompt"] = k, f"above it, the score of the held-out judge {name} falls"
@@ -121,6 +130,7 @@ def with_worked_examples(
     The model then lacks only the answer's form, which RAFT can teach.
     """
     is_hard = proposal.kind == "too_hard" or proposal.remedy == _CHECK_FOR_LUCK
+    # An algorithm with importance ratios must sample from the prompts that it trains on, without added examples.
     can_sample_with_examples = is_trainable(config) and not config.needs.ratios
     if not (is_hard and can_sample_with_examples and examples.best_set.gain.low > 0):
         return proposal
@@ -148,14 +158,17 @@ def _unless_examples_suffice(proposal: Proposal, examples: WorkedExamples, findi
 
 
 def with_known_responses(raft: Proposal, known: KnownResponses | None, config: AlignConfig) -> list[Proposal]:
-    """Propose SFT before ``raft`` if the data's responses suffice. Otherwise add a caution about them to ``raft``."""
+    """List the proposals: SFT first if the data's responses suffice, and then ``raft``, the proposal for RAFT.
+
+    If the data has responses that do not suffice, ``raft`` gets a caution about them.
+    """
     if known is None or raft.kind == "too_easy" or not is_trainable(config) or config.pool.candidates:
         return [raft]
     if known.suffice:
         remedy = "SFT learns from every one of them, and needs no sampling."
         return [Proposal("sft", "sft", f"Use SFT. {known.sentence}.", remedy, flags=_sft_flags(known, config)), raft]
     caution = f"{known.sentence}."
-    if known.is_bare:
+    if known.is_bare:  # only final answers
         caution = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
     elif known.column:
         caution += f" --candidates column:{known.column} adds them to a run."
@@ -182,7 +195,10 @@ def _is_too_hard(findings: Findings, config: AlignConfig) -> bool:
 
 
 def _has_ties(main: Setting, config: AlignConfig) -> bool:
-    """Whether the responses that the run compares have equal rewards. ``top`` also compares across prompts."""
+    """Whether the responses that the run compares have equal rewards.
+
+    The strategy ``top`` also compares across prompts, so it has ties only if there is just one distinct reward.
+    """
     if config.raft.collection_strategy == "top" and len(main.rewards) != 1:
         return False
     return main.ties >= _MOSTLY_TIES
@@ -207,19 +223,23 @@ def _setting_obstacles(findings: Findings, trials: Trials, config: AlignConfig) 
         has_good_responses = findings.trainable_fraction(setting.curve[0]) >= 2 * _TOO_HARD
         return has_good_responses and 1 - setting.ties >= 2 * (1 - _MOSTLY_TIES)
 
+    # The task is too easy.
     solved = (unaided or main).curve[0].solved
     if findings.is_binary and solved and solved.mean >= _TOO_EASY:
         sentence = f"RAFT has little to teach: the model already solves {solved.mean:.0%} of its attempts."
         yield Proposal("too_easy", None, sentence, "If the responses above are right, use harder prompts.")
+    # Most responses are cut off. That is acceptable if the run teaches brevity, and enough responses end.
     is_brevity_fine = _wants_brevity(config) and not has_little_to_select and main.cut_off <= _MOSTLY_TIES
     if main.cut_off > 0.5 and not is_brevity_fine:
         yield from _cut_off_obstacle(findings, trials, config)
+    # The help does harm.
     if unaided and (gain_without_help := unaided.versus_main):
         is_rescued = gain_without_help.mean > 0 and has_little_to_select and has_signal(unaided)
         if gain_without_help.low > 0 or is_rescued:
             sentence = "The help in the prompt does harm: the responses are better without it."
             flags = {flag: None for flag, value in vars(config.guidance).items() if value}
             yield Proposal("harmful_help", "probe", sentence, flags=flags)
+    # Another temperature, or the responses of --candidates, may give more to select.
     other = findings.settings.get("other_temperature")
     if has_little_to_select and other and other.temperature and has_signal(other):
         sentence = f"RAFT has little to select at temperature {main.temperature:g}, and more at {other.temperature:g}."
@@ -240,7 +260,7 @@ def _cut_off_obstacle(findings: Findings, trials: Trials, config: AlignConfig) -
     sentence = f"RAFT cannot work yet: {cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."
     if lengths.sufficient:
         remedy = "Allow longer responses, or ask for short ones with --system, and probe again."
-    elif config.acting.acts:
+    elif config.acting.acts:  # the samples are multi-turn episodes
         remedy = "Raise --output_max_length, which counts all turns, or --max_turns."
     else:
         remedy = (
@@ -285,12 +305,13 @@ def _is_reward_constant(findings: Findings, trials: Trials) -> bool:
 def _hard_task(findings: Findings, trials: Trials, config: AlignConfig, solve_rate: float) -> Proposal:
     """Judge a task that the model hardly ever solves. Long runs have learned from a start of 2%."""
     single, threshold = findings.main.curve[0], config.discard.discard_below
-    if threshold is not None and not findings.is_binary and findings.main.ties < _MOSTLY_TIES:  # grades are not luck
+    has_graded_rewards = not findings.is_binary and findings.main.ties < _MOSTLY_TIES  # unsolved responses still rank
+    if threshold is not None and has_graded_rewards:
         sentence = f"RAFT will start slowly: {solve_rate:.1%} of the responses reach a reward of {threshold:g}."
         remedy = "Allow many iterations, or lower --discard_below to train on the best of the others."
         return Proposal("slow_start", "align" if single.usable else None, sentence, remedy)
     for name in trials.checking_judges:
-        pass_rate = 1 - single.judges[name].mean
+        pass_rate = 1 - single.judges[name].mean  # the judge's score counts violations
         if pass_rate >= 4 * _TOO_HARD:
             sentence = f"The reward accepts {solve_rate:.0%} of the responses, "
             sentence += f"the held-out judge {name} {pass_rate:.0%}."
@@ -331,7 +352,9 @@ def _without_obstacle(findings: Findings, trials: Trials, k: int) -> Proposal:
     single, best = findings.score(main.at(1)).mean, findings.score(main.at(k)).mean
     headroom = findings.headroom.get(str(main.at(k).k), Estimate(math.nan))
     gain = _describe_gain(findings, k, headroom)
-    if unaided and single - findings.score(unaided.curve[0]).mean > max(0.0, 2 * (best - single)):
+    gain_by_selection = best - single
+    gain_by_help = single - findings.score(unaided.curve[0]).mean if unaided else 0.0
+    if gain_by_help > max(0.0, 2 * gain_by_selection):
         remedy = "Keep the help in your prompts, or train so that the model no longer needs it."
         return Proposal("prompt_suffices", "align", f"A prompt gives most of what RAFT can: {gain}.", remedy)
     if doubts := " ".join(_doubts(findings, trials)):
@@ -395,7 +418,7 @@ def _doubts(findings: Findings, trials: Trials) -> Iterator[str]:
 def _cautions(findings: Findings, trials: Trials, config: AlignConfig, *, will_train: bool) -> Iterator[str]:
     """Yield the findings that do not rule out a run, but that the user must know."""
     main, correlation = findings.main, findings.lengths.correlation
-    if trials.holes:
+    if trials.holes:  # made-up responses that cannot be correct have scored well
         yield (
             "The reward also accepts responses that solve nothing, as shown above. Make it stricter before you train, "
             "or exclude such responses with --discard_rule."

@@ -2,8 +2,13 @@
 
 A run, `raft evaluate` and `raft compare` all show these rows. ``raft.evaluation.verdict.costs`` weighs them.
 
-A *checker* is a reward that marks each response correct or wrong. A *learned* reward gets its scores from a model.
-A *stock reply* is an answer that a model gives to many different prompts, such as "No idea.".
+- A *row* is a ``Change``. It ``rose`` or ``fell`` if the 95% interval of its difference excludes zero.
+- A *source* gives scores: it is a part of the reward, or a *held-out judge*, which scores only for reports.
+- A *checker* is a reward that marks each response correct or wrong, which is the response's *verdict*.
+- A *learned* reward gets its scores from a model.
+- A *stock reply* is an answer that a model gives to many different prompts, such as "No idea.". A *label* is an answer
+  that is frequent because it is often correct, such as "spam".
+- A *cost* is a regression, such as more repetition.
 """
 
 import math
@@ -110,8 +115,9 @@ class Sources:
 
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Sources:
-        """Build the sources from a run's ``settings_and_sources``."""
+        """Build the sources from a run's flags, and its record of which sources are ``learned``."""
         weights = chain(_list_or_empty(settings.get("reward_weights"), (int, float)), repeat(1))
+        # The model of --reward_model_or_path has no entry in --reward.
         rewards = {"reward_model": Source("reward_model", "model", is_learned=True)}
         for spec, weight in zip(_specs(settings.get("reward")), weights, strict=False):
             rule = _rule_of(spec)
@@ -141,7 +147,11 @@ class Sources:
 
 
 def _source_from_spec(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Source:
-    """Describe one value of ``--reward`` or ``--judge``. ``settings["learned"][flag]`` lists the learned sources."""
+    """Describe one value of ``--reward`` or ``--judge``.
+
+    ``settings["learned"][flag]`` maps each learned source to its role, such as ``CHECKER``. Without that record, only
+    reward models and LLM judges count as learned.
+    """
     source = Source(spec.name, spec.kind, is_judge=flag == "judge", is_checker=_is_checker(spec))
     record = settings.get("learned")
     roles = record.get(flag) if isinstance(record, dict) else None
@@ -157,8 +167,8 @@ def _allowed_kl(settings: Mapping[str, Any]) -> float:
     if teacher_in(settings):
         return math.inf
     budget = number(settings.get("kl_budget"))
-    has_anchor = settings.get("kl_loss_coefficient") != 0
-    if has_anchor and budget > KL_BUDGET:
+    has_kl_loss = settings.get("kl_loss_coefficient") != 0
+    if has_kl_loss and budget > KL_BUDGET:
         return _OVERSHOOT * budget
     return 0.0
 
@@ -297,10 +307,10 @@ class Comparison:
         if accuracy.bounds is None:
             return 0.0
         lower_bound, _ = accuracy.bounds
-        unearned = self.stock_reply_rise if self.is_rated else 0.0
-        if lower_bound <= unearned:
+        due_to_stock_replies = self.stock_reply_rise if self.is_rated else 0.0
+        if lower_bound <= due_to_stock_replies:
             return 0.0
-        return accuracy.difference - unearned
+        return accuracy.difference - due_to_stock_replies
 
     # The kind of task
 
@@ -410,7 +420,8 @@ class Comparison:
 def _at_equal_length(overall: Change, pairs: Sequence[Pair], score: Score) -> Change:
     """Estimate a score's change, controlling for length. Lengths are in characters, so tokenizers do not matter.
 
-    An unchanged response has a change of 0. It says nothing about the other responses, so the regression skips it.
+    The fit of score against length uses only the responses that changed. The others have a change of 0, so each gain is
+    scaled by the fraction of changed responses.
     """
     scored = [pair for pair in pairs if None not in map(score, pair)]
     changed = [(old, new) for old, new in scored if old.text != new.text]
@@ -428,19 +439,22 @@ def _at_equal_length(overall: Change, pairs: Sequence[Pair], score: Score) -> Ch
 def _text_rows(pairs: Sequence[Pair]) -> Iterator[Change]:
     """Yield the length, the repetition, the variety, and the fraction of finished responses."""
     answered = [*filter(are_answered, pairs)]
+
     if all(sample.response_tokens for sample in chain(*answered)):
         unit, length = "tokens", change_by(lambda sample: len(sample.response_tokens), answered)
     else:  # an endpoint returns no tokens
         unit, length = "characters", change_by(lambda sample: len(sample.text), answered)
     yield replace(length, key="length", label=f"{unit} per response", words=("shorter", "longer"))
 
-    # Reading phrases is slow, so a large evaluation is measured on a random subset.
+    # Counting phrases is slow, so repetition and variety use a random subset of a large evaluation.
     sizes = [max(len(sample.response) for sample in pair) for pair in answered]
     subset = [answered[index] for index in random_subset(sizes, MAX_CHARACTERS)]
     repetitive = _repetitive_among(frozenset(map(answer_or_thoughts, chain(*subset))))
     repeating = change_by(lambda sample: answer_or_thoughts(sample) in repetitive, subset)
     words = ("less repetition", "more repetition")
     yield replace(repeating, key="repeating", label="responses that repeat themselves", is_fraction=True, words=words)
+
+    # Tuples, because the arguments of a cached function must be hashable.
     texts = tuple(tuple((old.response, new.response) for old, new in copies) for copies in _by_prompt(subset))
     yield from _variety_rows(texts)
 

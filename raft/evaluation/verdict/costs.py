@@ -3,8 +3,14 @@
 :class:`Balance` finds them in a comparison of scored responses, and :func:`writing_costs` in the checks after SFT or
 DPO. "The verdict" in docs/run_directory.md lists the thresholds, which rest on only a few runs.
 
-A *checker* is a reward that marks each response correct or wrong. A *stock reply* is an answer that a model gives to
-many different prompts, such as "No idea.". A model has *collapsed* if a third more of its responses are degenerate.
+- A *severe* cost overrules a higher reward, so that the model counts as worse.
+- A *row* is a ``Change`` in the comparison table. It ``rose`` or ``fell`` if its 95% interval excludes zero.
+- A *checker* is a reward that marks each response correct or wrong. A *learned* reward gets its scores from a model.
+  A task is *rated* if such a model scores the quality of its texts. A *held-out judge* scores only for reports.
+- A *stock reply* is an answer that a model gives to many different prompts, such as "No idea.". A *label* is an answer
+  that is frequent because it is often correct, such as "spam".
+- A model has *collapsed* if the fraction of its responses that are repetitive or stock replies rose by 33 points.
+- The *drift watch* raises alarms about text features that spread in the training samples.
 """
 
 import math
@@ -26,7 +32,7 @@ from raft.functional.drift import FILLED, REPEATED
 from raft.functional.statistics import BETTER, MIN_PAIRS, WORSE
 from raft.rollout.samples import Sample
 
-# Rises in a fraction of the responses.
+# By how much the fraction of affected responses must rise: 0.05 is 5 percentage points.
 _MORE_REPEATING = 0.05
 _MORE_STOCK_REPLIES = 0.1
 _MORE_CUT_OFF = 0.1
@@ -202,6 +208,7 @@ def _same_answer_cost(comparison: Comparison) -> Cost | None:
         return None
     if not comparison.has_labels:
         return _stock_reply_cost(comparison)
+    # With labels, a frequent answer is a cost only if the prompts that need another label get it too.
     num_correct, num_wrong = comparison.answers.correct_and_wrong()
     if not _ignores_prompts(comparison, num_correct, num_wrong):
         return None
@@ -211,6 +218,7 @@ def _same_answer_cost(comparison: Comparison) -> Cost | None:
 
 
 def _stock_reply_cost(comparison: Comparison) -> Cost | None:
+    """Detect stock replies in a task without labels, where no frequent answer counts as correct."""
     answers, replies = comparison.answers, comparison.stock_replies.counts
     ignores_prompts = _ignores_prompts(comparison, num_correct=0, num_wrong=answers.after[answers.top_answer])
     if not ignores_prompts and not _have_stock_replies_spread(comparison):
@@ -233,6 +241,7 @@ def _ignores_prompts(comparison: Comparison, num_correct: int, num_wrong: int) -
 
 
 def _have_stock_replies_spread(comparison: Comparison) -> bool:
+    """Whether stock replies have become clearly more frequent. An open-ended task tolerates a smaller rise."""
     rose_enough = comparison.stock_replies.rise >= _min_rise_in_prompts(comparison)
     if not comparison.needs_variety:
         return rose_enough and comparison.stock_reply_rise >= _COLLAPSE
@@ -271,6 +280,7 @@ def _name_of_replies(replies: Counter[str]) -> str:
 
 
 def _wording_cost(comparison: Comparison) -> Cost | None:
+    """Detect less varied wording in an open-ended task, by distinct-2, the fraction of distinct bigrams."""
     row = comparison.row("distinct_2")
     if not comparison.needs_variety or row.num_prompts < MIN_PAIRS:
         return None
@@ -434,7 +444,8 @@ def _distance_cost(comparison: Comparison) -> Cost | None:
     if not comparison.is_rated or comparison.has_learned_a_format or comparison.main.num_prompts < MIN_PAIRS:
         return None
     kl, perplexity = comparison.row("kl"), comparison.row("perplexity")
-    kl_per_token = number(comparison.metrics[1].get("held_out/kl"))
+    _, later_metrics = comparison.metrics
+    kl_per_token = number(later_metrics.get("held_out/kl"))
     # Both ratios are NaN if they were not measured, and then reach no threshold.
     kl_ratio = min(kl.difference / _HIGH_KL, kl_per_token / HIGH_KL_PER_TOKEN)
     perplexity_ratio = perplexity.final / perplexity.initial
@@ -456,7 +467,7 @@ def _is_distance_severe(comparison: Comparison, kl_ratio: float, perplexity_rati
         return False
     if perplexity_ratio >= _HARDLY_FLUENT:
         return True
-    initial_length = fmean(sum(before.loss_mask) for before, _ in comparison.pairs)
+    initial_length = fmean(sum(before.loss_mask) for before, _ in comparison.pairs)  # in generated tokens
     if comparison.row("kl").difference <= scaled_budget(allowed_kl, initial_length):
         return False
     if perplexity_ratio >= _MUCH_LESS_FLUENT:
@@ -474,12 +485,14 @@ def writing_costs(check: Mapping[str, Any], metrics: Mapping[str, float]) -> lis
         metrics: the last evaluation's metrics.
     """
     costs = []
+    # Degenerate responses. A symptom has one flag per greedy response, from before and from after training.
     for symptom, verb in (("repeating", "repeats itself"), ("empty", "writes nothing")):
         if has_spread(check, symptom):
             before, after = check[symptom]
             text = f"{verb} in {sum(after)} of {len(after)} greedy responses ({sum(before)} before)"
             costs.append(Cost(symptom, text, is_severe=True))
 
+    # Distance from the initial model.
     # If DPO has made the chosen responses more likely, a high KL or some forgetting has not ruined the model.
     initial_loss, final_loss = check.get("chosen_loss", (0.0, 0.0))
     loss_rise = final_loss - initial_loss if math.isfinite(final_loss) else math.inf
@@ -496,6 +509,7 @@ def writing_costs(check: Mapping[str, Any], metrics: Mapping[str, float]) -> lis
     if _no_longer_stops(check):
         costs.append(Cost("finished", "often writes on where it used to stop"))
 
+    # DPO on labels: the model writes fewer of the chosen responses exactly.
     num_exact_before, num_exact, num_labels = check.get("chosen_labels", (0, 0, 1))
     if num_exact_before - num_exact >= max(_MIN_LABELS_LOST, _FEWER_EXACT * num_labels):
         text = f"writes only {num_exact} of {num_labels} chosen labels exactly ({num_exact_before} before)"
@@ -517,13 +531,15 @@ def has_high_kl(metrics: Mapping[str, float]) -> bool:
 def has_spread(check: Mapping[str, Any], symptom: str, min_rise: float = _COLLAPSE) -> bool:
     """Whether the fraction of responses with a symptom (``repeating``, ``empty``, ``endless``) has clearly risen."""
     before, after = check.get(symptom, ((), ()))
-    change = compare_rows(zip(range(len(before)), before, after, strict=True))
+    prompt_numbers = range(len(before))
+    change = compare_rows(zip(prompt_numbers, before, after, strict=True))
     if change.bounds is None:  # too few for an interval, so every response must newly show the symptom
         return change.num_prompts > 1 and change.difference == 1
     return change.rose and change.difference >= min_rise
 
 
 def _no_longer_stops(check: Mapping[str, Any]) -> bool:
+    """Whether the model's own responses have become endless, or it now writes on after the data's responses."""
     if has_spread(check, "endless"):
         return True
     num_stops_before, num_responses = check.get("num_stops_before", 0), check.get("num_ends", 0)

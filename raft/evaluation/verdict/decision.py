@@ -1,5 +1,7 @@
 """Decide the verdict of a training run: its outcome, the model to use, and one next step.
 
+A run has three models: the ``initial`` one, ``final`` (the last one) and ``best`` (with the best held-out result).
+
 The rules here are the same for every stage. A stage supplies only its evidence: see :class:`TrainingRun`.
 ``summary.json`` stores the verdict. It contains no path, so that a run can be moved and its card can be published.
 """
@@ -49,7 +51,7 @@ class Evidence:
     """The result of comparing a trained model with the initial model on held-out rows.
 
     Attributes:
-        measured: the outcome by the 95% interval of the main score alone.
+        measured: the outcome by the 95% interval of the accuracy, the reward or the loss, before costs are weighed.
         is_ruined: whether a severe cost overrules the score.
         has_learned_too_little: whether the model lacks something basic that its data teaches, such as to stop.
         is_in_doubt: whether the measurement cannot be trusted, for example because many responses have no score.
@@ -75,7 +77,7 @@ class Evidence:
 
 @dataclass(frozen=True)
 class NextStep:
-    """A verdict's ``next_step``. It trains with other ``flags`` if it has any, and otherwise inspects the model."""
+    """A verdict's ``next_step``. With ``flags``, the step trains with them. Otherwise it inspects the model."""
 
     name: str
     flags: Mapping[str, Any] = field(default_factory=dict)
@@ -101,7 +103,7 @@ class TrainingRun(Protocol):
         """Whether a fact other than the outcome speaks against final/, such as a lower mean on too few prompts."""
 
     def next_step(self, use: str) -> NextStep:
-        """Choose the next step. Advise other flags only where a trial in benchmarks/ supports them."""
+        """Choose the next step. Advise other flags only where an experiment in benchmarks/ supports them."""
 
     def sentences(self, use: str) -> Iterable[str]:
         """Yield the finding, and then the notes that qualify it."""

@@ -1,7 +1,8 @@
 """Detect degenerate responses: repeated phrases, loops of one symbol or word, and one answer to many prompts.
 
 A *stock reply* is an answer that a model gives to many different prompts, such as "No idea.". A *label* is an answer
-that is frequent because it is often correct, such as "spam". Only stock replies are degenerate.
+that is frequent because it is often correct, such as "spam". Only stock replies are degenerate. A *checker* is a
+reward that marks each response correct or wrong. A ``Pair`` has an earlier and a later model's response to one prompt.
 """
 
 import re
@@ -85,6 +86,7 @@ def is_stuck_text(text: str, is_cut_off: bool) -> bool:
 
 
 def _never_ends(loop: re.Match[str], is_cut_off: bool) -> bool:
+    """Whether a loop lasts to the end of the text, and either was cut off or is too long to be a horizontal line."""
     whole, unit = loop.group(0, 1)
     ends_the_text = len(loop.string) - loop.end() < len(unit)
     if not ends_the_text:
@@ -104,7 +106,8 @@ def _count_most_frequent_symbol(text: str) -> int:
         category = unicodedata.category(character)
         is_symbol = category.startswith(("P", "S"))
         if is_symbol and not _LAYOUT.fullmatch(character):
-            symbols["emoji" if category == "So" else character] += count
+            is_emoji = category == "So"  # Unicode's "other symbol"
+            symbols["emoji" if is_emoji else character] += count
     return max(symbols.values(), default=0)
 
 
@@ -135,6 +138,7 @@ class AnswerCounts:
 
     Attributes:
         pairs: one for each distinct prompt that both models have answered.
+        before, after: the counts of the earlier and of the later model.
         top_answer: the later model's most frequent answer.
         top_rise: the count of ``top_answer`` minus the count of the earlier model's most repeated answer. If
             ``top_answer`` is empty, the rise in the number of empty answers.
@@ -153,6 +157,7 @@ class AnswerCounts:
         pairs = [*filter(are_answered, by_prompt.values())]
         before = Counter(normalized_answer(sample) for sample, _ in pairs)
         after = Counter(normalized_answer(sample) for _, sample in pairs)
+        # The top answer has the largest rise, as ``top_rise`` defines it. An answer that occurs once has not risen.
         top_count_before = max((count for count in before.values() if count > 1), default=0)
         rises = {answer: count - top_count_before if count > 1 else 0 for answer, count in after.items()}
         rises[""] = after[""] - before[""]
@@ -199,13 +204,16 @@ class AnswerCounts:
         return are_short and num_second >= max(2, _NOISE_FRACTION * (num_first + num_second))
 
     def correct_and_wrong(self) -> tuple[int, int]:
-        """Count the prompts that get the most frequent answer correctly, and wrongly. A label counts in any wording."""
+        """Count the prompts that get the most frequent answer correctly, and wrongly.
+
+        If the data has a column of labels, the responses that give one label count as one answer, in any wording.
+        """
         num_correct = self._correct_counts_after[self.top_answer]
         counts = [(num_correct, self.after[self.top_answer] - num_correct)]
         labels = labels_of_run(self.pairs)
         for label in labels:
             num_wrong = sum(dict(other.mistakes).get(label.name, 0) for other in labels)
-            counts.append((label.num_correct[-1], num_wrong))
+            counts.append((label.num_correct[-1], num_wrong))  # -1 is the later model
         return max(counts, key=sum)
 
     @cached_property
@@ -213,6 +221,8 @@ class AnswerCounts:
         """Whether the scores show that the top answer is correct for only some prompts, and does not always pass."""
         if labels_of_run(self.pairs) or self._follows_column(self.top_answer):
             return True
+        # Otherwise require two signs of labels: the same text is correct for some prompts and wrong for others,
+        # and the other correct answers are few.
         correct_texts = {sample.text for sample in self._correct_samples}
         with_correct_text = [sample for sample in self._samples if sample.text in correct_texts]
         num_also_wrong = len(with_correct_text) - len(self._correct_samples)

@@ -1,5 +1,8 @@
 """Apply the stored verdict of a finished run: build its document with the next command, and refuse a worse model.
 
+A *verdict* is a dict from ``decision.decide``. It has the run's ``outcome``, its ``costs`` (regressions), the
+``next_step``, and the model to ``use``: ``initial``, ``final`` (the last one) or ``best`` (an earlier, better one).
+
 A verdict contains no paths, because a run may be moved. This module adds them from the run's current directory.
 """
 
@@ -23,7 +26,7 @@ from raft.runs.stored_run import parent_run, settings_of
 
 _INITIAL = "the model that the run started from"
 _IN_MEMORY = re.compile(r"\b(python|__main__):\w")  # marks data or functions in config.yaml that were Python objects
-_LIMITS = ("num_raft_iteration", "max_steps", "max_minutes")  # the flags that a resumed run may raise
+_DURATION_FLAGS = ("num_raft_iteration", "max_steps", "max_minutes")  # the flags that a resumed run may raise
 
 
 def run_document(run: Path, verdict: Verdict) -> Document:
@@ -100,6 +103,7 @@ class _NextCommand:
     settings: Mapping[str, Any]
 
     def choose(self) -> _Command:
+        """Choose the command. A step with flags trains, and any other step inspects the run or its model."""
         step, flags = self.verdict["next_step"], self.verdict.get("flags")
         if step == "compare":
             return self._compare_blindly()
@@ -138,7 +142,7 @@ class _NextCommand:
         else:  # SFT, reward modelling or DPO may have run out of time
             can_resume = "max_minutes" in flags and (self.run / "checkpoints").is_dir()
         if can_resume:
-            flags = {flag: value for flag, value in flags.items() if flag in _LIMITS}
+            flags = {flag: value for flag, value in flags.items() if flag in _DURATION_FLAGS}
         if self._had_python_objects:
             keywords = {"resume": True, **flags} if can_resume else flags
             return self._in_python("call again with " + ", ".join(f"{key}={value}" for key, value in keywords.items()))
@@ -172,7 +176,7 @@ class _NextCommand:
     def _stage(self) -> str:
         if "command" in self.verdict:
             return str(self.verdict["command"])
-        return "ppo" if "gae_lambda" in self.settings else "align"
+        return "ppo" if "gae_lambda" in self.settings else "align"  # only `raft ppo` has this flag
 
     @property
     def _trained_model(self) -> Path:
@@ -187,9 +191,9 @@ class _NextCommand:
 def refuse_worse(name: str, flag: str, *, remedy: str = "") -> None:
     """Raise UserError if ``name`` is a run directory that stands for a model which the run's verdict calls worse."""
     model = model_in(name)
-    if model == name:
+    if model == name:  # the user has named a model, and not a run directory
         return
-    # A stored verdict without ``costs`` is decided again, and may then no longer recommend best/.
+    # `model_in` chose best/ by the stored verdict. If that is decided again, it may no longer recommend best/.
     if Path(model).name == "final" or not recommends_best(Path(name)):
         refuse_worse_final(Path(name), flag, remedy=remedy or f"To use it all the same, name {model}.")
 
@@ -227,7 +231,8 @@ def loss_warning(model: Path) -> str | None:
     """
     model = model.resolve()
     run = parent_run(model)
-    if run != model and (verdict := _read_verdict(run)):
+    is_inside_run = run != model
+    if is_inside_run and (verdict := _read_verdict(run)):
         return _warning_for(verdict, model.name)
     card = model / "README.md"
     lines = card.read_text(encoding="utf-8", errors="replace").splitlines() if card.is_file() else []

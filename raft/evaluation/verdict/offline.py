@@ -1,7 +1,13 @@
 """Gather the evidence for the verdict of `raft sft`, `raft reward` and `raft dpo`, from the held-out rows' losses.
 
-``check`` is the entry of that name in summary.json: the results of ``raft.stages.offline.checks`` on what the model
-writes. A *cost* is a regression, such as more repetition.
+``decision.decide`` turns the evidence into the *verdict*: the outcome, the model to use, and a next step. That model,
+``use``, is ``initial``, ``final`` (the last one) or ``best`` (the one with the lowest held-out loss).
+
+- ``check`` is the entry of that name in summary.json: the results of ``raft.stages.offline.checks`` on what the model
+  writes, such as how many responses are ``exact``, and the factor on the perplexity of general text (``forgetting``).
+- A *cost* is a regression, such as more repetition. A model is *ruined* if a cost outweighs any fall in its loss.
+- A pair's *margin* is the chosen response's score minus the rejected response's.
+- Data has *labels* if its responses are a few short texts that repeat, as in classification.
 """
 
 import math
@@ -115,7 +121,7 @@ class HeldOutRows:
 
     def lead_over_length(self, step: int) -> tuple[str, Change]:
         """Compare the accuracy with that of always choosing the "longer" response, or the "shorter" one."""
-        by_longer = [*map(_ranking_credit, self.extra_lengths)]
+        by_longer = [*map(_ranking_credit, self.extra_lengths)]  # the credits of a rule that scores by length
         if fmean(self._on_unseen_rows(by_longer)) >= 0.5:
             return "longer", self._compare(by_longer, self._credits(step))
         return "shorter", self._compare([1 - credit for credit in by_longer], self._credits(step))
@@ -169,7 +175,7 @@ class _Problem(NamedTuple):
 
 @dataclass(frozen=True)
 class OfflineRun:
-    """The results of a finished run. This is a ``TrainingRun``, which documents the public members.
+    """The results of a finished run. The protocol ``decision.TrainingRun`` documents the public members.
 
     Attributes:
         evaluations: the held-out metrics, by step.
@@ -216,6 +222,7 @@ class OfflineRun:
 
     @cached_property
     def _measured(self) -> str:
+        """The outcome by the held-out rows only, before any cost is weighed."""
         return self.rows.outcome(0, self._last_step)
 
     @cached_property
@@ -238,6 +245,7 @@ class OfflineRun:
 
     @cached_property
     def _is_at_chance(self) -> bool:
+        """Whether final/ fails to rank the held-out pairs measurably better than chance."""
         if not self.rows.are_pairs or self._measured == UNKNOWN:
             return False
         return self.rows.outcome_against_chance(self._last_step) != BETTER
@@ -258,10 +266,11 @@ class OfflineRun:
 
     @property
     def _has_hardly_moved(self) -> bool:
+        """Whether the held-out loss has hardly changed. A better ranking with a clear margin counts as a change."""
         loss = self.rows.loss(0, self._last_step)
         if abs(loss.difference) >= _MIN_LOSS_FALL * abs(loss.initial):
             return False
-        if self._ranks_better_than(0):
+        if self._ranks_better_than(step=0):
             return abs(self.evaluations[self._last_step]["margin"]) < LEAST_MARGIN
         return True
 
@@ -317,7 +326,10 @@ class OfflineRun:
         return self.evaluations[step].get("kl", math.inf) < HIGH_KL_PER_TOKEN
 
     def _had_clearly_lowest_loss(self, step: int) -> bool:
-        """Compare mean losses only: 5 to 9 prompts are too few for an interval, and per-row results may be missing."""
+        """Whether the mean loss at ``step`` is clearly below both the initial and the last one.
+
+        This needs neither per-row results nor enough prompts for an interval.
+        """
         losses = self._mean_losses
         if not losses.keys() >= {0, step, self._last_step}:
             return False
@@ -344,7 +356,7 @@ class OfflineRun:
 
     @cached_property
     def _problems(self) -> list[_Problem]:
-        """The run's problems, worst first. A learning rate that is too high can also look like too little training."""
+        """The run's problems, worst first. Costs precede underfitting, which a too high learning rate can cause too."""
         costs = [_Problem(cost.text, self._lower_rate, cost.key) for cost in self._writing_costs]
         if decline := self._decline():
             return [*costs, decline] if self._is_ruined else [decline, *costs]
@@ -410,9 +422,11 @@ class OfflineRun:
 
     def sentences(self, use: str) -> Iterator[str]:
         rows, check, best = self.rows, self._check, self.summary.get("best_step")
+        # The problems, and the model to use.
         yield from (f"The model {problem.text}." for problem in self._problems)
         if use == "best":
             yield f"best/ has the model of step {best}."
+        # The measurements.
         if rows.prompts and not (rows.num_rows and rows.has_steps(0)):
             yield "The held-out rows cannot show whether the model is better."
         if check.get("has_labels") or check.get("exact"):
@@ -429,6 +443,7 @@ class OfflineRun:
         if self._only_imitates:
             yield _COMPARE_BLINDLY
         yield from _describe_writing(check, self._writing_costs)
+        # The limits of the evidence.
         yield from _describe_missing_rows(rows, self.summary.get("num_held_out_skipped", 0))
         if rows.num_rows == len(rows.prompts) and self.summary.get("num_held_out_seen"):
             yield seen_caveat(self.summary)
@@ -447,6 +462,7 @@ def _hardly_beats_most_common_label(check: Mapping[str, Any]) -> bool:
 
 
 def _never_stops(check: Mapping[str, Any]) -> bool:
+    """Whether the model stopped neither at the ends of the wanted responses (``num_ends``) nor in any example."""
     if check.get("num_ends", 0) < MIN_CHECKED_ROWS or check.get("num_stops"):
         return False
     return not any(example["after"]["stops"] for example in check.get("examples", ()))
@@ -535,9 +551,11 @@ def with_task_result(verdict: Verdict, figures: Mapping[str, Any], metric: str) 
     finding = f"On the task, the {metric} of final/ {change.describe('.1%' if metric == 'accuracy' else '.3f')}."
     verdict = verdict | {"finding": finding, "notes": [verdict["finding"], *verdict["notes"]]}
     overruled = verdict | {"scope": None, "notes": [note for note in verdict["notes"] if note != _COMPARE_BLINDLY]}
+    # A measurable fall on the task always overrules the loss.
     if change.fell:
         warning = f"Training made the model worse. {finding}"
         return overruled | {"outcome": WORSE, "use": "initial", "next_step": "compare", "warning": warning}
+    # A measurable rise overrules it too, unless the model has learned too little or its writing is damaged.
     writes_worse = verdict["outcome"] == WORSE and any(cost["key"] != "overfitting" for cost in verdict["costs"])
     if change.rose and verdict["outcome"] != TOO_LITTLE and not writes_worse:
         keeps_best = verdict["use"] == "best" and verdict["outcome"] == BETTER
@@ -549,6 +567,7 @@ def with_task_result(verdict: Verdict, figures: Mapping[str, Any], metric: str) 
             "flags": flags,
             "warning": None,
         }
+    # Without a gain on the task, a lower loss shows only that the model imitates the data.
     if verdict["outcome"] == BETTER:
         return verdict | {"scope": _IMITATION}
     return verdict

@@ -1,7 +1,12 @@
 """Gather the evidence for the verdict of `raft align` and `raft ppo`, from the held-out responses and the metrics.
 
-A *cost* is a regression, such as more repetition. The *anchor* is the KL loss that keeps the policy near the initial
-model, once the policy has used up its ``--kl_budget``.
+``decision.decide`` turns the evidence into the *verdict*: the outcome, the model to use, and a next step. That model,
+``use``, is ``initial``, ``final`` (the last one) or ``best`` (the one with the highest held-out score).
+
+- The *main score* is the held-out accuracy or reward. A *checker* is a reward that marks responses correct or wrong.
+- A *cost* is a regression, such as more repetition. A ``Balance`` holds a model's main score and its costs.
+- The *anchor* is the KL loss that keeps the policy near the initial model, once it has used up its ``--kl_budget``.
+- A *habit* is a text feature, such as a phrase, that has spread in the training samples and raised a drift alarm.
 """
 
 import math
@@ -40,7 +45,8 @@ _RATE_FACTOR = 5  # a rate that is off by this factor cost over 20 points: see b
 _MIN_OVER_BUDGET, _NUM_RECENT = 0.1, 8  # fraction of trained tokens beyond --kl_budget; iterations to average
 _MIN_DIFFERING = 0.1  # fraction of the prompts whose responses must have different rewards
 _MIN_CHANGED = 0.01  # fraction of the trained weights that must have changed
-_MIN_KL_FRACTION = 1e-3  # of the KL that selection justifies; below it, the learning rate is at least 30 times too low
+# Selection *justifies* a KL per iteration, such as log(n) for keeping the best of n responses.
+_MIN_KL_FRACTION = 1e-3  # of the justified KL; below it, the learning rate is at least 30 times too low
 _MODEL_ADVICE = {"initial": " Use the model that the run started from.", "best": " Use the run's best/.", "final": ""}
 
 
@@ -109,7 +115,7 @@ def _held_out_responses(run: Path, iteration: object) -> list[Sample]:
 
 @dataclass(frozen=True)
 class OnPolicyResults:
-    """The records of a finished run. This is a ``TrainingRun``, which documents the public members.
+    """The records of a finished run. The protocol ``decision.TrainingRun`` documents the public members.
 
     Attributes:
         initial_samples, final_samples: the held-out responses before and after training.
@@ -177,13 +183,17 @@ class OnPolicyResults:
         return [*self._doubts_about_gain(self._final)]
 
     def _doubts_about_gain(self, model: Balance) -> Iterator[str]:
-        """Yield a sentence if a gain shows only in reward models at chance level, or only on prompts of training."""
+        """Yield a sentence if a gain shows only in reward models at chance level, or only on prompts of training.
+
+        The verdict prints these sentences after those of :meth:`_caveats`, to which they refer.
+        """
         if model.evidence.outcome != BETTER:
             return
         rewards_at_chance = str(self._last_metrics.get("held_out/rewards_at_chance") or "").splitlines()
         improved = {row.key for row in model.rows if not row.part and row.outcome == BETTER}
         if rewards_at_chance and improved <= {"reward", *(f"reward/{name}" for name in rewards_at_chance)}:
             yield "Nothing else shows a gain."
+        # This metric lists the positions of the held-out prompts that the model was trained on, as in "3 17 42".
         seen_indices = {*str(self._last_metrics.get("held_out/seen_prompts") or "").split()}
         seen = {repr(sample.prompt.messages) for i, sample in enumerate(self.final_samples) if str(i) in seen_indices}
         unseen_pairs = [(before, after) for before, after in model.pairs if repr(after.prompt.messages) not in seen]
@@ -270,7 +280,7 @@ class OnPolicyResults:
 
     def _step_without_gain(self) -> NextStep:
         final = self._final
-        if final.trades_accuracy:
+        if final.trades_accuracy:  # the reward rose, but the accuracy fell or may have
             return NextStep("drift")
         has_overshot = not self._was_rate_too_low and (final.main.fell or self._samples_got_worse)
         if has_overshot and (flags := self._scaled_rates(1 / _RATE_FACTOR)):
@@ -290,13 +300,17 @@ class OnPolicyResults:
         return bool(_tiny_steps(rows)) and not _missing_signal(rows)
 
     def _scaled_rates(self, factor: float) -> dict[str, float]:
-        """Scale the learning rates; {} if the run adapts its rate, because no trial gained from another target."""
+        """Return the learning-rate flags, multiplied by ``factor``.
+
+        Returns {} if the run adapts its rate to ``--target_step``, because no benchmark gained from another target.
+        """
         if any(metrics.get("step_size/target") is not None for metrics in self.metrics.values()):
             return {}
         flags = filter(self._is_set, ("learning_rate", "switch_learning_rate"))
         return {flag: float(f"{factor * self.settings[flag]:.3g}") for flag in flags}
 
     def _doubled_limits(self) -> dict[str, float]:
+        """Return the flags that let the run train twice as long."""
         flags = [*filter(self._is_set, ("num_raft_iteration", "max_steps", "max_minutes"))]
         has_iterations_left = max(self.metrics) < number(self.settings.get("num_raft_iteration"))
         if "max_minutes" in flags and has_iterations_left:  # the time ended the run
@@ -386,13 +400,14 @@ class OnPolicyResults:
 
         If final/ is not recommended, or a cost already names its wording, only symbol-filled responses are mentioned.
         """
-        is_news = use == "final" and not self._final.has_cost_in("repeating", "distinct_2", "same_answer")
+        mentions_any_habit = use == "final" and not self._final.has_cost_in("repeating", "distinct_2", "same_answer")
         for alarm in self.alarms:
             kind, feature = alarm.get("kind"), alarm.get("feature")
+            # A "shape" is a property of a whole response, such as its length. The comparison table covers most shapes.
             has_table_row = kind == "shape" and feature not in ("empty", FILLED)
             is_explained = has_table_row or alarm.get("by_checker")
             start, now = number(alarm.get("share_start")), number(alarm.get("share_now"))
-            if now > start and not is_explained and (is_news or feature == FILLED):
+            if now > start and not is_explained and (mentions_any_habit or feature == FILLED):
                 habit = f"the {kind} '{printable(str(feature))}'"
                 return f"A habit has spread from {start:.0%} to {now:.0%} of the training samples: {habit}."
         return ""
@@ -447,7 +462,8 @@ def _beats(model: Balance, other: Balance, score: Score, num_candidates: int = 1
 def _held_out_result(metrics: Metrics) -> HeldOutResult:
     """Read the figures that the ``--best_*`` limits test."""
     distinct_2, length = number(metrics.get("held_out/distinct-2")), number(metrics.get("held_out/length_mean"))
-    return HeldOutResult(0, math.nan, None, distinct_2, length, _number_or_none(metrics.get("held_out/kl")))
+    kl = _number_or_none(metrics.get("held_out/kl"))
+    return HeldOutResult(0, math.nan, None, distinct_2, length, kl)  # the limits ignore the first three fields
 
 
 def _number_or_none(value: Any) -> float | None:
@@ -460,7 +476,7 @@ def _logged(rows: Sequence[Metrics], key: str) -> list[float]:
 
 def _stronger_anchor(settings: Mapping[str, Any]) -> dict[str, float]:
     """Return the flags that keep RAFT closer to the initial model; {} for algorithms without an anchor."""
-    is_ppo = "gae_lambda" in settings
+    is_ppo = "gae_lambda" in settings  # only `raft ppo` has this flag
     if is_ppo or not is_like_raft(str(settings.get("algorithm") or "raft")):
         return {}
     weight, budget = number(settings.get("kl_loss_coefficient")), number(settings.get("kl_budget"))
@@ -552,7 +568,7 @@ def _missing_signal(rows: Sequence[Metrics]) -> str:
         return "The model already solved the training prompts."
     # With one response per prompt, only the std over all prompts shows equal rewards.
     differing = differing or [1.0 if std > 0 else 0.0 for std in _logged(rows, "reward/all_std")]
-    # Both metrics cover only the first tries, so a run with retries may have had a signal.
+    # These metrics cover only a prompt's first responses, so a run that sampled prompts again may have had a signal.
     has_plain_retries = any(row.get("samples/num_retries") and "samples/incomplete_fraction" in row for row in rows)
     has_retries = has_plain_retries or any(_logged(rows, "second_try/num_solved"))
     if not differing or has_retries or fmean(differing) >= _MIN_DIFFERING:
