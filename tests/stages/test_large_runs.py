@@ -160,7 +160,7 @@ losses.sft_loss = lambda logits, labels: sizes.append(labels.numel()) or loss(lo
 torch.testing.assert_close([step(chunked) for _ in range(3)], expected, rtol=1e-4, atol=0)
 assert max(sizes) == (6, 8)[distributed.rank()]
 def by_token(model, batch):
-    logprobs = losses.read_in_chunks(model, batch, lambda logits, part: PLAIN.logprobs(logits, part)[..., None])
+    logprobs = losses.read_in_chunks(model, batch, lambda *chunk: PLAIN_SAMPLING.logprobs(*chunk)[..., None])
     return losses.LossSums(-logprobs.sum())
 losses.next_token_loss = by_token
 by_chunks = start(3)
