@@ -1,4 +1,8 @@
-"""The clipped policy loss for the engine, shared by the policy-gradient methods and PPO."""
+"""The clipped policy loss for the engine, shared by the policy-gradient methods and PPO.
+
+The *ratio* of a token is its probability under the policy in training, divided by that under the policy that sampled
+it. The loss clips this ratio, so that several steps on the same samples stay near the policy that sampled them.
+"""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -52,9 +56,7 @@ def clipped_loss(
             return torch.stack(values, -1)
 
         logprobs, *entropies = read_in_chunks(model, batch, per_token).unbind(-1)
-        old_logprobs, advantages, weights = (
-            batch.at_targets(name) for name in ("old_logprobs", "advantages", "weights")
-        )
+        old_logprobs, advantages, weights = map(batch.at_targets, ("old_logprobs", "advantages", "weights"))
         loss = policy_loss(
             logprobs,
             old_logprobs,
@@ -71,20 +73,16 @@ def clipped_loss(
     return loss_fn
 
 
-def with_means(metrics: Sums) -> Sums:
-    """Turn a step's sums over tokens into means."""
-    sums = {name: metrics[name] for name in PER_TOKEN_METRICS if name in metrics}
-    others = {name: value for name, value in metrics.items() if name not in (*PER_TOKEN_METRICS, *EXTREME_METRICS)}
-    return others | mean_metrics(sums, {name: metrics[name] for name in EXTREME_METRICS})
-
-
 def checked_means(run: OnPolicyRun, sums: Sums) -> Sums:
     """Turn a step's sums into means, and check that an iteration starts from the policy that sampled.
 
     Raises:
         UserError: if the probability ratios of the iteration's first step are not 1 within rounding.
     """
-    metrics, is_first_step = with_means(sums), not run.progress.steps_taken
+    metrics = {name: value for name, value in sums.items() if name not in (*PER_TOKEN_METRICS, *EXTREME_METRICS)}
+    token_sums = {name: sums[name] for name in PER_TOKEN_METRICS if name in sums}
+    metrics |= mean_metrics(token_sums, {name: sums[name] for name in EXTREME_METRICS})
+    is_first_step = not run.progress.steps_taken
     if is_first_step and metrics["weight"] and metrics["kl_k3"] > MAX_KL_OF_FIRST_STEP[run.config.model.dtype]:
         raise UserError(
             f"iteration {run.progress.iteration}: before the first step the policy gives its samples other "
@@ -111,14 +109,18 @@ def corrected_for_sampler(
     """Apply truncated importance sampling to vLLM's samples: scale advantages by min(policy / sampler, cap).
 
     The factor is per token, and positive, so it commutes with the clipping. Also return metrics of the difference
-    between the policy's and vLLM's log-probabilities.
+    between the policy's and vLLM's log-probabilities. A ``cap`` of 0 disables the correction.
     """
-    corrected, differences = [*rows], []
+    corrected = [*rows]
+    differences = []
     for i, (row, sample) in enumerate(zip(rows, samples, strict=True)):
-        if sample.logprobs:
-            differences.append(np.array(row.values["old_logprobs"])[row.loss_mask] - sample.logprobs)
+        if not sample.logprobs:  # only vLLM reports them
+            continue
+        log_ratios = np.array(row.values["old_logprobs"])[row.loss_mask] - sample.logprobs
+        differences.append(log_ratios)
+        if cap:
             advantages = np.array(row.values["advantages"])
-            advantages[row.loss_mask] *= np.minimum(np.exp(differences[-1]), cap) if cap else 1.0
+            advantages[row.loss_mask] *= np.minimum(np.exp(log_ratios), cap)
             corrected[i] = replace(row, values={**row.values, "advantages": advantages.tolist()})
     if not differences:
         return corrected, {}

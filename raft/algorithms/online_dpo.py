@@ -64,14 +64,13 @@ class OnlineDpo(Configured):
 
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
         """Pair the samples, score the pairs with the reference policy, and train on them."""
-        selection = self.select(
-            samples, run.progress.iteration, is_cut_off_last=ranks_cut_off_last(self.config, run.progress)
-        )
+        iteration, loss_config = run.progress.iteration, self.config.dpo
+        selection = self.select(samples, iteration, is_cut_off_last=ranks_cut_off_last(self.config, run.progress))
         run.keep(samples, [chosen for chosen, _ in selection.pairs])
         pairs = [PreferencePair(samples[i].token_row(), samples[j].token_row()) for i, j in selection.pairs]
-        batching, loss, name = preference_batching(run.engine), self.config.dpo, f"pairs/{run.progress.iteration}"
-        rows = add_reference(pairs, loss, self.reference(run), batching, name=name)
-        metrics = run.train(rows, preference_loss(loss), batching=batching, complete=_with_train_prefix)
+        batching = preference_batching(run.engine)
+        rows = add_reference(pairs, loss_config, self.reference(run), batching, name=f"pairs/{iteration}")
+        metrics = run.train(rows, preference_loss(loss_config), batching=batching, complete=_with_train_prefix)
         counts = {"num": len(pairs), "num_ties": selection.num_ties, "num_unscored": selection.num_unscored}
         return metrics | {f"pairs/{name}": count for name, count in counts.items()}
 
@@ -92,9 +91,12 @@ class OnlineDpo(Configured):
     def reference(self, run: OnPolicyRun) -> AbstractContextManager[Any]:
         """Return a context that yields the reference policy: the initial model, the current policy or a snapshot."""
         update_interval = self.config.dpo.update_reference_every_n_iterations
-        if update_interval < 2 or not uses_reference(self.config.dpo):
-            return run.reading("policy" if update_interval else "reference")
-        if run.phases.num_done % update_interval == 0 and not run.progress.steps_taken:
+        if update_interval == 0:
+            return run.reading("reference")
+        if update_interval == 1 or not uses_reference(self.config.dpo):
+            return run.reading("policy")
+        resumes_training = run.progress.steps_taken > 0  # then the checkpoint has the snapshot
+        if run.phases.num_done % update_interval == 0 and not resumes_training:
             take_snapshot(run.engine)
         return at_snapshot(run.engine)
 

@@ -7,6 +7,8 @@
     grpo            reward standardised within the prompt (arXiv 2402.03300)
     dr-grpo         reward minus the prompt's mean, summed over a constant length (arXiv 2503.20783)
 
+A prompt is *without signal* if all its responses have the same reward.
+
 Unlike in the papers, the optimizer and its schedule persist across iterations. With rewards of 0 and 1, reinforce and
 reinforce-rej count a wrong answer as -1, which follows their paper but not its code. raft++ keeps one response per
 prompt, as RAFT does. Its paper keeps all correct responses, as ``--keep_per_prompt all`` does.
@@ -23,12 +25,12 @@ from typing import Any
 import numpy as np
 
 from raft.algorithms.clipped_loss import check_ratios_known, checked_means, clipped_loss, corrected_for_sampler
-from raft.algorithms.loop.algorithm import Configured
+from raft.algorithms.loop.algorithm import Configured, within_max_steps
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.policy_metrics import with_positions
-from raft.algorithms.loop.rounds import max_trained, penalty
+from raft.algorithms.loop.rounds import max_trained
 from raft.algorithms.loop.run import OnPolicyRun
-from raft.algorithms.loop.scoring import ranks_cut_off_last, without_kl_differences
+from raft.algorithms.loop.scoring import penalty, ranks_cut_off_last, without_kl_differences
 from raft.algorithms.loop.signal_checks import check_compares_responses, check_keeps_duplicates
 from raft.algorithms.raft import max_kept, select
 from raft.core.config import TrainingConfig
@@ -41,7 +43,7 @@ from raft.functional.selection import shuffled
 from raft.models.forward import SampledFrom
 from raft.models.loading import disable_dropout
 from raft.rollout.discards import is_cut_off, with_cut_off_last
-from raft.rollout.samples import Sample
+from raft.rollout.samples import Sample, rewards_of
 
 DEFAULT_UPDATES = 4
 """Optimizer steps per pass: 1,024 prompts in mini-batches of 256, as RAFT++ and Reinforce-Rej were published."""
@@ -52,21 +54,21 @@ class Estimator:
     """The options in which advantage estimators differ, apart from their formula.
 
     Attributes:
-        signs: whether a wrong answer counts as -1.
+        signs_rewards: whether a wrong answer counts as -1. Without a baseline, 0 would not make it less likely.
         is_scale_invariant: whether a tiny difference between a prompt's rewards counts as much as a large one.
-        rejects: whether prompts without signal (all rewards equal) are skipped, even with a KL or entropy term.
+        rejects_prompts: whether prompts without signal are skipped, even with a KL or entropy term.
         aggregation: the default ``--loss_aggregation``. ``sequence`` matches arXiv 2504.11343 and 2402.03300.
     """
 
-    signs: bool = False
+    signs_rewards: bool = False
     is_scale_invariant: bool = False
-    rejects: bool = False
+    rejects_prompts: bool = False
     aggregation: Aggregation = "sequence"
 
 
 ESTIMATOR_OPTIONS = {
-    "reinforce": Estimator(signs=True),
-    "reinforce-rej": Estimator(signs=True, is_scale_invariant=True, rejects=True),
+    "reinforce": Estimator(signs_rewards=True),
+    "reinforce-rej": Estimator(signs_rewards=True, is_scale_invariant=True, rejects_prompts=True),
     "grpo": Estimator(is_scale_invariant=True),
     "dr-grpo": Estimator(aggregation="constant"),
 }
@@ -98,18 +100,18 @@ class PolicyGradient(Configured):
 
     @property
     def num_rows(self) -> int:
-        """Maximum number of responses trained on per iteration."""
+        """The maximum number of responses that one iteration trains on."""
         return max_kept(self.config) if self.config.needs.selects else max_trained(self.config)
 
     @property
-    def updates(self) -> int:
-        """Optimizer steps per pass over the samples."""
+    def steps_per_epoch(self) -> int:
+        """The number of optimizer steps per pass over the samples."""
         return self.config.algorithm.updates_per_iteration or DEFAULT_UPDATES
 
     def num_steps(self, training: TrainingConfig, *, num_iterations: int) -> int:
         """Count the optimizer steps of all epochs and iterations."""
-        steps = min(self.updates, self.num_rows) * training.num_train_epochs * num_iterations
-        return steps if training.max_steps < 0 else min(steps, training.max_steps)
+        steps = min(self.steps_per_epoch, self.num_rows) * training.num_train_epochs * num_iterations
+        return within_max_steps(steps, training)
 
     @property
     def reads_reference(self) -> bool:
@@ -120,7 +122,7 @@ class PolicyGradient(Configured):
     def trains_on_all(self) -> bool:
         """Whether responses without signal are trained on too, for the sake of the KL or entropy term."""
         config = self.config.algorithm
-        return not self.estimator.rejects and bool(config.kl_loss_coefficient or config.entropy_coefficient)
+        return not self.estimator.rejects_prompts and bool(config.kl_loss_coefficient or config.entropy_coefficient)
 
     def build_engines(self, policy: Engine) -> dict[str, Engine]:
         """Return {}, because only the policy is trained."""
@@ -139,7 +141,7 @@ class PolicyGradient(Configured):
         metrics = sampler_metrics | run.train(
             rows,
             self.loss(run.source),
-            steps_per_epoch=self.updates,
+            steps_per_epoch=self.steps_per_epoch,
             complete=partial(checked_means, run),
         )
         values = estimate.values[estimate.has_signal]
@@ -151,24 +153,26 @@ class PolicyGradient(Configured):
 
     def advantages(self, samples: Sequence[Sample], run: OnPolicyRun) -> Advantages:
         """Compute the advantage of every sample. A sample without signal gets 0."""
-        rewards = np.array([math.nan if sample.reward is None else sample.reward for sample in samples])
-        if self.estimator.signs and not np.isnan(rewards).all():
+        rewards = np.array(rewards_of(samples))  # NaN for a discarded sample
+        if self.estimator.signs_rewards and not np.isnan(rewards).all():
             rewards = self.with_signs(rewards, samples, run.progress.memory, run.collector.checkers)
         if self.estimator.is_scale_invariant:
             rewards = without_kl_differences(rewards, samples, self.config.raft)
         prompts = [sample.prompt_index for sample in samples]
-        iteration, raft = run.progress.iteration, self.config.raft
-        generator = np.random.default_rng([self.config.run.seed, iteration])
-        if self.config.needs.selects:
-            rewards[np.setdiff1d(np.arange(len(samples)), select(raft, samples, generator))] = math.nan
-            kept = advantages(self.title, rewards, prompts)
-            return replace(kept, values=kept.has_reward.astype(float))
+        generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
+
+        if self.config.needs.selects:  # raft++ gives each selected sample the advantage 1
+            selected = select(self.config.raft, samples, generator)
+            rewards[np.setdiff1d(np.arange(len(samples)), selected)] = math.nan
+            estimate = advantages(self.title, rewards, prompts)
+            return replace(estimate, values=estimate.has_reward.astype(float))
         if ranks_cut_off_last(self.config, run.progress):
             rewards = with_cut_off_last(samples, prompts, rewards)
+            has_finished_response = any(sample.reward is not None and not is_cut_off(sample) for sample in samples)
             # Without a baseline, even the lowest reward is reinforced if it is positive.
-            if self.estimator.signs and any(sample.reward is not None and not is_cut_off(sample) for sample in samples):
-                rewards = np.where([*map(is_cut_off, samples)], np.minimum(rewards, 0.0), rewards)
-        if raft.collection_strategy == "random":
+            if self.estimator.signs_rewards and has_finished_response:
+                rewards = np.where([is_cut_off(sample) for sample in samples], np.minimum(rewards, 0.0), rewards)
+        if self.config.raft.collection_strategy == "random":
             rewards = shuffled(rewards, prompts, generator)
         return advantages(self.title, rewards, prompts)
 
@@ -190,15 +194,18 @@ class PolicyGradient(Configured):
         unpenalized = np.round(rewards + penalties, 6)
         specs = self.config.reward.specs()
         pass_scores = {spec.name: 0.0 for spec in specs if spec.kind == "rule"} | dict(checkers or {})
-        has_environment_scores = any(sample.environment_columns() for sample in samples)
-        if {spec.name for spec in specs} | ({"environment"} if has_environment_scores else set()) <= pass_scores.keys():
+        reward_names = {spec.name for spec in specs}
+        if any(sample.environment_columns() for sample in samples):
+            reward_names.add("environment")
+        if reward_names <= pass_scores.keys():
             passes = [
                 all(sample.scores.get(name, score) >= score for name, score in pass_scores.items())
                 for sample in samples
             ]
             unpenalized = np.where(np.isnan(unpenalized), unpenalized, passes)
             memory["rewards_are_binary"] = True
-        if len(np.unique(unpenalized[~np.isnan(unpenalized)])) > 1:
+        distinct_rewards = np.unique(unpenalized[~np.isnan(unpenalized)])
+        if len(distinct_rewards) > 1:
             memory.setdefault("rewards_are_binary", is_binary(unpenalized))
         result = signed(unpenalized) - penalties if memory.get("rewards_are_binary") else rewards
         is_wrong = [sample.correct is False for sample in samples]  # regardless of the other sources' scores

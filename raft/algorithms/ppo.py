@@ -7,6 +7,9 @@ After an iteration's responses are sampled and scored:
     steps        epochs of minibatches: clipped policy loss and clipped value loss, both models in each step
 
     raft ppo --reward_model_or_path my-reward-model
+
+In the shapes of tensors, B is the number of responses, and L the length of the longest prompt plus response. With LoRA,
+the critic can *share the base*: it is then a second adapter on the policy's frozen base model.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -150,8 +153,10 @@ class Ppo(Configured):
         scored = [sample for sample in samples if sample.reward is not None]
         if not scored:
             return run.train([], self.policy_loss(run))
-        rows, control = [with_positions(sample.token_row()) for sample in scored], KlControl(run, self.config)
-        mask, scores = _padded([row.loss_mask for row in rows]) > 0, self.scores(run, scored)
+        rows = [with_positions(sample.token_row()) for sample in scored]
+        mask = _padded([row.loss_mask for row in rows]) > 0
+        scores = self.scores(run, scored)
+        control = KlControl(run, self.config)
 
         logprobs, reference, values = self.read_models(run, rows)
         kl = (logprobs - reference).sum(1)
@@ -159,8 +164,9 @@ class Ppo(Configured):
         rewards = shaped_rewards(scores, logprobs, reference, mask, control.coefficient)
         advantages, returns = self.advantages(rewards, values, mask)
 
-        for sample, log_ratio in zip(scored, kl.tolist(), strict=True) if self.reads_reference else ():
-            sample.scores["log_ratio"] = log_ratio
+        if self.reads_reference:
+            for sample, log_ratio in zip(scored, kl.tolist(), strict=True):
+                sample.scores["log_ratio"] = log_ratio
         run.keep(samples, [scored[i].sample_id for i in torch.nonzero(advantages.sum(1) > 0).flatten()])
         metrics: dict[str, Any] = {
             "critic/explained_variance": explained_variance(values, returns, mask),
@@ -178,14 +184,14 @@ class Ppo(Configured):
 
     def scores(self, run: OnPolicyRun, samples: Sequence[Sample]) -> torch.Tensor:
         """Return the rewards (B,), normalised by the first iteration's mean and std, clipped, minus the EOS penalty."""
-        settings, rewards = self.config.ppo, torch.tensor([sample.reward for sample in samples], dtype=torch.float64)
+        settings = self.config.ppo
+        rewards = torch.tensor([sample.reward for sample in samples], dtype=torch.float64)
         if settings.scale_rewards:
-            std = rewards.std(correction=0).item()
-            mean, std = run.progress.memory.setdefault(
-                "reward_scale", [rewards.mean().item(), std if std > 1e-6 else 1.0]
-            )
-            rewards, critic = (rewards - mean) / std, cast(Critic, run.engines["critic"].module)
-            critic.use_scale(mean, std)
+            batch_std = rewards.std(correction=0).item()
+            batch_scale = [rewards.mean().item(), batch_std if batch_std > 1e-6 else 1.0]
+            mean, std = run.progress.memory.setdefault("reward_scale", batch_scale)
+            rewards = (rewards - mean) / std
+            cast(Critic, run.engines["critic"].module).use_scale(mean, std)
         if settings.reward_clip is not None:
             rewards = rewards.clamp(-settings.reward_clip, settings.reward_clip)
         is_truncated = torch.tensor([sample.finish_reason == "length" for sample in samples])
@@ -222,12 +228,12 @@ class Ppo(Configured):
 
     def value_loss(self, critic: Any, batch: Batch) -> LossSums:
         """Compute the clipped squared error of the values, as a mean over the tokens of a step."""
-        values, clip = target_logits(critic, batch)[0][..., 0], self.config.ppo.value_clip
-        old_values, returns, weights = (batch.at_targets(name) for name in ("old_values", "returns", "weights"))
+        clip = self.config.ppo.value_clip
+        values = target_logits(critic, batch)[0][..., 0]  # the critic has one output per token
+        old_values, returns, weights = map(batch.at_targets, ("old_values", "returns", "weights"))
         is_clipped = ((values.detach() - old_values).abs() > (clip or torch.inf)) & (weights > 0)
-        return LossSums(
-            value_loss(values, old_values, returns, weights, clip=clip), {"clip_fraction": is_clipped.sum()}
-        )
+        loss = value_loss(values, old_values, returns, weights, clip=clip)
+        return LossSums(loss, {"clip_fraction": is_clipped.sum()})
 
 
 def _padded(rows: Sequence[Sequence[float]]) -> torch.Tensor:
@@ -244,10 +250,6 @@ def _with_values(rows: Sequence[TokenRow], per_token: Mapping[str, torch.Tensor]
     ]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The critic's engine: its initial weights, its training settings, and whether it shares the policy's base model.
-
-
 def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
     """Load the critic into an engine that steps with the policy's.
 
@@ -255,12 +257,13 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
         UserError: if the critic's vocabulary differs from the policy's, or ``--share_base_model`` is impossible.
     """
     source, training = critic_source(config), critic_training(config.training, config.critic)
-    if config.lora.bits and deepspeed_config(training, bf16=False)["zero_optimization"].get("stage", 0) == 3:
+    if config.lora.bits and _is_zero3(training):
         raise UserError(
             f"--critic_deepspeed: got ZeRO-3, expected ZeRO-2 or lower with --load_in_{config.lora.bits}bit."
         )
-    shared, lora = policy_base(config, policy), critic_lora(config.lora, config.critic)
-    obstacle = own_base_reason(config, source, shared)
+    lora, dtype = critic_lora(config.lora, config.critic), resolve_dtype(config.model.dtype)
+    shared = SharedBase(policy.module, policy.generating, config.model.model_name_or_path, dtype)
+    obstacle = reason_against_shared_base(config, source, shared)
     if obstacle and config.sharing.share_base_model:
         raise UserError(f"--share_base_model: the critic ({source}) cannot share the policy's base model: {obstacle}.")
     if distributed.is_main():
@@ -277,13 +280,7 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
             critic = critic_on_shared_base(shared, source if has_saved_score_head(model) else None, lora)
     if critic.is_reward_model and (file := hub.file_in(source, FILE)):
         critic.output_bias = RewardContract.read(file).bias
-    recomputes = config.critic.critic_gradient_checkpointing
-    if not obstacle and recomputes not in (None, policy.recomputes):
-        warn_once(
-            "--critic_gradient_checkpointing has no effect: the critic shares the policy's base model, and follows "
-            "--gradient_checkpointing"
-        )
-    recomputes = bool(obstacle) and (policy.recomputes if recomputes is None else recomputes)
+    recomputes = _critic_recomputes(config.critic, policy, shares_base=not obstacle)
     with critic.context():
         return Engine(
             critic,
@@ -295,27 +292,37 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
         )
 
 
-def policy_base(config: PpoRunConfig, policy: Engine) -> SharedBase:
-    """Wrap the policy's model so that the critic can add a second adapter to it."""
-    dtype = resolve_dtype(config.model.dtype)
-    return SharedBase(policy.module, policy.generating, config.model.model_name_or_path, dtype)
+def _critic_recomputes(critic: CriticConfig, policy: Engine, *, shares_base: bool) -> bool:
+    """Whether the critic's engine must enable gradient checkpointing. A shared base has the policy's setting."""
+    requested = critic.critic_gradient_checkpointing
+    if not shares_base:
+        return policy.recomputes if requested is None else requested
+    if requested not in (None, policy.recomputes):
+        warn_once(
+            "--critic_gradient_checkpointing has no effect: the critic shares the policy's base model, and follows "
+            "--gradient_checkpointing"
+        )
+    return False
 
 
-def own_base_reason(config: PpoRunConfig, source: str, shared: SharedBase) -> str | None:
+def reason_against_shared_base(config: PpoRunConfig, source: str, shared: SharedBase) -> str | None:
     """Say why the critic needs a base model of its own, or return None if it can share the policy's."""
-    settings = (config.training, critic_training(config.training, config.critic))
-    stages = [deepspeed_config(training, bf16=False)["zero_optimization"].get("stage", 0) for training in settings]
+    has_zero3 = _is_zero3(config.training) | _is_zero3(critic_training(config.training, config.critic))
     if not config.lora.use_lora:
         return "full fine-tuning changes the base model"
     if config.sharing.share_base_model is False:
         return "--no_share_base_model"
-    if 3 in stages:
+    if has_zero3:
         return "under ZeRO-3 no rank holds the full base model"
     if source == config.model.model_name_or_path:
         return None
     contract = RewardContract.load(source) or RewardContract()
     fingerprint = contract.base_model_fingerprint
     return shared.incompatibility(source, base=reward_base(config), dtype="auto", fingerprint=fingerprint)
+
+
+def _is_zero3(training: TrainingConfig) -> bool:
+    return bool(deepspeed_config(training, bf16=False)["zero_optimization"].get("stage", 0) == 3)
 
 
 def critic_source(config: PpoRunConfig) -> str:
@@ -325,10 +332,11 @@ def critic_source(config: PpoRunConfig) -> str:
         if not _has_same_vocabulary(path, config.model):
             raise UserError(f"{FLAG}: {path} has another tokenizer than {policy}, whose tokens the critic reads.")
         return path
-    (spec, *other_specs) = config.reward.specs()
+    spec, *other_specs = config.reward.specs()
     kind = kind_of(spec)
     if other_specs or not isinstance(kind, ModelKind) or not _reward_is_raw_score(spec.target, config):
         return policy
+    # A reward model that pools over all tokens, such as an encoder, cannot give a value for each prefix.
     if not _has_same_vocabulary(spec.target, config.model) or kind.may_pool(config.model):
         return policy
     return spec.target

@@ -17,6 +17,10 @@ This code deviates from the paper in six ways:
   *anchor*, which is a KL term that keeps the policy near the reference policy: see ``raft.functional.policy_loss``.
 * With a checker, unsolved prompts may get a second try: see ``raft.algorithms.loop.second_try``.
 
+For the anchor, the reference policy reads the selected responses once, before training. Its prediction at each token is
+stored as a *sketch*: the log-probabilities of a few likely and a few sampled tokens. So a step runs only the policy,
+and the reference is never on the device together with activations. A resumed run recomputes the sketches.
+
     raft align --collection_strategy local --num_samples_per_prompt 8
 """
 
@@ -24,6 +28,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import batched
 from statistics import fmean
 from typing import Any
 
@@ -31,10 +36,10 @@ import numpy as np
 import torch
 from torch.utils.checkpoint import checkpoint
 
-from raft.algorithms.loop.algorithm import Configured
+from raft.algorithms.loop.algorithm import Configured, within_max_steps
 from raft.algorithms.loop.algorithm_config import RaftConfig
 from raft.algorithms.loop.anchoring import scaled_budget
-from raft.algorithms.loop.candidates import ranking_of
+from raft.algorithms.loop.candidates import ranking_values
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.rounds import max_samples
 from raft.algorithms.loop.run import OnPolicyRun
@@ -61,6 +66,12 @@ from raft.models.sharding import layer_by_layer
 from raft.rollout.discards import has_malformed_call
 from raft.rollout.samplers.model_sampler import with_served_order
 from raft.rollout.samples import POLICY, Sample, first_tries, read_samples, rewards_of
+
+REFERENCE = "reference"  # the name of the sketches among a row's values
+_INITIAL_LENGTH_KEY = "initial_length"  # the key in ``Progress.memory``
+_BATCHES_PER_EXCHANGE = 4  # per rank, between two exchanges of sketches; this limits duplicates in memory
+_LOGITS_PER_SLICE = 2**23  # the most logits to process together, which limits temporary tensors
+_MAX_ROUNDING_KL = 0.01  # nats per token; bf16 causes about 0.001
 
 
 @dataclass(frozen=True)
@@ -90,7 +101,7 @@ class Raft(Configured):
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
         """Rank the samples and keep the best (lines 6 and 7 of Algorithm 1), then train on them (line 8)."""
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
-        indices = _checked(self.select(samples, generator), samples, self.config)
+        indices = _checked_indices(self.select(samples, generator), samples, self.config)
         selected = run.keep(samples, indices)
 
         pool_metrics = {}
@@ -108,12 +119,13 @@ class Raft(Configured):
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
         evidence = _evidence(self.config.raft, samples, indices, rows)
-        budget = budget_of(run, samples, self.config.algorithm.kl_budget) if self.config.is_anchored else 0.0
-        if not (rows and self.config.is_anchored):
+        if not self.config.is_anchored:
             return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
+        budget = _kl_budget(run, samples, self.config.algorithm.kl_budget)
         loss = anchored_loss(self.config.algorithm.kl_loss_coefficient, budget)
-        check = partial(checked_for_noise, run)
-        return run.train(with_reference(run, rows), loss, evidence=evidence, complete=check) | pool_metrics
+        if rows:
+            rows = _with_reference_sketches(run, rows)
+        return run.train(rows, loss, evidence=evidence, complete=partial(_refuse_noisy_model, run)) | pool_metrics
 
     @property
     def num_rows(self) -> int:
@@ -124,9 +136,7 @@ class Raft(Configured):
         """Count the optimizer steps that the first ``num_iterations`` iterations take at most."""
         iterations = range(1, num_iterations + 1)
         steps = sum(count_steps(self._max_rows(iteration), training) for iteration in iterations)
-        if training.max_steps < 0:
-            return steps
-        return min(steps, training.max_steps)
+        return within_max_steps(steps, training)
 
     def build_engines(self, policy: Engine) -> dict[str, Engine]:
         """Return {}, because RAFT trains only the policy. Copy its initial weights if iterations restart from them."""
@@ -151,7 +161,7 @@ def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.G
         keys = [(sample.prompt_index, sample.text) for sample in samples]
     return selection.select(
         config.collection_strategy,
-        ranking_of(samples),
+        ranking_values(samples),
         [sample.prompt_index for sample in samples],
         config.raft_batch_size * config.num_kept,
         generator,
@@ -160,16 +170,17 @@ def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.G
     )
 
 
-def _checked(indices: Iterable[int], samples: Sequence[Sample], config: AlignConfig) -> list[int]:
+def _checked_indices(indices: Iterable[int], samples: Sequence[Sample], config: AlignConfig) -> list[int]:
     """Sort the selected indices. Refuse invalid ones, discarded samples, and more samples than the run planned for."""
-    where, kept = f"--algorithm {config.algorithm.algorithm}: select", sorted({*map(int, indices)})
-    for i in kept:
-        require(0 <= i < len(samples), f"{where} returned {i}, expected an index from 0 to {len(samples) - 1}.")
+    selected = sorted({int(index) for index in indices})
+    returned = f"--algorithm {config.algorithm.algorithm}: select returned"
+    for i in selected:
+        require(0 <= i < len(samples), f"{returned} {i}, expected an index from 0 to {len(samples) - 1}.")
         reason = samples[i].discarded
-        require(not reason, f"{where} returned sample {i}, which is discarded ({reason}), expected only others.")
-    cap = config.raft.raft_batch_size * config.raft.num_kept
-    require(len(kept) <= cap, f"{where} returned {len(kept)} samples, expected at most {cap}: see --keep_per_prompt.")
-    return kept
+        require(not reason, f"{returned} sample {i}, which is discarded ({reason}), expected only others.")
+    count, max_count = len(selected), config.raft.raft_batch_size * config.raft.num_kept
+    require(count <= max_count, f"{returned} {count} samples, expected at most {max_count}: see --keep_per_prompt.")
+    return selected
 
 
 def _evidence(
@@ -179,20 +190,17 @@ def _evidence(
     if not rows:
         return None
     selected = [samples[i] for i in indices]
-    # Branches (see ``raft.algorithms.loop.branches``) are decoded greedily,
-    # so a failed branch does not show that correct samples are rare.
-    competitors = [
-        *selected,
-        *(sample for i, sample in enumerate(samples) if sample.branched_at is None and i not in indices),
-    ]
+    # The second try decodes its branches greedily, so a failed branch does not show that correct samples are rare.
+    rejected = [sample for i, sample in enumerate(samples) if sample.branched_at is None and i not in indices]
+    competitors = selected + rejected
     groups = [0 if config.collection_strategy == "top" else sample.prompt_index for sample in competitors]
-    assisted = [sample for sample in selected if sample.source != POLICY or sample.prompt.guided]
-    assisted_fraction = _num_tokens(assisted) / max(1, _num_tokens(selected))
+    off_policy = [sample for sample in selected if sample.source != POLICY or sample.prompt.guided]
+    off_policy_fraction = _num_tokens(off_policy) / max(1, _num_tokens(selected))
     mean_length = fmean(row.num_targets for row in rows)
     return Evidence(
         selection_kl=selection_kl(rewards_of(competitors), groups, range(len(selected))),
-        own_tokens=mean_length * (1 - assisted_fraction),
-        other_tokens=mean_length * assisted_fraction,
+        on_policy_tokens=mean_length * (1 - off_policy_fraction),
+        off_policy_tokens=mean_length * off_policy_fraction,
     )
 
 
@@ -210,6 +218,7 @@ def max_kept(config: AlignConfig) -> int:
 
 def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
     # Rank 0 may still be writing these files.
+    """Read the selected samples of the last ``count`` iterations before the current one."""
     run.directory.backlog.wait()
     distributed.barrier()
     current = run.progress.iteration
@@ -231,41 +240,35 @@ def _without_duplicates(samples: Sequence[Sample]) -> list[Sample]:
     return list(by_tokens.values())
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# RAFT's loss with the anchor: see ``raft.functional.policy_loss``.
-#
-# The reference policy scores the selected responses once, before training. Each prediction is stored as a *sketch*: the
-# log-probabilities of a few tokens. So a step runs only the policy, and a copy of the reference is never on the device
-# together with activations. A resumed run recomputes the sketches, because the reference policy never changes.
-
-REFERENCE = "reference"  # the name of the sketches among a row's values
-_INITIAL_LENGTH_KEY = "initial_length"  # the key in the run's progress
-_PASSES_PER_ROUND = 4  # batches per rank between two exchanges of sketches; this limits duplicates in memory
-_LOGITS_PER_SLICE = 1 << 23
-_MAX_ROUNDING_KL = 0.01  # nats per token; bf16 causes about 0.001
-
-
-def budget_of(run: OnPolicyRun, samples: Sequence[Sample], flag: float) -> float:
-    """Turn ``flag``, the value of ``--kl_budget``, into nats per response, using the first iteration's mean length."""
-    is_first = _INITIAL_LENGTH_KEY not in run.progress.memory
+def _kl_budget(run: OnPolicyRun, samples: Sequence[Sample], flag_value: float) -> float:
+    """Turn the value of ``--kl_budget`` into nats per response, using the first iteration's mean response length."""
+    is_first_iteration = _INITIAL_LENGTH_KEY not in run.progress.memory
     lengths = [sum(sample.loss_mask) for sample in first_tries(samples)]
     length = run.progress.memory.setdefault(_INITIAL_LENGTH_KEY, fmean(lengths or [0]))
-    budget = scaled_budget(flag, length)
-    if is_first and budget > flag:
+    budget = scaled_budget(flag_value, length)
+    if is_first_iteration and budget > flag_value:
         run.say(f"anchor: the first responses average {length:.0f} tokens, so the budget is {budget:.3g} nats each")
     return budget
 
 
 def anchored_loss(coefficient: float, budget: float) -> LossFn:
-    """Return the loss of SFT plus the anchor, for the rows of :func:`with_reference`. A budget of 0 is unlimited."""
+    """Return the loss of SFT plus the anchor, for rows with sketches.
+
+    Args:
+        budget: the KL of a response above which its penalty grows quadratically. 0 disables that growth.
+    """
 
     def loss(model: Any, batch: Batch) -> LossSums:
-        logprobs, kl = map(batch.sum_by_row, read_in_chunks(model, batch, _logprob_and_kl).unbind(-1))
-        lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
-        penalty, metrics = kl, {"anchor_kl": kl.sum()}
+        logprob_per_token, kl_per_token = read_in_chunks(model, batch, _logprob_and_kl).unbind(-1)
+        logprobs, kl = batch.sum_by_row(logprob_per_token), batch.sum_by_row(kl_per_token)  # one value per response
+        penalty = kl
+        metrics = {"anchor_kl": kl.sum()}
         if budget:
             excess = excess_penalty(kl, budget)
-            penalty, metrics["over_kl_budget"] = kl + excess, (lengths * (excess > 0)).sum()
+            penalty = kl + excess
+            # Metrics are divided by the step's tokens, so count the tokens of the responses above the budget.
+            lengths = batch.sum_by_row(torch.ones_like(batch.targets, dtype=kl.dtype))
+            metrics["over_kl_budget"] = (lengths * (excess > 0)).sum()
         return LossSums((coefficient * penalty - logprobs).sum(), metrics)
 
     return loss
@@ -278,8 +281,9 @@ def kl_loss(model: Any, batch: Batch) -> LossSums:
 
 
 def _logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
-    """Map logits (B, K, V) to each target's log-probability as it was sampled, and the KL at temperature 1."""
-    if NEUTRAL_SETTINGS.keys() & batch.values.keys():
+    """Map logits (batch, targets, vocabulary) to each target's log-probability as sampled, and KL at temperature 1."""
+    has_sampling_settings = any(name in batch.values for name in NEUTRAL_SETTINGS)  # such as a temperature
+    if has_sampling_settings:
         return in_slices(_sampled_logprob_and_kl, logits, batch, _LOGITS_PER_SLICE)
     return torch.stack(logprob_and_kl(logits, batch.at_targets(REFERENCE)), -1)
 
@@ -295,42 +299,45 @@ def _sampled_logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     return torch.stack([token_logprobs(sampled, batch.targets.clamp(min=0)), kl], -1)
 
 
-def with_reference(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]:
-    """Add the reference policy's sketches to the rows. The ranks that have the reference policy share the work."""
+def _with_reference_sketches(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]:
+    """Add the reference policy's sketches to the rows. The ranks with that model, the *workers*, share the work."""
     frozen_copy, batching = run.measures.reference, run.measures.batching
-    # The copy is on all ranks, only on rank 0, or on none: an adapter needs no copy.
+    # The copy is on all ranks, or only on rank 0. With an adapter, no rank needs a copy, and all are workers.
     ranks_have_copy = distributed.all_gather(frozen_copy is not None)
-    rank, num_workers = distributed.rank(), sum(ranks_have_copy) or len(ranks_have_copy)
-    groups = measuring_groups(rows, batching, run.config.training.per_device_train_batch_size)
+    num_workers = sum(ranks_have_copy) or len(ranks_have_copy)
+    rank = distributed.rank()
+    is_worker = rank < num_workers
+    batches = measuring_groups(rows, batching, run.config.training.per_device_train_batch_size)  # indices of rows
 
-    anchored, per_round = [*rows], _PASSES_PER_ROUND * num_workers
+    sketched_rows = [*rows]
     with (
         run.progress.timed("training"),
         run.engine.generating(by_layer=True) as policy,
         layer_by_layer(frozen_copy),
-        reference_policy(policy, frozen_copy) if rank < num_workers else nullcontext() as reference,
-        tqdm(desc="anchor", total=len(groups[::num_workers]), unit="batch", leave=False, disable=rank > 0) as bar,
+        reference_policy(policy, frozen_copy) if is_worker else nullcontext() as reference,
+        tqdm(desc="anchor", total=len(batches[::num_workers]), unit="batch", leave=False, disable=rank > 0) as bar,
     ):
-        for start in range(0, len(groups), per_round):
+        for next_batches in batched(batches, _BATCHES_PER_EXCHANGE * num_workers, strict=False):
+            local_batches = next_batches[rank::num_workers] if is_worker else ()
             local_sketches: dict[int, np.ndarray] = {}
-            for group in groups[start + rank : start + per_round : num_workers] if rank < num_workers else ():
-                work = partial(predictions, reference, batching, [rows[i] for i in group])
-                local_sketches.update(zip(group, halve_on_oom(work, len(group), what="responses"), strict=True))
+            for indices in local_batches:
+                compute = partial(compute_sketches, reference, batching, [rows[i] for i in indices])
+                local_sketches.update(zip(indices, halve_on_oom(compute, len(indices), what="responses"), strict=True))
                 bar.update()
             for rank_sketches in distributed.all_gather(local_sketches):
-                for i, row_sketches in rank_sketches.items():
-                    anchored[i] = with_predictions(rows[i], row_sketches)
-    return anchored
+                for i, sketches in rank_sketches.items():
+                    sketched_rows[i] = with_sketches(rows[i], sketches)
+    return sketched_rows
 
 
-def with_predictions(row: TokenRow, of_targets: np.ndarray) -> TokenRow:
-    """Store the reference policy's sketches (``of_targets``) in a row, each at the position of its target token."""
-    table: Any = np.zeros((len(row.tokens), of_targets.shape[1]), np.float32)
-    table[1:][row.loss_mask[1:]] = of_targets
+def with_sketches(row: TokenRow, sketches: np.ndarray) -> TokenRow:
+    """Store the sketches of a row's target tokens in the row, each at the position of its token."""
+    table: Any = np.zeros((len(row.tokens), sketches.shape[1]), np.float32)
+    table[1:][row.loss_mask[1:]] = sketches  # nothing predicts the first token
     return replace(row, values={**row.values, REFERENCE: table})
 
 
-def predictions(model: Any, batching: Batching, rows: Sequence[TokenRow], part: range) -> list[np.ndarray]:
+def compute_sketches(model: Any, batching: Batching, rows: Sequence[TokenRow], part: range) -> list[np.ndarray]:
     """Compute a model's sketches for the target tokens of the rows whose indices are in ``part``."""
 
     def reader(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
@@ -338,11 +345,12 @@ def predictions(model: Any, batching: Batching, rows: Sequence[TokenRow], part: 
 
     batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
     values = read_outputs(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
+    # The row of each prediction's target, which is the next token; -1 where there is no target.
     row_indices = batch.owners[:, batch.columns + 1].where(batch.targets >= 0, -1)
     return [values[row_indices == row].cpu().numpy() for row in range(len(part))]
 
 
-def checked_for_noise(run: OnPolicyRun, metrics: Sums) -> Sums:
+def _refuse_noisy_model(run: OnPolicyRun, metrics: Sums) -> Sums:
     """Raise UserError if the anchor measures a KL before any training. Return the step's metrics unchanged."""
     if run.engine.num_steps == 1 and (kl := metrics.get("anchor_kl", 0.0)) > _MAX_ROUNDING_KL:
         raise UserError(

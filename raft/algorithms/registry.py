@@ -22,8 +22,10 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
     """Add an algorithm as ``--algorithm NAME``.
 
     Args:
-        needs: the algorithm's requirements. By default, a known name keeps its needs. A new name gets RAFT's needs if
-            ``make`` is a subclass of ``Raft`` or a ``functools.partial`` of one, and otherwise a policy gradient's.
+        make: builds the algorithm from the run's config. A class that takes the config will do.
+        needs: what the algorithm requires of a run, such as several responses per prompt. By default, a known name
+            keeps its needs. A new name gets RAFT's needs if ``make`` is a subclass of ``Raft`` or a
+            ``functools.partial`` of one, and otherwise those of a policy gradient.
     """
     factory = make.func if isinstance(make, partial) else make
     if name in _names_with_inferred_needs:  # as in a notebook, where a cell runs again
@@ -43,11 +45,10 @@ def algorithm_of(config: AlignConfig) -> Plan:
     Raises:
         UserError: for an unknown name, or flags that the algorithm does not support.
     """
-    return (
-        Switch(config, *map(_build_algorithm, config.phases()))
-        if "," in config.algorithm.algorithm
-        else _build_algorithm(config)
-    )
+    if "," not in config.algorithm.algorithm:
+        return _build_algorithm(config)
+    first_config, second_config = config.phases()
+    return Switch(config, _build_algorithm(first_config), _build_algorithm(second_config))
 
 
 def _build_algorithm(config: AlignConfig) -> Algorithm:

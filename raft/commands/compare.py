@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from raft.algorithms.loop.candidates import encode_turns
-from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, scorer_of
+from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, standalone_scorer
 from raft.algorithms.loop.scoring import Scorer, assign_rewards
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.unseen_prompts import only_unseen
@@ -172,7 +172,7 @@ def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
         rewards = agent.connect(_load_scorers(config))
 
     # Sample with one model at a time. Evaluation requires a scorer, so it gets one without rewards.
-    empty_scorer, settings = scorer_of(), EvaluationSettings(sampling, config.answers.seed)
+    empty_scorer, settings = standalone_scorer(), EvaluationSettings(sampling, config.answers.seed)
     samples = {}
     for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
         run = run_started_from(text, options.models)  # such a run may have stored this model's answers
@@ -325,7 +325,7 @@ def _score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | 
     rewards = rewards or _load_scorers(config)
     if not (rewards.sources and samples):
         return
-    scored = scorer_of(rewards).score(samples, "scoring", "compare", scales=None, with_judges=False)
+    scored = standalone_scorer(rewards).score(samples, "scoring", "compare", scales=None, with_judges=False)
     assign_rewards(samples, scored, log_ratios=None, penalties=None)
 
 
@@ -371,7 +371,7 @@ def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, li
         warn_once(
             f"the run's answers were sampled with another --{', --'.join(changed)}, so the comparison is not fair"
         )
-    scorer, settings = scorer_of(rewards), EvaluationSettings(sampling, config.answers.seed)
+    scorer, settings = standalone_scorer(rewards), EvaluationSettings(sampling, config.answers.seed)
 
     def new_evaluation(endpoint: Endpoint) -> Evaluation:
         """Start an evaluation. A pairwise judge compares each answer with its *rival*, the answer before training."""

@@ -23,7 +23,7 @@ from typing import Any
 import torch
 
 from raft.algorithms.loop.benchmarks import Benchmarks
-from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, scorer_of
+from raft.algorithms.loop.held_out import Evaluation, EvaluationSettings, StoredResponses, standalone_scorer
 from raft.algorithms.loop.metrics import accuracy_metrics, held_out_text
 from raft.algorithms.loop.response_limit import choose_common_limit
 from raft.algorithms.loop.scoring import Scorer
@@ -125,7 +125,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         config = keep_earlier_split(config, seen)
         task = Task.of(config, agent).as_split_by(config.models)
         subjects, about_prompts, data = _load_subjects(config, task, samplers, seen)
-        scorer = scorer_of() if config._lacks_reward else _load_scorer(config, agent, data, subjects[0].prompts)
+        scorer = standalone_scorer() if config._lacks_reward else _load_scorer(config, agent, data, subjects[0].prompts)
         to_beat = None if config._lacks_reward else _prompt_to_beat(config, task, data, subjects[0], scorer)
         del data  # the training rows may be many
         config = _with_response_limit(config, subjects, to_beat, agent)
@@ -376,7 +376,7 @@ def _load_scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, eva
             check_prompts(reward.source, prompts, reward.flag)
         except UserError:  # the training rows of SFT need not suit the rewards
             check_prompts(reward.source, evaluated, reward.flag)
-    return scorer_of(rewards, judges)
+    return standalone_scorer(rewards, judges)
 
 
 def _measure_and_check(

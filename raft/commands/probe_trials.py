@@ -21,7 +21,7 @@ import numpy as np
 from raft.algorithms.loop import reporter
 from raft.algorithms.loop.algorithm_config import RoundsConfig
 from raft.algorithms.loop.config import AlignConfig
-from raft.algorithms.loop.correctness import undeclared
+from raft.algorithms.loop.correctness import undeclared_checkers
 from raft.algorithms.loop.scoring import apply_discard_rules, apply_judges, assign_rewards
 from raft.algorithms.loop.setup import load_scorers
 from raft.algorithms.loop.signal_checks import (
@@ -29,8 +29,8 @@ from raft.algorithms.loop.signal_checks import (
     check_discarding,
     check_first_rewards,
     check_signal,
-    holes_of,
-    idle_sources,
+    constant_low_sources,
+    find_reward_exploits,
 )
 from raft.algorithms.loop.task import Task
 from raft.algorithms.loop.task_setup import check_columns, load_run_agent, prepare_prompts, without_solved
@@ -181,7 +181,7 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
         checked = shuffled[:MAX_DATA_PROMPTS]
         trials = replace(trials, in_data=_score_data(config, checked, rewards, prober.scales), num_checked=len(checked))
     with _before_first_step(config):
-        holes = holes_of(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
+        holes = find_reward_exploits(config, rewards, main.samples, sampler.template, num_prompts=PROMPTS_IN_A_PROBE)
     trials = replace(
         trials,
         num_prompts=len(all_prompts),
@@ -270,11 +270,11 @@ def _reward_facts(config: ProbeConfig, rewards: Rewards, main: Trial) -> dict[st
     rules = [spec for spec in config.held_out.judges() if spec.kind == "rule"]
     return {
         "at_chance": at_chance if len(at_chance) == len(rewards.sources) else [],
-        "constant_sources": idle_sources(rewards, main.samples),
+        "constant_sources": constant_low_sources(rewards, main.samples),
         "rule_judges": [spec.name for spec in rules],
         "checking_judges": [spec.name for spec in rules if has_reference(spec)],
         # The only reward is a function or a server that does not declare which score means correct.
-        "may_be_checker": len(rewards.sources) == len(undeclared(rewards)) == 1,
+        "may_be_checker": len(rewards.sources) == len(undeclared_checkers(rewards)) == 1,
     }
 
 

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raft.algorithms.loop.candidates import with_thoughts_as_wanted
+from raft.algorithms.loop.candidates import apply_teacher_thoughts
 from raft.algorithms.loop.task import Task
 from raft.commands.step_configs import SampleConfig, SampleOptions
 from raft.core import distributed
@@ -72,7 +72,7 @@ def main(config: SampleConfig) -> str:
 
 def _write_samples(config: SampleConfig, samples: Sequence[Sample], output: Path, *, is_local_model: bool) -> None:
     """Write the samples, with or without their reasoning as ``--teacher_thoughts`` says."""
-    samples = [with_thoughts_as_wanted(sample, config.step.teacher_thoughts) for sample in samples]
+    samples = [apply_teacher_thoughts(sample, config.step.teacher_thoughts) for sample in samples]
     if is_local_model:  # the loss of raft sft can use the temperature, top-p and top-k that a model was sampled with
         model_name = config.model.model_name_or_path
         sampled_with = config.sampling.sampled_with(model_name)

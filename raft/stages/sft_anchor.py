@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from raft.algorithms.raft import kl_loss, predictions, with_predictions
+from raft.algorithms.raft import compute_sketches, kl_loss, with_sketches
 from raft.core import distributed
 from raft.core.optional_work import extra, failing_together
 from raft.core.progress import tqdm
@@ -94,7 +94,7 @@ class SftAnchor:
     def rows(self) -> list[TokenRow]:
         """The texts, with the initial model's predictions."""
         tokens, sketches = self.engine.snapshot[_TOKENS], self.engine.snapshot[_SKETCHES]
-        return [*map(with_predictions, map(_as_row, tokens.tolist()), sketches.numpy(), strict=True)]
+        return [*map(with_sketches, map(_as_row, tokens.tolist()), sketches.numpy(), strict=True)]
 
     def after_step(self) -> None:
         """Activate the anchor if the model has started to forget."""
@@ -147,7 +147,7 @@ class SftAnchor:
         note(f"anchor: the model writes {count} texts, to be held to if it forgets (--kl_loss_coefficient 0: never)")
         rows = [*map(_as_row, _sample_texts(model, template, count, self.seed))]
         batches = (range(count)[start : start + _FORWARD_BATCH_SIZE] for start in range(0, count, _FORWARD_BATCH_SIZE))
-        sketches = [sketch for indices in batches for sketch in predictions(model, self.batching, rows, indices)]
+        sketches = [sketch for indices in batches for sketch in compute_sketches(model, self.batching, rows, indices)]
         return {_TOKENS: np.array([row.tokens for row in rows]), _SKETCHES: np.stack(sketches)}
 
 

@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from benchmarks.same_run import differences
 from raft.algorithms.loop import branches as search_module
-from raft.algorithms.loop.branches import Search, SpecialTokens
+from raft.algorithms.loop.branches import BranchSearch, SpecialTokens, discard_by_length, greedy_params
 from raft.cli import main as cli
 from raft.rollout.generation import Exit, SamplingParams
 from raft.rollout.prompts import Prompt
@@ -124,7 +124,7 @@ def test_tokens_bound_the_search(command):  # noqa: F811
 def test_long_responses_get_fewer_branches(length, expected):
     exits = [Exit(0, token, -1.0) for token in range(10, 18)]
     tree = [Sample(i, i, Prompt("p", (), [i], {}), "", [7] * length, correct=i > 0, exits=exits) for i in range(32)]
-    assert len(Search(tree, SamplingParams(max_tokens=200), room=1000).next_round(tree)) == expected
+    assert len(BranchSearch(tree, SamplingParams(max_tokens=200), max_context=1000).next_round(tree)) == expected
 
 
 def test_no_alternatives_are_recorded_after_long_responses(command, monkeypatch):  # noqa: F811
@@ -204,7 +204,7 @@ def test_a_special_token_is_an_exit_only_if_it_ends_the_response_or_the_policy_s
     tree = [Sample(0, 0, prompt, "", [7, 4, 2], correct=False, exits=exits)]
     tree.append(Sample(1, 1, prompt, "", [7] * 50, correct=True))  # its tokens pay for the search
     params = SamplingParams(max_tokens=200, min_tokens=min_tokens)
-    search = Search(tree, params, 1000, SpecialTokens(ends={2, 9}, others={3, 4}))
+    search = BranchSearch(tree, params, 1000, SpecialTokens(ends={2, 9}, others={3, 4}))
     assert [branch.beginning[0] for branch in search.next_round(tree)] == expected
 
 
@@ -226,14 +226,14 @@ def test_a_response_that_loops_does_not_cost_its_prompt_the_search():
     wrong = [[7] * 200, [7, 8, 2], [7, 9, 2]]
     tree = [Sample(i, 0, prompt, "", tokens, correct=False, exits=[Exit(0, 6, -1.0)]) for i, tokens in enumerate(wrong)]
     params = SamplingParams(max_tokens=200)
-    search = Search(tree, params, room=401)
+    search = BranchSearch(tree, params, max_context=401)
     (branch,) = search.next_round(tree)
     assert branch.beginning == (6,)
-    assert not Search(tree, params, room=400).next_round(tree)
+    assert not BranchSearch(tree, params, max_context=400).next_round(tree)
 
-    assert search.params_for([branch]).max_tokens == 1 + 32, "the usual response has three tokens"
-    abandoned = Sample(3, 0, prompt, "", [6] * search.params_for([branch]).max_tokens, "length", reward=1.0)
-    search.discard_by_length([abandoned])
+    assert greedy_params(params, [branch]).max_tokens == 1 + 32, "the usual response has three tokens"
+    abandoned = Sample(3, 0, prompt, "", [6] * greedy_params(params, [branch]).max_tokens, "length", reward=1.0)
+    discard_by_length([abandoned], params, must_end=tree)
     assert (abandoned.discarded, abandoned.reward) == ("branch too long", None)
 
 

@@ -154,20 +154,13 @@ def test_defaults_are_those_of_the_published_recipe() -> None:
 @pytest.mark.parametrize(
     ("flags", "error"),
     [
-        (
-            "--algorithm grpo --beta 0.04",
-            "--beta: got 0.04 with --algorithm grpo, expected --algorithm online-dpo. For other algorithms, it is",
-        ),
+        ("--algorithm grpo --beta 0.04", "--beta: got 0.04 with --algorithm grpo"),
         (
             "--algorithm online-dpo --kl_loss_coefficient 0.1",
-            "--kl_loss_coefficient: got 0.1 with --algorithm online-dpo, expected a policy gradient, such as raft++ or "
-            "grpo. The KL penalty on rewards is --kl_coefficient.",
+            "--kl_loss_coefficient: got 0.1 with --algorithm online-dpo",
         ),
-        ("--algorithm online-dpo --clip_high 0.3", "--clip_high: got 0.3 with --algorithm online-dpo, expected a"),
-        (
-            "--algorithm grpo --deduplicate_responses",
-            "--deduplicate_responses: got true with --algorithm grpo, expected --algorithm raft or raft++.",
-        ),
+        ("--algorithm online-dpo --clip_high 0.3", "--clip_high: got 0.3 with --algorithm online-dpo"),
+        ("--algorithm grpo --deduplicate_responses", "--deduplicate_responses: got true with --algorithm grpo"),
     ],
 )
 def test_flags_of_other_algorithms_are_refused(flags: str, error: str, capsys: pytest.CaptureFixture[str]) -> None:

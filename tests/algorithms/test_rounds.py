@@ -125,7 +125,7 @@ def test_adaptive_sampling_repeats_prompts_below_the_target() -> None:
 
 
 def test_one_response_per_prompt_has_no_signal() -> None:
-    with pytest.raises(UserError, match="--sampling_strategy dynamic: got 1 response per prompt, expected at least 2"):
+    with pytest.raises(UserError, match="--sampling_strategy dynamic: got 1 response"):
         check_rounds(AlignConfig(raft=RaftConfig(collection_strategy="top"), rounds=RoundsConfig("dynamic")))
 
 

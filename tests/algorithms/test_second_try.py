@@ -12,7 +12,8 @@ import torch
 from transformers import AutoTokenizer
 
 from benchmarks.same_run import differences
-from raft.algorithms.loop import branches, collector
+from raft.algorithms.loop import branches
+from raft.algorithms.loop.branches import NUM_ROUNDS
 from raft.algorithms.loop.second_try import MAX_SOLUTIONS, SolutionIndex, with_new_solutions
 from raft.cli import main as cli
 from raft.evaluation.page.records import text_of
@@ -63,7 +64,7 @@ SMALL = "--num_samples_per_prompt 2 --output_max_length 6 --per_device_train_bat
 @pytest.fixture(autouse=True)
 def without_branches(monkeypatch):
     """Every unsolved prompt then reaches the examples. test_branches.py tests both steps together."""
-    monkeypatch.setattr(collector, "NUM_ROUNDS", 0)
+    monkeypatch.setattr(branches, "NUM_ROUNDS", 0)
 
 
 @pytest.fixture
@@ -380,7 +381,7 @@ def test_a_forced_second_try_that_cannot_work_is_refused(command, flags, reward,
 
 
 def test_it_resumes_exactly_and_does_not_depend_on_ranks(command, monkeypatch, tmp_path):
-    monkeypatch.setattr(collector, "NUM_ROUNDS", branches.NUM_ROUNDS)  # as in the other processes
+    monkeypatch.setattr(branches, "NUM_ROUNDS", NUM_ROUNDS)  # as in the other processes
     flags = "--raft_batch_size 12 --output_max_length 4 --lr_scheduler_type constant"
     assert cli.main(command("whole", flags, lean="")) == 0
     of_second = {row["prompt_id"] for row in samples("whole", 2)}
@@ -418,7 +419,7 @@ def solved(text, answer, index=0, tail="", **keys):
 
 def index_of(samples):
     index = SolutionIndex(CommonText([]))
-    index.hold(with_new_solutions([], samples, keeps_thoughts=True))
+    index.rebuild(with_new_solutions([], samples, keeps_thoughts=True))
     return index
 
 
@@ -490,7 +491,7 @@ def test_the_store_is_bounded_and_keeps_the_latest():
     assert len(solutions) == MAX_SOLUTIONS
     assert [one.prompt_id for one in solutions[-1500:]] == [sample.prompt.prompt_id for sample in batch]
     index, start = SolutionIndex(CommonText([])), time.process_time()
-    index.hold(solutions)
+    index.rebuild(solutions)
     assert all(len(index.examples_for(sample.prompt)) == 4 for sample in batch[:200])
     assert time.process_time() - start < 2, "10 ms for each lookup"
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from raft.algorithms.loop.benchmarks import own_random_numbers
+from raft.algorithms.loop.benchmarks import preserving_rng_states
 from raft.algorithms.loop.config import AlignConfig
 from raft.algorithms.loop.setup import micro_batches_per_step
 from raft.algorithms.registry import algorithm_of
@@ -132,7 +132,7 @@ def test_a_resumed_run_notices_other_questions(capsys):
 
 def test_lm_eval_leaves_the_global_generators_alone():
     before = random.getstate(), np.random.get_state()[1].tolist()
-    with own_random_numbers():
+    with preserving_rng_states():
         random.seed(1)
         np.random.seed(1)
     assert (random.getstate(), np.random.get_state()[1].tolist()) == before

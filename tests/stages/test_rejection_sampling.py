@@ -12,7 +12,7 @@ from safetensors.torch import load_file
 from transformers import AutoTokenizer
 
 from raft.algorithms.loop.algorithm import has_stalled
-from raft.algorithms.loop.correctness import pass_at
+from raft.algorithms.loop.correctness import pass_at_k
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests import families
@@ -214,7 +214,7 @@ def test_a_supervised_checkpoint_equals_the_export_of_its_step(command):
 
 def test_pass_at_k_and_stalls_by_hand():
     drawn = [SimpleNamespace(reward=reward, correct=None) for reward in (1, 0, 0, None, 1, 1, 0, 0, 0, 0, 0, 0)]
-    assert [*pass_at(drawn, 4, 1).values()] == pytest.approx([1 / 4, (1 / 2 + 5 / 6) / 3, 2 / 3])
+    assert [*pass_at_k(drawn, 4, 1).values()] == pytest.approx([1 / 4, (1 / 2 + 5 / 6) / 3, 2 / 3])
     assert [has_stalled([10, 20, 20, 21, 30][:end], 2) for end in range(1, 6)] == [False, False, False, True, False]
 
 

@@ -1,6 +1,10 @@
 """The interface of an algorithm, which is the loop's update step, and the switch from one algorithm to another.
 
 ``raft.algorithms.online_dpo`` is a short example of an algorithm. docs/architecture.md explains how to add another.
+
+A run has one *phase* per algorithm. Switching helps because RAFT learns fastest at first, and then loses entropy:
+
+    raft align --algorithm raft,reinforce-rej --switch_when entropy
 """
 
 from collections.abc import Mapping, Sequence
@@ -19,6 +23,8 @@ from raft.engine.engine import Engine
 from raft.models.forward import SampledFrom
 from raft.rollout.prompts import Guide
 from raft.rollout.samples import POLICY, Sample
+
+MIN_CHANGE = 0.05  # the smallest improvement that delays a switch, as a fraction of the best value so far
 
 
 class Algorithm(Protocol):
@@ -77,12 +83,9 @@ class Configured:
         return final
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# A run has one *phase* per algorithm. Switching helps because RAFT learns fastest at first, and then loses entropy.
-#
-# raft align --algorithm raft,reinforce-rej --switch_when entropy
-
-MIN_CHANGE = 0.05  # the smallest improvement that counts, as a fraction of the best value so far
+def within_max_steps(num_steps: int, training: TrainingConfig) -> int:
+    """Limit a number of optimizer steps to ``--max_steps``, if that flag is set."""
+    return num_steps if training.max_steps < 0 else min(num_steps, training.max_steps)
 
 
 @dataclass
@@ -135,8 +138,7 @@ class Switch:
             steps_before = self.first.num_steps(training, num_iterations=switch_time)
             steps_after = self.second.num_steps(training, num_iterations=num_iterations - switch_time)
             totals.append(steps_before + steps_after)
-        steps = max(totals)
-        return steps if training.max_steps < 0 else min(steps, training.max_steps)
+        return within_max_steps(max(totals), training)
 
     def build_engines(self, policy: Engine) -> Mapping[str, Engine]:
         """Build the engines of both algorithms."""
@@ -147,7 +149,7 @@ Plan = Algorithm | Switch
 """The algorithm of a run, or the two algorithms that it runs one after the other."""
 
 
-def parts_of(plan: Plan, config: OnPolicyConfig) -> list[tuple[Algorithm, OnPolicyConfig]]:
+def algorithms_with_configs(plan: Plan, config: OnPolicyConfig) -> list[tuple[Algorithm, OnPolicyConfig]]:
     """List the algorithms of a run in their order, each with its own settings."""
     if isinstance(plan, Switch) and isinstance(config, AlignConfig):
         first_config, second_config = config.phases()
@@ -171,7 +173,9 @@ class Phases:
     """The phases of a run, and the rule that starts the second one. Their state is in ``progress.memory``.
 
     Attributes:
-        rule: see ``AlgorithmConfig.switch_rule``; None with one phase.
+        rule: the name and the number of ``--switch_when``; None with one phase. ``("iterations", 3)`` switches after 3
+            iterations. ``("entropy", 3)`` waits until the entropy has not fallen for 3 iterations, and
+            ``("solved", 3)`` until the number of newly solved prompts has not risen for as long.
     """
 
     all: Sequence[Phase]
@@ -192,7 +196,7 @@ class Phases:
 
     @property
     def title(self) -> str:
-        """Label of the progress bar."""
+        """The label of the progress bar."""
         return ", ".join(phase.algorithm.title for phase in self.all)
 
     def advance(self, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> tuple[dict[str, int], str]:

@@ -1,4 +1,7 @@
-"""Run benchmarks during a run, to measure abilities that the reward ignores."""
+"""Run ``--benchmark`` during a run, to measure abilities that the reward ignores.
+
+A benchmark is a file of questions with reference answers, or a task of the library lm-eval.
+"""
 
 import math
 import random
@@ -39,9 +42,9 @@ from raft.runs.provenance import digest_of_file
 FLAG = "--benchmark"
 
 
-def checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) -> NamedSource:
+def _checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) -> NamedSource:
     """Choose a benchmark's checker: a reward rule that can check most questions, else ``FinalAnswer``."""
-    rule = _rule_of_reward(questions, config)
+    rule = _reward_rule_for(questions, config)
     if rule is None:
         for row in questions:
             require("answer" in row.extra, f'{FLAG}: {row.source} has no column "answer".')
@@ -52,7 +55,7 @@ def checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) -> 
     return checker
 
 
-def _rule_of_reward(questions: Sequence[Row], config: OnPolicyConfig) -> Rule | None:
+def _reward_rule_for(questions: Sequence[Row], config: OnPolicyConfig) -> Rule | None:
     """Find the first rule of the reward that can check more than half of the questions."""
     prompts = [Candidate.from_prompt(row) for row in questions]
     for spec in config.reward.specs():
@@ -63,29 +66,59 @@ def _rule_of_reward(questions: Sequence[Row], config: OnPolicyConfig) -> Rule | 
     return None
 
 
-def is_task(text: str) -> bool:
-    """Whether a value of ``--benchmark`` is a task of lm-eval, and not a file of questions."""
-    return text.endswith(".yaml") or bool(re.fullmatch(r"[\w-]+", text) and not Path(text).exists())
+def is_lm_eval_task(text: str) -> bool:
+    """Whether a value of ``--benchmark`` is a task of lm-eval, such as ``gsm8k`` or ``my_task.yaml``."""
+    is_plain_name = re.fullmatch(r"[\w-]+", text) is not None
+    return text.endswith(".yaml") or (is_plain_name and not Path(text).exists())
 
 
-def name_of(text: str) -> str:
+def benchmark_name(text: str) -> str:
     """Name a benchmark after its file, without the folder and the suffixes."""
     return Path(text.removeprefix("raft:")).name.partition(".")[0]
 
 
-def _new_questions(rows: Sequence[Row], text: str, seen: Digests) -> list[Row]:
-    """Remove the questions that the model is trained on, and report how many there are."""
+def _load_new_questions(text: str, max_rows: int | None, seen: Digests) -> list[Row]:
+    """Load a benchmark's file. Skip the questions that the model is trained on, and report how many there are."""
+    rows = load_rows(
+        located(text, FLAG),
+        kinds={"prompt"},
+        flag=FLAG,
+        max_rows=max_rows,
+        splits=("test", "validation", "train"),
+        readers=Readers(roles={"answer": Role.ANSWER}),
+    ).rows
     unseen = only_unseen(rows, None, seen)
     if num_seen := len(rows) - len(unseen):
         note(f"{FLAG} {text}: not evaluating {num_seen} questions, because the model is trained on them")
     return unseen
 
 
-class Benchmarks:
-    """The benchmarks of a run: ``questions`` holds the prompts of each file by name, and ``tasks`` the lm-eval tasks.
+def _as_prompts(
+    rows: Sequence[Row], text: str, config: OnPolicyConfig, template: ConversationTemplate | None
+) -> list[Prompt]:
+    """Turn the questions of the benchmark ``text`` into prompts. With a template, drop those that are too long."""
+    system, max_length = config.sampling.system, config.sampling.prompt_max_length
+    if template is None:
+        return [prompt_of(row.with_system(system)) for row in rows]
+    is_default = not is_given(config, "prompt_max_length")
+    prompts, _ = encode_prompts(rows, template, max_length=max_length, flag=FLAG, system=system, is_default=is_default)
+    if num_dropped := len(rows) - len(prompts):
+        dropped = f"{num_dropped} questions are dropped (longer than {max_length} tokens)"
+        warn_once(f"{FLAG} {text}: {dropped}. To keep them, raise --prompt_max_length")
+    return prompts
 
-    Without a template, questions are not tokenised. Questions whose digests are in ``seen`` are skipped, because the
-    model is trained on them. With ``needs_new``, a file that has no unseen question is refused.
+
+class Benchmarks:
+    """The benchmarks of a run.
+
+    Args:
+        template: the model's chat template. Without it, questions are not tokenised.
+        seen: digests of the prompts that the model is trained on. Such questions are skipped.
+        needs_new: refuse a file if all its questions are skipped.
+
+    Attributes:
+        questions: the prompts of each file, by the benchmark's name.
+        tasks: the tasks of lm-eval.
     """
 
     def __init__(
@@ -96,41 +129,24 @@ class Benchmarks:
         *,
         needs_new: bool = True,
     ) -> None:
-        self.limit, self.tokenizer = config.held_out.benchmark_rows, template.tokenizer if template else None
         self.questions: dict[str, list[Prompt]] = {}
         self.tasks: list[str] = []
+        self._max_rows = config.held_out.benchmark_rows
+        self._tokenizer = template.tokenizer if template else None
         self._checkers: dict[str, NamedSource] = {}
-        self._manager: Any = None
+        self._task_manager: Any = None  # lm-eval's index of tasks, which is slow to build
         for text in config.held_out.benchmark:
-            if is_task(text):
+            if is_lm_eval_task(text):
                 if not find_spec("lm_eval"):
                     raise UserError(f"{FLAG}: {text} is a task of lm-eval. Run `{install_libraries('lm-eval')}`.")
                 self.tasks.append(text)
-                continue
-            rows = load_rows(
-                located(text, FLAG),
-                kinds={"prompt"},
-                flag=FLAG,
-                max_rows=self.limit,
-                splits=("test", "validation", "train"),
-                readers=Readers(roles={"answer": Role.ANSWER}),
-            ).rows
-            if not (rows := _new_questions(rows, text, seen)):
-                require(not needs_new, f"{FLAG} {text}: the model is trained on all its questions, expected new ones.")
-                continue
-            sampling, name = config.sampling, name_of(text)
-            require(name not in self.questions, f"{FLAG}: got two files named {name}, expected different names.")
-            self._checkers[name] = checker_for(name, rows, config)
-            if template is None:
-                self.questions[name] = [prompt_of(row.with_system(sampling.system)) for row in rows]
-                continue
-            limit, is_default = sampling.prompt_max_length, not is_given(config, "prompt_max_length")
-            self.questions[name], _ = encode_prompts(
-                rows, template, max_length=limit, flag=FLAG, system=sampling.system, is_default=is_default
-            )
-            if num_dropped := len(rows) - len(self.questions[name]):
-                dropped = f"{num_dropped} questions are dropped (longer than {limit} tokens)"
-                warn_once(f"{FLAG} {text}: {dropped}. To keep them, raise --prompt_max_length")
+            elif rows := _load_new_questions(text, self._max_rows, seen):
+                name = benchmark_name(text)
+                require(name not in self.questions, f"{FLAG}: got two files named {name}, expected different names.")
+                self._checkers[name] = _checker_for(name, rows, config)
+                self.questions[name] = _as_prompts(rows, text, config, template)
+            elif needs_new:
+                raise UserError(f"{FLAG} {text}: the model is trained on all its questions, expected new ones.")
 
     def contents(self) -> list[Any]:
         """Return the questions, and the files that define tasks, so that a resumed run notices a change."""
@@ -141,37 +157,44 @@ class Benchmarks:
         ]
         return [*questions, *(digest_of_file(Path(task)) for task in self.tasks if Path(task).is_file())]
 
-    def accuracy(self, name: str, answers: Sequence[Sample], task: str) -> float:
-        """Return the accuracy of the answers to a file's questions, on all ranks. ``task`` is a unique journal name."""
+    def accuracy(self, name: str, answers: Sequence[Sample], journal_name: str) -> float:
+        """Return the accuracy of the answers to the questions of the benchmark ``name``, on all ranks."""
         candidates = [sample.as_candidate() for sample in answers]
-        scored = Rewards([self._checkers[name]]).score(candidates, name=task, progress=None, strict=False)
+        scored = Rewards([self._checkers[name]]).score(candidates, name=journal_name, progress=None, strict=False)
         if exclusions := scored.exclusions():
             warn_once(f"{FLAG}: {exclusions}")
         return fmean(scored.correct.values()) if scored.correct else math.nan
 
-    def of_tasks(self, policy: Any) -> dict[str, float]:
+    def run_tasks(self, policy: Any) -> dict[str, float]:
         """Run the tasks of lm-eval on rank 0, and return their metrics on all ranks."""
         metrics_or_error: dict[str, float] | str = {}
         if distributed.is_main():
             try:
-                metrics_or_error = self._evaluate(policy)
+                metrics_or_error = self._run_lm_eval(policy)
             except Exception as error:  # unknown task, missing data, ...: they share no base class
                 metrics_or_error = f"{FLAG} {' '.join(self.tasks)}: lm-eval failed: {reason_of(error)}"
         if isinstance(metrics_or_error := distributed.broadcast(metrics_or_error), str):
             raise UserError(metrics_or_error)
         return metrics_or_error
 
-    def _evaluate(self, policy: Any) -> dict[str, float]:
+    def _run_lm_eval(self, policy: Any) -> dict[str, float]:
         from lm_eval import simple_evaluate
         from lm_eval.models.huggingface import HFLM
         from lm_eval.tasks import TaskManager
 
-        self._manager = self._manager or TaskManager(include_defaults=not all(t.endswith(".yaml") for t in self.tasks))
-        with own_random_numbers():
+        if self._task_manager is None:
+            has_builtin_task = not all(task.endswith(".yaml") for task in self.tasks)
+            self._task_manager = TaskManager(include_defaults=has_builtin_task)
+        with preserving_rng_states():
             results = simple_evaluate(
-                HFLM(pretrained=policy, tokenizer=self.tokenizer, batch_size=8, backend="causal"), tasks=[*self.tasks],
-                task_manager=self._manager, limit=self.limit, bootstrap_iters=0, log_samples=False,
-            )["results"]  # fmt: skip
+                HFLM(pretrained=policy, tokenizer=self._tokenizer, batch_size=8, backend="causal"),
+                tasks=[*self.tasks],
+                task_manager=self._task_manager,
+                limit=self._max_rows,
+                bootstrap_iters=0,
+                log_samples=False,
+            )["results"]
+        # A metric's key is "METRIC,FILTER", such as "acc,none" or "exact_match,strict-match".
         return {
             f"skills/{task}_{key.removesuffix(',none').replace(',', '_')}": float(value)
             for task, metrics in results.items()
@@ -181,7 +204,7 @@ class Benchmarks:
 
 
 @contextmanager
-def own_random_numbers() -> Iterator[None]:
+def preserving_rng_states() -> Iterator[None]:
     """Restore the global RNG states on exit: lm-eval seeds them, and users' rewards and environments use them."""
     python_state, numpy_state = random.getstate(), np.random.get_state()
     try:

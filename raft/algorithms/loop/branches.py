@@ -1,8 +1,9 @@
 """Search for a correct response to an unsolved prompt by branching off its wrong responses.
 
-Most wrong responses are nearly right, and sampling again mostly repeats them. An *exit* is an alternative token at one
-position of a response. A *branch* is the response's prefix up to that position, followed by the exit. Each round
-decodes greedily from the likeliest branches that no response starts with yet.
+Most wrong responses are nearly right, and sampling again mostly repeats them. An *exit* is a likely token that the
+policy did not sample. A *branch* is a response's prefix up to that position, followed by the exit. For example, if the
+policy wrote "2+2=5" and "4" was also likely, then "2+2=4" is a branch. Each round of the search decodes greedily from
+the likeliest branches that no response starts with yet.
 
 The choice of branches must be the same on all ranks and after a resume, so it depends only on the iteration's samples.
 For that reason, work is counted in tokens, and not in seconds.
@@ -24,14 +25,26 @@ NUM_ROUNDS = 2
 MAX_BRANCHES = 4  # per prompt and round
 MAX_TOKENS = 128  # the most tokens that a prompt's branches together are expected to decode in a round
 MAX_COST_FRACTION = 1 / 3  # the cost of all rounds, as a fraction of an iteration without the search
+TRAINING_COST = 3  # the cost of training on a token, as a multiple of a forward pass on it
 # A branch that loops is cut off after this multiple of its prompt's usual length, but not before MIN_TOKENS.
 MAX_LENGTH_RATIO, MIN_TOKENS = 4, 32
 
 
 def are_too_long(samples: Sequence[Sample]) -> bool:
-    """Whether three quarters of an iteration's plain responses are so long that a search would find no branch."""
-    plain = first_tries(samples)
-    return sum(len(sample.response_tokens) > LONG_RESPONSE for sample in plain) >= 0.75 * len(plain)
+    """Whether three quarters of an iteration's first responses are so long that a search would find no branch."""
+    responses = first_tries(samples)
+    num_long = sum(len(sample.response_tokens) > LONG_RESPONSE for sample in responses)
+    return num_long >= 0.75 * len(responses)
+
+
+def num_sampling_tokens(samples: Sequence[Sample], num_shared: int) -> int:
+    """Count the tokens that sampling has prefilled and decoded. Each prompt is prefilled only once.
+
+    Args:
+        num_shared: the length of the prefix that all prompts share, which costs next to nothing.
+    """
+    prefill_lengths = {sample.prompt_index: len(sample.prompt.context) - num_shared for sample in samples}
+    return sum(prefill_lengths.values()) + sum(len(sample.response_tokens) for sample in samples)
 
 
 @dataclass(frozen=True)
@@ -40,15 +53,15 @@ class SpecialTokens:
 
     Attributes:
         ends: the tokens that end a response.
-        others: such as the header of a turn, or the tag of a tool call.
+        others: the remaining special tokens, such as the header of a turn, or the tag of a tool call.
     """
 
     ends: Collection[int] = ()
     others: Collection[int] = ()
 
     @classmethod
-    def of(cls, tokenizer: Any, stop: Sequence[str]) -> SpecialTokens:
-        """Read them from a tokenizer. A special token among the ``stop`` strings ends a response."""
+    def from_tokenizer(cls, tokenizer: Any, stop: Sequence[str]) -> SpecialTokens:
+        """Read a tokenizer's special tokens. A special token among the ``stop`` strings ends a response."""
         added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         ends = {*end_tokens(tokenizer, stop=stop)}
         return cls(ends, {*added, *tokenizer.all_special_ids} - ends)
@@ -76,115 +89,132 @@ class Branch:
         sample.exits = [exit_._replace(logprob=self.logprob + exit_.logprob) for exit_ in sample.exits]
 
 
-class Search:
-    """The search of one iteration.
+class _TokenBudget:
+    """The tokens that an iteration's search may still prefill and decode.
+
+    Args:
+        samples: the policy's samples before the search. Their cost decides the budget.
+    """
+
+    def __init__(self, samples: Sequence[Sample]) -> None:
+        self._num_shared = common_prefix_length([sample.prompt.context for sample in samples])
+        one_per_prompt = [*{sample.prompt_index: sample for sample in samples}.values()]
+        num_sampled = num_sampling_tokens(samples, self._num_shared)
+        num_trained = num_sampling_tokens(one_per_prompt, self._num_shared)  # RAFT trains on one response per prompt
+        self._tokens_left = MAX_COST_FRACTION * (num_sampled + TRAINING_COST * num_trained)
+
+    def try_spending(self, branch: Branch, siblings: Sequence[Branch]) -> bool:
+        """Pay for a branch if it fits. ``siblings`` are the round's earlier branches for the same prompt."""
+        cost = max(branch.usual_length, len(branch.beginning))
+        if siblings:  # the prompt, and the prefix in common with a sibling, are prefilled only once
+            cost -= max(common_prefix_length([branch.beginning, sibling.beginning]) for sibling in siblings)
+        else:
+            cost += len(branch.parent.prompt.context) - self._num_shared
+        if cost > self._tokens_left:
+            return False
+        self._tokens_left -= cost
+        return True
+
+
+class BranchSearch:
+    """The choice of the branches to decode in each round of one iteration.
 
     Args:
         samples: the iteration's scored samples before the search.
         params: the sampling parameters of those samples.
-        room: the maximum length of a prompt plus a prefix, in tokens.
-        special: one of its ``others`` can be an exit only if the policy has sampled that token too.
-        expects_end: whether the run avoids training on responses that are cut off.
+        max_context: the maximum length of a prompt plus a branch, in tokens.
     """
 
     def __init__(
         self,
         samples: Sequence[Sample],
         params: SamplingParams,
-        room: int,
+        max_context: int,
         special: SpecialTokens = SpecialTokens(),
-        *,
-        expects_end: bool = True,
     ) -> None:
-        self._params, self._room, self._ends = params, room, special.ends
         policy_samples = [sample for sample in samples if sample.source == POLICY]
-        self._forbidden = set(special.others).difference(*(sample.response_tokens for sample in policy_samples))
-        finished = [sample for sample in policy_samples if sample.finish_reason != "length"]
-        self._ending_prompts = {sample.prompt_index for sample in finished if expects_end}
-        self._num_shared = common_prefix_length([sample.prompt.context for sample in policy_samples])
-        one_per_prompt = {sample.prompt_index: sample for sample in policy_samples}.values()
-        num_sampled = sum(map(self._num_prefill_tokens, one_per_prompt)) + sum(
-            len(sample.response_tokens) for sample in policy_samples
-        )
-        num_trained = sum(self._num_prefill_tokens(sample) + len(sample.response_tokens) for sample in one_per_prompt)
-        self._tokens_left = MAX_COST_FRACTION * (num_sampled + TRAINING_COST * num_trained)
+        self.rounds_left = NUM_ROUNDS
+        self._budget = _TokenBudget(policy_samples)
+        self._min_tokens, self._max_context, self._end_tokens = params.min_tokens, max_context, special.ends
+        # A checker does not see special tokens, so a branch must not introduce one that the policy never uses.
+        self._forbidden_tokens = set(special.others).difference(*(sample.response_tokens for sample in policy_samples))
 
     def next_round(self, samples: Sequence[Sample]) -> list[Branch]:
-        """Choose the likeliest branches that fit the remaining token budget, in the order of their prompts."""
-        trees: dict[int, list[Sample]] = {prompt_index: [] for prompt_index in unsolved_prompts(samples)}
+        """Choose the likeliest branches that fit the budget, in the order of their prompts; [] if the search is over.
+
+        Args:
+            samples: the iteration's scored samples, including those of earlier rounds.
+        """
+        if not self.rounds_left:
+            return []
+        self.rounds_left -= 1
+        responses: dict[int, list[Sample]] = {prompt_index: [] for prompt_index in unsolved_prompts(samples)}
         for sample in samples:
-            if sample.source == POLICY and sample.prompt_index in trees:
-                trees[sample.prompt_index].append(sample)
-        lengths = {
-            prompt_index: median_low(len(sample.response_tokens) for sample in tree)
-            for prompt_index, tree in trees.items()
-            if tree
-        }
-        proposals = [
-            branch
-            for prompt_index in lengths
-            for branch in self._branches_of(trees[prompt_index], lengths[prompt_index])
-        ]
-        chosen: dict[int, list[Branch]] = {prompt_index: [] for prompt_index in lengths}
+            if sample.source == POLICY and sample.prompt_index in responses:
+                responses[sample.prompt_index].append(sample)
+        proposals = [branch for group in responses.values() if group for branch in self._likeliest_branches(group)]
+
+        chosen: dict[int, list[Branch]] = {prompt_index: [] for prompt_index in responses}
         for branch in sorted(proposals, key=lambda branch: -branch.logprob):
-            prompt_index = branch.parent.prompt_index
-            if (num_tokens := self._cost(branch, chosen[prompt_index])) <= self._tokens_left:
-                self._tokens_left -= num_tokens
-                chosen[prompt_index].append(branch)
+            siblings = chosen[branch.parent.prompt_index]
+            if self._budget.try_spending(branch, siblings):
+                siblings.append(branch)
         return [branch for siblings in chosen.values() for branch in siblings]
 
-    def params_for(self, branches: Sequence[Branch]) -> SamplingParams:
-        """Return the greedy sampling parameters of a round. Their length limit cuts off a looping branch early."""
-        usual_length = max(branch.usual_length for branch in branches)
-        num_new_tokens = min(MAX_TOKENS, max(MIN_TOKENS, MAX_LENGTH_RATIO * usual_length))
-        limit = min(self._params.max_tokens, max(len(branch.beginning) for branch in branches) + num_new_tokens)
-        return replace(self._params, temperature=0.0, max_tokens=limit, min_tokens=0, max_tokens_from=None)
-
-    def discard_by_length(self, samples: Sequence[Sample]) -> None:
-        """Discard the scored branches that are cut off, or that end before ``--output_min_length``."""
-        for sample in samples:
-            if sample.discarded != WRONG and (reason := self._fault_of_length(sample)):
-                sample.discarded, sample.reward, sample.low_reward = reason, None, None
-
-    def _fault_of_length(self, sample: Sample) -> str | None:
-        length = len(sample.response_tokens)
-        if sample.finish_reason == "eos" and length <= self._params.min_tokens:
-            return "branch too short"
-        # If all plain responses to a prompt run up to the limit, a branch may do so too.
-        should_have_ended = length < self._params.max_tokens or sample.prompt_index in self._ending_prompts
-        return "branch too long" if sample.finish_reason == "length" and should_have_ended else None
-
-    def _branches_of(self, tree: Sequence[Sample], length: int) -> list[Branch]:
-        """List the likeliest new branches of one prompt's responses, assuming that each ends at ``length`` tokens.
+    def _likeliest_branches(self, responses: Sequence[Sample]) -> list[Branch]:
+        """List the likeliest new branches of one prompt's responses, assuming that each ends at their median length.
 
         The likeliest exits of long responses are far from their end, so such a prompt gets few branches or none.
         """
-        explored, branches, num_tokens = [(*sample.response_tokens,) for sample in tree], list[Branch](), 0
-        exits = [(exit_, sample) for sample in tree for exit_ in sample.exits if self._is_allowed(exit_, sample)]
+        usual_length = median_low(len(sample.response_tokens) for sample in responses)
+        explored = [tuple(sample.response_tokens) for sample in responses]
+        exits = [(exit_, sample) for sample in responses for exit_ in sample.exits if self._is_allowed(exit_, sample)]
+        branches: list[Branch] = []
+        num_to_decode = 0
         for exit_, parent in sorted(exits, key=lambda pair: -pair[0].logprob):
             prefix = (*parent.response_tokens[: exit_.position], exit_.token)
-            if any(other[: len(prefix)] == prefix for other in explored):
+            if any(tokens[: len(prefix)] == prefix for tokens in explored):
                 continue
-            num_tokens += max(1, length - exit_.position)
-            if len(branches) == MAX_BRANCHES or num_tokens > MAX_TOKENS:
+            num_to_decode += max(1, usual_length - exit_.position)
+            if len(branches) == MAX_BRANCHES or num_to_decode > MAX_TOKENS:
                 break
             explored.append(prefix)
-            branches.append(Branch(parent, prefix, exit_.logprob, length))
+            branches.append(Branch(parent, prefix, exit_.logprob, usual_length))
         return branches
 
     def _is_allowed(self, exit_: Exit, parent: Sample) -> bool:
-        fits = len(parent.prompt.context) + exit_.position < self._room
-        ends_too_early = exit_.token in self._ends and exit_.position < self._params.min_tokens
-        return fits and not ends_too_early and exit_.token not in self._forbidden
-
-    def _cost(self, branch: Branch, siblings: Sequence[Branch]) -> int:
-        """Count the tokens to prefill and to decode. A prefix that a sibling branch shares is prefilled only once."""
-        shared = [common_prefix_length([branch.beginning, other.beginning]) for other in siblings]
-        num_tokens = max(branch.usual_length, len(branch.beginning))
-        return num_tokens - max(shared) if shared else num_tokens + self._num_prefill_tokens(branch.parent)
-
-    def _num_prefill_tokens(self, sample: Sample) -> int:
-        return len(sample.prompt.context) - self._num_shared
+        fits_context = len(parent.prompt.context) + exit_.position < self._max_context
+        ends_too_early = exit_.token in self._end_tokens and exit_.position < self._min_tokens
+        return fits_context and not ends_too_early and exit_.token not in self._forbidden_tokens
 
 
-TRAINING_COST = 3  # the cost of training on a token, as a multiple of a forward pass on it
+def greedy_params(params: SamplingParams, branches: Sequence[Branch]) -> SamplingParams:
+    """Adapt the run's sampling parameters to a round of branches. A low length limit cuts off a loop early."""
+    usual_length = max(branch.usual_length for branch in branches)
+    longest_beginning = max(len(branch.beginning) for branch in branches)
+    num_new_tokens = min(MAX_TOKENS, max(MIN_TOKENS, MAX_LENGTH_RATIO * usual_length))
+    max_tokens = min(params.max_tokens, longest_beginning + num_new_tokens)
+    return replace(params, temperature=0.0, max_tokens=max_tokens, min_tokens=0, max_tokens_from=None)
+
+
+def discard_by_length(continuations: Sequence[Sample], params: SamplingParams, must_end: Sequence[Sample] = ()) -> None:
+    """Discard the scored continuations of branches that end before ``--output_min_length``, or that are cut off.
+
+    Args:
+        params: the run's sampling parameters. By default, a continuation may run up to their length limit.
+        must_end: earlier samples. If the policy has finished one of them, its prompt's continuations must finish too.
+    """
+    finished = (sample for sample in must_end if sample.source == POLICY and sample.finish_reason != "length")
+    prompts_that_end = {sample.prompt_index for sample in finished}
+    for sample in continuations:
+        if sample.discarded == WRONG:
+            continue
+        length = len(sample.response_tokens)
+        should_have_ended = length < params.max_tokens or sample.prompt_index in prompts_that_end
+        if sample.finish_reason == "eos" and length <= params.min_tokens:
+            sample.discarded = "branch too short"
+        elif sample.finish_reason == "length" and should_have_ended:
+            sample.discarded = "branch too long"
+        else:
+            continue
+        sample.reward = sample.low_reward = None

@@ -1,7 +1,8 @@
 """Load ``--candidates``: responses from a teacher model or a file, which compete with the policy's own.
 
 Each response is encoded with the policy's template and tokenizer, as if the policy had written it. *Thoughts* are a
-response's reasoning, the text in ``<think>`` tags.
+response's reasoning, the text in ``<think>`` tags. An *episode* is a response of several turns, with tools or an
+environment. A prompt's ``tail`` is the end of its rendered text, which may already open the thoughts.
 """
 
 import json
@@ -14,7 +15,7 @@ from dataclasses import dataclass, replace
 
 from raft.algorithms.loop.anchoring import names_file
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.correctness import reason_of
+from raft.algorithms.loop.correctness import failure_reason
 from raft.core.config import require
 from raft.core.errors import UserError, brief
 from raft.core.http_client import RemoteSettings
@@ -22,7 +23,7 @@ from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.data.chat.sampled_responses import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thoughts import END_THINK, THINK, Reading, open_thoughts, read, split_thoughts, with_thoughts
+from raft.data.chat.thoughts import END_THINK, THINK, open_thoughts, read, split_thoughts, with_thoughts
 from raft.data.chat.tool_calls import with_calls
 from raft.data.files.raw_rows import iter_values
 from raft.data.messages import PREFILL, Message, parse_messages, user
@@ -44,6 +45,13 @@ from raft.rollout.samples import POLICY, Sample, Turn, rewards_of
 from raft.runs.provenance import digest
 
 FLAG = "--candidates"
+_COLUMNS = ("prompt", "response")  # of a file of responses
+# A LaTeX command whose backslash was not escaped in a JSON file. JSON reads \frac as a form feed and "rac".
+_UNESCAPED_LATEX = re.compile(
+    r"[\b\f\r][a-z]+"  # such as \beta, \frac or \right
+    r"|(?<![\n\t])\t(imes|heta|frac|riangle|an|au|ext[a-z]*(?=\{))(?![a-z])"  # such as \times, but no indentation
+)
+_PromptKey = tuple[str, tuple[str, ...]]  # the system message, and the other messages
 
 
 @dataclass(frozen=True)
@@ -61,7 +69,9 @@ class Candidates:
     template: ConversationTemplate
     teacher_thoughts: bool | None = None
 
-    def asking(self, prompts: Sequence[Prompt], params: SamplingParams, draw: Draw) -> AbstractContextManager[None]:
+    def prefetching(
+        self, prompts: Sequence[Prompt], params: SamplingParams, draw: Draw
+    ) -> AbstractContextManager[None]:
         """Start the sampler on these prompts in the background, so that :meth:`sample` need not wait."""
         draw = self.sampler.draw_for_candidates(draw, self.name)
         return self.sampler.asking(prompts, self.k, params, draw)
@@ -72,7 +82,7 @@ class Candidates:
         draw = self.sampler.draw_for_candidates(draw, self.name)
         candidates = []
         for sample in self.sampler.sample(teacher_prompts, self.k, params, draw):
-            sample = with_thoughts_as_wanted(sample, self.teacher_thoughts)
+            sample = apply_teacher_thoughts(sample, self.teacher_thoughts)
             prompt = prompts[sample.prompt_index]
             if sample.episode:  # an environment may have added its own text to the prompt
                 prompt = sample.prompt.encoded(self.template)
@@ -174,7 +184,7 @@ def load_candidates(
     for text in config.pool.candidates:
         name, target = name_and_target(text)
         if name_counts[name] > 1 and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
-            name = re.split("[/:=]", text)[-1]
+            name = re.split("[/:=]", text)[-1]  # the last option's value, such as "64"
         name = recorded_names.get(text, name)
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):
@@ -194,7 +204,7 @@ def load_candidates(
 
 def name_and_target(text: str) -> tuple[str, str]:
     """Split ``NAME=SAMPLER``. A sampler without a name is named after the end of its text."""
-    if re.match(r"[\w.-]+=", text):
+    if re.match(r"[\w.-]+=", text):  # "big=my/model" has a name, but "llm:model,max_tokens=64" has none
         name, target = text.split("=", 1)
         return name, target
     return short_name(text), text
@@ -221,57 +231,46 @@ def _user_set_timeout(config: OnPolicyConfig) -> bool:
     return is_choice(config, "reward_timeout")
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# ``--teacher_thoughts``: whether the policy is trained on a teacher's reasoning.
-
-
-def with_thoughts_as_wanted(sample: Sample, keeps: bool | None) -> Sample:
-    """Include a sample's thoughts in its text, or remove them. A rewritten sample loses its outdated tokens.
+def apply_teacher_thoughts(sample: Sample, keeps_thoughts: bool | None) -> Sample:
+    """Apply ``--teacher_thoughts`` to a sample's text. A rewritten sample loses its outdated tokens.
 
     Args:
-        keeps: True includes all thoughts, False removes them, and None leaves the sample unchanged.
+        keeps_thoughts: True includes all thoughts, also those that an endpoint sent in a separate field. False removes
+            them, and None leaves the sample unchanged.
     """
-    if keeps is None or sample.finish_reason == "length":
+    if keeps_thoughts is None or sample.finish_reason == "length":
         return sample
 
-    def render(reading: Reading) -> str:
-        return with_thoughts(reading.thoughts * keeps, reading.answer or "")
+    def render(thoughts: str, answer: str | None) -> str:
+        return with_thoughts(thoughts if keeps_thoughts else "", answer or "")
 
-    def rewrite_turn(turn: Turn, beside: str) -> Turn:
-        """Rewrite an assistant turn. ``beside`` holds thoughts that are stored separately from its text."""
-        reading = replace(turn.reading, thoughts=turn.reading.thoughts or beside)
-        return replace(turn, content=render(reading)) if turn.role == "assistant" and reading.thoughts else turn
-
-    if not (episode := sample.episode):
-        if not sample.reading.thoughts:
+    if episode := sample.episode:
+        turns = [*episode.turns]
+        for i, turn in enumerate(episode.turns):
+            thoughts = turn.reading.thoughts or episode.thoughts.get(i, "")
+            if turn.role == "assistant" and thoughts:
+                turns[i] = replace(turn, content=render(thoughts, turn.reading.answer))
+        if tuple(turns) == episode.turns:
             return sample
-        response, prompt = render(sample.reading), replace(sample.prompt, tail="")
+        response = next(turn.content for turn in reversed(turns) if turn.role == "assistant")
+        sample = replace(sample, episode=replace(episode, turns=tuple(turns), loss_mask=[], thoughts={}))
+    else:
+        thoughts = sample.reading.thoughts
+        if not thoughts:
+            return sample
         if called := sample._called:
-            reading = replace(read(called.content), thoughts=sample.reading.thoughts)
-            response = with_calls(render(reading), called.calls)
-        sample = replace(sample, prompt=prompt, response=response, response_tokens=[])
-        return replace(sample, as_sampled=None, called_in_tokens=None)
-    turns = tuple(rewrite_turn(turn, episode.thoughts.get(i, "")) for i, turn in enumerate(episode.turns))
-    if turns == episode.turns:
-        return sample
-    answer, prompt = next(turn.content for turn in reversed(turns) if turn.role == "assistant"), sample.prompt
-    changed = replace(episode, turns=turns, loss_mask=[], thoughts={})
-    return replace(
-        sample, prompt=replace(prompt, tail=""), response=answer, response_tokens=[], as_sampled=None, episode=changed
-    )
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# ``--candidates FILE``: responses that the user has written for a few prompts, as in a run's unsolved.jsonl.
-
-_COLUMNS = ("prompt", "response")
-# Matches LaTeX with an unescaped backslash: JSON reads \frac as a form feed and "rac". A tab that indents is allowed.
-_UNESCAPED_LATEX = re.compile(r"[\b\f\r][a-z]+|(?<![\n\t])\t(imes|heta|frac|riangle|an|au|ext[a-z]*(?=\{))(?![a-z])")
-_Key = tuple[str, tuple[str, ...]]  # the system message, and the other messages
+            response = with_calls(render(thoughts, read(called.content).answer), called.calls)
+        else:
+            response = render(thoughts, sample.reading.answer)
+        sample = replace(sample, called_in_tokens=None)
+    prompt = replace(sample.prompt, tail="")
+    return replace(sample, prompt=prompt, response=response, response_tokens=[], as_sampled=None)
 
 
 class WrittenResponses(Sampler):
-    """A file whose rows have a ``prompt``, as messages or as a text, and a ``response``. Blank responses are skipped.
+    """A sampler that reads responses which the user has written for a few prompts, as in a run's unsolved.jsonl.
+
+    The file's rows have a ``prompt``, as messages or as a text, and a ``response``. Blank responses are skipped.
 
     Args:
         held_out: the run's held-out prompts, whose responses in the file are never trained on.
@@ -284,26 +283,30 @@ class WrittenResponses(Sampler):
 
     def __init__(self, path: str, flag: str, encoding: str | None = None, held_out: Sequence[Prompt] = ()) -> None:
         self.where = f"{flag} {path}"
-        self._held_out = {key for prompt in held_out for key in _keys_of(prompt)}
-        self.responses: dict[_Key, list[tuple[str, str]]] = defaultdict(list)
+        self._held_out = {key for prompt in held_out for key in _possible_keys(prompt)}
+        self.responses: dict[_PromptKey, list[tuple[str, str]]] = defaultdict(list)
         if not os.path.isfile(path):
             raise UserError(f"{self.where}: file not found.")
+        is_json = ".json" in os.path.basename(path).lower()
         for source, row in iter_values(path, encoding=encoding, names=_COLUMNS):
-            prompt, response = _prompt_and_response(row, source, is_json=".json" in os.path.basename(path).lower())
+            prompt, response = _prompt_and_response(row, source, is_json=is_json)
             if response:
-                self.responses[_key_of(_parse_prompt(prompt, source))].append((source, response))
+                self.responses[_prompt_key(_parse_prompt(prompt, source))].append((source, response))
         if not self.responses:
             raise UserError(f'{self.where}: found no response, expected a text in the column "response" of some rows.')
         self.identity = digest([[key, [text for _, text in entries]] for key, entries in self.responses.items()])
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :meth:`Sampler.sample`."""
-        written = [(index, text, "eos") for index, prompt in enumerate(prompts) for _, text in self._to(prompt)]
+        written = [
+            (index, text, "eos") for index, prompt in enumerate(prompts) for _, text in self._responses_to(prompt)
+        ]
         return text_samples(written, prompts, draw, self.identity)
 
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Return the largest number of responses to one prompt. Report rows that match no training prompt."""
-        training_keys = {key for prompt in prompts for key in _keys_of(prompt)}
+        training_keys = {key for prompt in prompts for key in _possible_keys(prompt)}
+        # The file and line of the first response to each prompt that the run does not train on.
         unused = {key: entries[0][0] for key, entries in self.responses.items() if key not in training_keys}
         held_out = [source for key, source in unused.items() if key in self._held_out]
         unknown = [source for key, source in unused.items() if key not in self._held_out]
@@ -314,50 +317,52 @@ class WrittenResponses(Sampler):
         for sources, reason in ((unknown, f"expected {expected}"), (held_out, "held-out prompts are never trained on")):
             if sources:
                 warn_once(f"{self.where}: ignoring {', '.join(sources[:10])} ({len(sources)} in all): {reason}")
-        return max(len(self._to(prompt)) for prompt in prompts)
+        return max(len(self._responses_to(prompt)) for prompt in prompts)
 
     def answers(self, prompt: Prompt) -> bool:
         """Whether the file has a response to a prompt."""
-        return bool(self._to(prompt))
+        return bool(self._responses_to(prompt))
 
     def reject_wrong(self, samples: Iterable[Sample]) -> None:
         """Discard the file's wrong responses, and warn of every rejected one. The reference answer may be at fault."""
         for sample in samples:
-            locations = ", ".join(source for source, _ in self._to(sample.prompt))
+            locations = ", ".join(source for source, _ in self._responses_to(sample.prompt))
             rejected = f"{locations}: your response {brief(sample.response)} is rejected"
             if sample.correct is False:
                 if not sample.discarded:  # the run keeps the policy's wrong responses
                     sample.discarded, sample.low_reward, sample.reward = WRONG, sample.reward, None
                 row = sample.prompt.source
-                warn_once(f"{rejected} ({reason_of(sample)}). Correct it, or the row {row}, or the checker")
+                warn_once(f"{rejected} ({failure_reason(sample)}). Correct it, or the row {row}, or the checker")
             elif sample.discarded:
                 warn_once(f"{rejected} ({sample.discarded})")
 
-    def _to(self, prompt: Prompt) -> list[tuple[str, str]]:
+    def _responses_to(self, prompt: Prompt) -> list[tuple[str, str]]:
         """Return the (file and line, text) of each response to a prompt."""
-        return [entry for key in _keys_of(prompt) for entry in self.responses.get(key, ())]
+        return [entry for key in _possible_keys(prompt) for entry in self.responses.get(key, ())]
 
 
-def answered_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed: int) -> list[Prompt]:
-    """Reorder prompts so that those with written responses are drawn first, or a short run might miss them."""
+def with_answered_prompts_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed: int) -> list[Prompt]:
+    """Reorder prompts so that the run's seeded shuffle yields those with written responses first.
+
+    A short run might otherwise never reach them.
+    """
     files = [sampler for sampler in samplers if isinstance(sampler, WrittenResponses)]
     if not files:
         return [*prompts]
     draw_order = draw_prompts(len(prompts), seed=seed, cursor=0, count=len(prompts))
-    drawn = sorted(
-        (prompts[index] for index in draw_order), key=lambda prompt: not any(file.answers(prompt) for file in files)
-    )
-    by_index = dict(zip(draw_order, drawn, strict=True))
+    wanted_order = [prompts[index] for index in draw_order]
+    wanted_order.sort(key=lambda prompt: not any(file.answers(prompt) for file in files))
+    by_index = dict(zip(draw_order, wanted_order, strict=True))
     return [by_index[index] for index in range(len(prompts))]
 
 
-def ranking_of(samples: Sequence[Sample]) -> list[float]:
+def ranking_values(samples: Sequence[Sample]) -> list[float]:
     """Return the values to select by: the rewards, but the user's correct responses rank above all others.
 
     A checker cannot tell a lucky guess from a solution, and a penalty on length even prefers the guess.
     """
     rewards = [sample.reward for sample in samples if sample.reward is not None]
-    bonus = 1 + max(rewards, default=0.0) - min(rewards, default=0.0)
+    bonus = 1 + max(rewards, default=0.0) - min(rewards, default=0.0)  # more than any two rewards differ
     pairs = zip(samples, rewards_of(samples), strict=True)
     return [reward + bonus if sample.is_written and sample.correct else reward for sample, reward in pairs]
 
@@ -393,14 +398,14 @@ def _is_dialogue(value: object) -> bool:
     return bool(turns) and all(isinstance(turn, dict) and {"role", "content"} <= turn.keys() for turn in turns)
 
 
-def _key_of(messages: Iterable[Message]) -> _Key:
+def _prompt_key(messages: Iterable[Message]) -> _PromptKey:
     """Build a prompt's lookup key. White space is normalised, because a retyped prompt rarely preserves it."""
     turns = [(turn["role"], " ".join(composed(turn["content"]).split())) for turn in messages]
     system = " ".join(text for role, text in turns if role == "system")
     return system, tuple(text for role, text in turns if role != "system")
 
 
-def _keys_of(prompt: Prompt) -> list[_Key]:
+def _possible_keys(prompt: Prompt) -> list[_PromptKey]:
     """List the keys under which the file may have a prompt. A row without a system message matches any."""
-    system, turns = _key_of(prompt.messages)
+    system, turns = _prompt_key(prompt.messages)
     return [*dict.fromkeys([(system, turns), ("", turns)])]

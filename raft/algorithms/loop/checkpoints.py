@@ -18,7 +18,7 @@ from typing import Any
 from raft.algorithms.loop.algorithm_config import RaftConfig
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.reporter import say
+from raft.algorithms.loop.reporter import print_line
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, signals
 from raft.core.internals.of_deepspeed import full_shape
@@ -113,7 +113,7 @@ class Checkpoints:
         save_policy, backlog = self.keeper.policy, self.directory.backlog
         if save_policy.minutes and not self.config.raft.save_every_minutes:
             size = f"about {save_policy.checkpoint_bytes / 2**30:.1f} GiB"
-            say(self.directory, f"--save_every_minutes {save_policy.minutes}: a checkpoint has {size}")
+            print_line(self.directory, f"--save_every_minutes {save_policy.minutes}: a checkpoint has {size}")
         in_background = self._writes_in_background()
         with backlog.in_background() if in_background else nullcontext():
             try:
@@ -146,7 +146,7 @@ class Checkpoints:
             self.directory.forget_after(progress.iteration)
         self.recorded = progress.iteration
         steps = f"+{progress.steps_taken} optimizer steps of the next"
-        say(self.directory, f"resumed after iteration {progress.iteration} ({steps})")
+        print_line(self.directory, f"resumed after iteration {progress.iteration} ({steps})")
         if not is_within_iteration:
             # The process may have died between the checkpoint and the export to best/.
             self.keeper.keep_best(partial(self._export, "best"))

@@ -1,35 +1,35 @@
 """Collect the samples of an iteration: take prompts, sample responses to them, and score the responses.
 
 With fixed sampling, an iteration does this once. The other strategies do it in several *rounds*, until there are enough
-useful responses: see ``raft.algorithms.loop.rounds``.
+useful responses: see ``raft.algorithms.loop.rounds``. Prompts that are still unsolved may then get more rounds: see
+``raft.algorithms.loop.second_try``.
 
 *Candidates* are responses from samplers other than the policy, such as a teacher model (``--candidates``). They answer
 the same prompts and get the same rewards, so an algorithm can train on them too.
 
-Prompts that are still unsolved may then get more rounds: see ``branches`` and ``second_try``.
+A *phase* is the current algorithm with its settings. A ``Draw`` identifies a sampling call, and seeds its samples.
 """
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
-from functools import cache
 
 import torch
 
 from raft.algorithms.loop.algorithm import Phase
 from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
-from raft.algorithms.loop.branches import NUM_ROUNDS, Search, SpecialTokens
+from raft.algorithms.loop.branches import Branch, BranchSearch, SpecialTokens, discard_by_length, greedy_params
 from raft.algorithms.loop.candidates import WrittenResponses
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.reporter import say
+from raft.algorithms.loop.reporter import print_line
 from raft.algorithms.loop.rounds import (
     drop_candidates_without_gain,
     max_samples,
     next_prompts,
-    next_responses,
-    random_numbers,
+    next_response_numbers,
+    seed_ids,
 )
 from raft.algorithms.loop.scoring import (
     Scorer,
@@ -37,11 +37,12 @@ from raft.algorithms.loop.scoring import (
     assign_rewards,
     avoids_cut_off,
     discard_cut_off,
+    journal_name,
     resolve_cut_off_responses,
     skip_low_ties,
 )
 from raft.algorithms.loop.second_try import SecondTry
-from raft.algorithms.loop.signal_checks import PROMPTS_IN_A_RUN, check_first_rewards, holes_of
+from raft.algorithms.loop.signal_checks import PROMPTS_IN_A_RUN, check_first_rewards, find_reward_exploits
 from raft.core.environment import without_full_gc
 from raft.engine.engine import Engine
 from raft.rewards.functions.trl_and_verl import trainer_state_context
@@ -53,7 +54,7 @@ from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samples import POLICY, Sample, read_samples
 from raft.runs.upgrade import collected_file
 
-_SKIPS_LOW_TIES_KEY = "skips_low_ties"  # the key in the run's progress
+_SKIPS_LOW_TIES_KEY = "skips_low_ties"  # the key in ``Progress.memory``
 
 
 @dataclass
@@ -84,119 +85,128 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
-        directory = self.scorer.directory
-        if directory and (file := collected_file(directory.path, self.progress.iteration)).is_file():
-            return [
-                replace(sample, prompt=sample.prompt.encoded(self.sampler.template)) for sample in read_samples(file)
-            ]
+        if (upgraded := self._samples_of_upgraded_run()) is not None:
+            return upgraded
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
-        first_prompts = self.take_prompts(phase, [])
+        first_prompts = [*self._next_prompts(phase, []).values()]
         with ExitStack() as stack, without_full_gc():
             # An endpoint starts on its candidates now, and works on them while the policy samples.
             for source in phase.candidates:
-                stack.enter_context(source.asking(list(first_prompts.values()), config.sampling.for_training(), draw))
+                stack.enter_context(source.prefetching(first_prompts, config.sampling.for_training(), draw))
             samples = self._collect_in_rounds(phase)
-            tries = self._second_tries(phase, samples)
-        if self.progress.iteration == 1:  # a correct branch may be the first response that shows a hole
+            tries = self._second_tries(phase, phase.second_try, samples) if phase.second_try else []
+        if self.progress.iteration == 1:  # a correct branch may be the first response that exploits the reward
             correct_branches = [sample for sample in tries if sample.branched_at is not None and sample.correct]
-            self.try_decoys(phase, [sample for sample in samples if sample.source == POLICY] + correct_branches)
+            self._warn_of_exploits(phase, [sample for sample in samples if sample.source == POLICY] + correct_branches)
         return samples + tries
 
+    def _samples_of_upgraded_run(self) -> list[Sample] | None:
+        """Read this iteration's samples if a run of an earlier version has stored them: see ``raft.runs.upgrade``."""
+        if self.scorer.directory is None:
+            return None
+        file = collected_file(self.scorer.directory.path, self.progress.iteration)
+        if not file.is_file():
+            return None
+        return [replace(sample, prompt=sample.prompt.encoded(self.sampler.template)) for sample in read_samples(file)]
+
     def _collect_in_rounds(self, phase: Phase) -> list[Sample]:
+        """Sample and score the rounds of ``--sampling_strategy``. Return the policy's samples and the candidates."""
+        config, strategy = phase.config, phase.config.rounds.sampling_strategy
         # A judge that ranks the responses to a prompt against each other must see the candidates in the same call.
         scores_together = bool(phase.candidates) and self.scorer.rewards.compares
-        config, samples, candidates = phase.config, list[Sample](), list[Sample]()
-        stops_early = config.rounds.sampling_strategy == UNTIL_CORRECT
-        with self._sampler_kept_ready(config) if stops_early else nullcontext():
-            while prompts := self.take_prompts(phase, samples):
-                response_numbers = next_responses(config, samples) if stops_early else None
-                is_retry = bool(samples) and config.rounds.sampling_strategy != "dynamic"  # dynamic takes new prompts
-                responses = self.sample(phase, prompts, len(samples), responses=response_numbers, is_retry=is_retry)
+        samples: list[Sample] = []
+        candidates: list[Sample] = []
+        with self._sampler_kept_ready(config) if strategy == UNTIL_CORRECT else nullcontext():
+            while prompts := self._next_prompts(phase, samples):
+                responses = self.sample(phase, prompts, samples)
                 if scores_together:
-                    candidates = self.ask_candidates(phase, responses)
+                    candidates = self._sample_candidates(phase, responses)
                 self.score(phase, [*responses, *candidates])
                 _reject_wrong_written(phase, candidates)
-                if config.rounds.sampling_strategy == "dynamic":  # a prompt that keeps a response is not replaced
-                    self.settle_cut_off(config, responses)
+                if strategy == "dynamic":  # a prompt that keeps a response is not replaced
+                    self._resolve_cut_off(config, responses)
                 samples += responses
-        if stops_early:  # training sees the order of fixed sampling
+        if strategy == UNTIL_CORRECT:  # training sees the order of fixed sampling
             samples.sort(key=lambda sample: sample.prompt_index)
             for sample_id, sample in enumerate(samples):
                 sample.sample_id = sample_id
         if self.progress.iteration == 1:
-            check_first_rewards(phase.config, samples)
+            check_first_rewards(config, samples)
         if not scores_together:
-            candidates = self.take_candidates(phase, samples)
-        self.settle_cut_off(config, samples + candidates)
+            candidates = self._scored_candidates(phase, samples)
+
+        samples += candidates
+        self._resolve_cut_off(config, samples)
         if self._skips_bad_responses:
             self.progress.memory[_SKIPS_LOW_TIES_KEY] = True
-            skip_low_ties(config, self.scorer.rewards, samples + candidates)
-        return samples + candidates
+            skip_low_ties(config, self.scorer.rewards, samples)
+        return samples
 
-    def _second_tries(self, phase: Phase, samples: Sequence[Sample]) -> list[Sample]:
+    def _second_tries(self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample]) -> list[Sample]:
         """Sample and score branches for the unsolved prompts, and then responses with examples for the rest."""
-        if phase.second_try is None:
-            return []
-        scoring_needs_device = self.measures.uses_kl_penalty or learned_sources_by_name(
-            vars(phase.config.reward), "reward"
-        )
-        with ExitStack() as stack:
+        config, template = phase.config, self.sampler.template
+        params = config.sampling.for_training()
+        special = SpecialTokens.from_tokenizer(template.tokenizer, params.stop) if template else SpecialTokens()
+        search = BranchSearch(samples, params, second_try.max_prompt_length, special)
+        must_end = samples if avoids_cut_off(config, self.progress) else ()
+        scoring_needs_device = self.measures.uses_kl_penalty or learned_sources_by_name(vars(config.reward), "reward")
 
-            @cache
-            def keep_sampler_ready() -> None:
-                if not scoring_needs_device:
-                    stack.enter_context(self._sampler_kept_ready(phase.config))
-
-            branches = self._branches(phase, phase.second_try, samples, keep_sampler_ready)
-            return branches + self._tries_with_examples(phase, phase.second_try, [*samples, *branches])
-
-    def _branches(
-        self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample], before_sampling: Callable[[], None]
-    ) -> list[Sample]:
-        """Search the unsolved prompts: decode and score the likeliest branches of their wrong responses."""
-        config, all_samples = phase.config, [*samples]
-        params, template = config.sampling.for_training(), self.sampler.template
-        special = SpecialTokens.of(template.tokenizer, params.stop) if template else SpecialTokens()
-        search = Search(samples, params, second_try.room, special, expects_end=avoids_cut_off(config, self.progress))
-        for rounds_left in reversed(range(NUM_ROUNDS)):
-            if not (branches := search.next_round(all_samples)):
-                break
-            parents, beginnings = [branch.parent for branch in branches], tuple(branch.beginning for branch in branches)
-            prompts, longest = [parent.prompt for parent in parents], max(map(len, beginnings))
-            draw = self._second_try_draw(config, all_samples, second_try.batch_size(prompts, longest))
-            draw = replace(draw, beginnings=beginnings, notes_exits=rounds_left > 0)
-            before_sampling()
-            with self.progress.timed("sampling"):
-                continuations = self.sampler.sample(prompts, 1, search.params_for(branches), draw)
-            for branch, sample in zip(branches, continuations, strict=True):
-                branch.mark(sample)
-            self.score(phase, renumbered(continuations, [parent.prompt_index for parent in parents]))
-            search.discard_by_length(continuations)
-            all_samples += continuations
-            self.settle_cut_off(config, all_samples)
+        all_samples = [*samples]
+        branches = search.next_round(all_samples)
+        with self._sampler_kept_ready(config) if branches and not scoring_needs_device else nullcontext():
+            while branches:
+                has_next_round = search.rounds_left > 0
+                continuations = self._sample_branches(phase, second_try, branches, all_samples, has_next_round)
+                self.score(phase, continuations)
+                discard_by_length(continuations, params, must_end)
+                all_samples += continuations
+                self._resolve_cut_off(config, all_samples)
+                branches = search.next_round(all_samples)
+            all_samples += self._few_shot_tries(phase, second_try, all_samples)
         return all_samples[len(samples) :]
+
+    def _sample_branches(
+        self,
+        phase: Phase,
+        second_try: SecondTry,
+        branches: Sequence[Branch],
+        earlier: Sequence[Sample],
+        notes_exits: bool,
+    ) -> list[Sample]:
+        """Decode one continuation of each branch. With ``notes_exits``, record where a next round can branch off."""
+        prompts = [branch.parent.prompt for branch in branches]
+        beginnings = tuple(branch.beginning for branch in branches)
+        batch_size = second_try.batch_size(prompts, max(map(len, beginnings)))
+        draw = self._second_try_draw(phase.config, earlier, batch_size)
+        draw = replace(draw, beginnings=beginnings, notes_exits=notes_exits)
+        params = greedy_params(phase.config.sampling.for_training(), branches)
+        with self.progress.timed("sampling"):
+            continuations = self.sampler.sample(prompts, 1, params, draw)
+        for branch, sample in zip(branches, continuations, strict=True):
+            branch.mark(sample)
+        return _renumbered(continuations, [branch.parent.prompt_index for branch in branches])
 
     def _second_try_draw(self, config: OnPolicyConfig, earlier: Sequence[Sample], batch_size: int) -> Draw:
         first_id = 1 + max(sample.sample_id for sample in earlier)
         return Draw(config.run.seed, "second_try", self.progress.iteration, first_id, max_batch_size=batch_size)
 
-    def _tries_with_examples(self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample]) -> list[Sample]:
-        """Sample and score k responses with worked examples, for the unsolved prompts that the phase chooses."""
+    def _few_shot_tries(self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample]) -> list[Sample]:
+        """Sample and score k responses with examples, for the unsolved prompts that ``second_try`` chooses."""
         with self.progress.timed("sampling"):
-            with_examples = second_try.prompts(samples)
-        if not with_examples:
+            few_shot = second_try.few_shot_prompts(samples)
+        if not few_shot:
             return []
-        prompts = {number: entry.prompt for number, entry in with_examples.items()}
+        prompts = {number: entry.prompt for number, entry in few_shot.items()}
         draw = self._second_try_draw(phase.config, samples, second_try.batch_size(prompts.values()))
-        tries = self._sample_with(phase, prompts, phase.config.raft.k, draw, is_retry=True)
+        tries = self._sample_policy(phase, prompts, phase.config.raft.k, draw, is_retry=True)
         for sample in tries:
-            sample.example_ids = with_examples[sample.prompt_index].example_ids
+            sample.example_ids = few_shot[sample.prompt_index].example_ids
         self.score(phase, tries)
-        self.settle_cut_off(phase.config, [*samples, *tries])
+        self._resolve_cut_off(phase.config, [*samples, *tries])
         return tries
 
-    def settle_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
+    def _resolve_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Decide which cut-off responses stay discarded, once their prompts get no more responses."""
         resolve_cut_off_responses(config, self.progress, samples, skips=self._skips_bad_responses)
 
@@ -204,13 +214,14 @@ class Collector:
     def _skips_bad_responses(self) -> bool:
         """Whether to discard responses that tie at a low reward, or score far below a cut-off response.
 
-        This is true, unless the run has resumed inside an iteration whose samples were selected without this rule.
+        The exception is a run of an earlier version that resumes during an iteration's training. It has selected its
+        samples without this rule, and must train on the same ones.
         """
         return not self.progress.steps_taken or bool(self.progress.memory.get(_SKIPS_LOW_TIES_KEY))
 
     @contextmanager
     def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:
-        """Prepare the policy's weights for sampling once for all rounds."""
+        """Prepare the policy's weights for sampling once for all rounds in the ``with`` block, and not in each."""
         with ExitStack() as stack:
             if not config.held_out.judge_samples:  # a judge may need the device, or the policy's base model
                 max_length = config.sampling.prompt_max_length + config.sampling.output_max_length
@@ -218,13 +229,13 @@ class Collector:
                     stack.enter_context(self.sampler.running(max_length, max_samples(config)))
             yield
 
-    def try_decoys(self, phase: Phase, samples: Sequence[Sample]) -> None:
+    def _warn_of_exploits(self, phase: Phase, samples: Sequence[Sample]) -> None:
         """Warn if decoys (responses that solve nothing) score as well as the best samples. Skipped for paid rewards."""
         scorer = self.scorer
         if any(reward.source.is_paid for reward in scorer.rewards.sources):
             return
         with self.progress.timed("scoring"), trainer_state_context(**scorer.position()):
-            holes = holes_of(
+            exploits = find_reward_exploits(
                 phase.config,
                 scorer.rewards,
                 samples,
@@ -232,11 +243,11 @@ class Collector:
                 num_prompts=PROMPTS_IN_A_RUN,
                 has_penalties=not phase.algorithm.penalizes,
             )
-        if holes and scorer.directory:
-            lines = "".join(f"\n  {hole}" for hole in holes)
-            say(scorer.directory, f"warning: the reward accepts responses that solve nothing:{lines}")
+        if exploits and scorer.directory:
+            lines = "".join(f"\n  {exploit}" for exploit in exploits)
+            print_line(scorer.directory, f"warning: the reward accepts responses that solve nothing:{lines}")
 
-    def take_prompts(self, phase: Phase, samples: Sequence[Sample]) -> dict[int, Prompt]:
+    def _next_prompts(self, phase: Phase, samples: Sequence[Sample]) -> dict[int, Prompt]:
         """Return the prompts of the next round by their number in the iteration, or {} if no round follows.
 
         Args:
@@ -245,60 +256,59 @@ class Collector:
         numbers = next_prompts(phase.config, samples)
         return dict(zip(numbers, self._prompts_at(phase, numbers), strict=True))
 
-    def sample(
-        self,
-        phase: Phase,
-        prompts: Mapping[int, Prompt],
-        first_id: int,
-        *,
-        responses: range | None = None,
-        is_retry: bool = False,
-    ) -> list[Sample]:
-        """Sample k responses to each prompt from the current policy. Their IDs start at ``first_id``.
+    def sample(self, phase: Phase, prompts: Mapping[int, Prompt], earlier: Sequence[Sample]) -> list[Sample]:
+        """Sample one round of responses from the current policy: usually k to each prompt.
 
         Args:
-            responses: sample only the responses with these numbers.
-            is_retry: whether earlier responses to these prompts have failed.
+            prompts: by their number in the iteration.
+            earlier: the scored samples of the earlier rounds.
         """
-        config = phase.config
+        config, strategy = phase.config, phase.config.rounds.sampling_strategy
         iteration = self.progress.iteration
         k = config.raft.samples_per_prompt
         notes_exits = phase.second_try is not None and phase.second_try.notes_exits
+        first_id = len(earlier)
         draw = Draw(config.run.seed, "sampling", iteration, first_id, attempt=str(iteration), notes_exits=notes_exits)
-        if responses is not None:
-            k, draw = len(responses), replace(draw, numbers=random_numbers(config, [*prompts], responses))
-        return self._sample_with(phase, prompts, k, draw, is_retry=is_retry)
+        if strategy == UNTIL_CORRECT:
+            response_numbers = next_response_numbers(config, earlier)
+            k = len(response_numbers)
+            draw = replace(draw, numbers=seed_ids(config, [*prompts], response_numbers))
+        is_retry = bool(earlier) and strategy != "dynamic"  # dynamic sampling takes new prompts
+        return self._sample_policy(phase, prompts, k, draw, is_retry=is_retry)
 
-    def _sample_with(
+    def _sample_policy(
         self, phase: Phase, prompts: Mapping[int, Prompt], k: int, draw: Draw, *, is_retry: bool
     ) -> list[Sample]:
+        """Sample k responses to each prompt. ``is_retry`` says that earlier responses to these prompts have failed."""
         config = phase.config
         params = config.sampling.for_training()
         # Slow reward sources start on finished responses while the others are still being sampled. A judge that
         # compares the k responses to a prompt cannot start early if candidates will join them later.
         group_size = None if phase.candidates else k
-        early_scoring = self.scorer.scoring_early("scoring", self._round_name(draw.first_id), group_size)
+        early_scoring = self.scorer.scoring_early(
+            "scoring", journal_name(self.progress.iteration, draw.first_id), group_size
+        )
         with self.progress.timed("sampling"), early_scoring as on_ended:
             if on_ended:
                 draw = replace(draw, on_ended=lambda sample: on_ended(replace(sample, is_retry=is_retry)))
-            samples = renumbered(self.sampler.sample(list(prompts.values()), k, params, draw), list(prompts))
+            samples = _renumbered(self.sampler.sample(list(prompts.values()), k, params, draw), list(prompts))
         if not is_retry:  # a retry may cover only prompts on which even a working tool fails
             check_calls(samples, draw)  # stops the run if a tool is broken
         sampled_with = config.sampling.sampled_with(config.model.model_name_or_path)
         return [replace(sample, is_retry=is_retry, sampled_with=sampled_with) for sample in samples]
 
-    def take_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
+    def _scored_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
         """Get the candidates for the prompts that the policy has answered, and score them."""
         if not phase.candidates:
             return []
-        candidates = self.ask_candidates(phase, policy_samples)
+        candidates = self._sample_candidates(phase, policy_samples)
         if candidates:
             self.score(phase, candidates)
             _reject_wrong_written(phase, candidates)
             drop_candidates_without_gain(candidates, policy_samples, phase.config.raft)
         return candidates
 
-    def ask_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
+    def _sample_candidates(self, phase: Phase, policy_samples: Sequence[Sample]) -> list[Sample]:
         """Get the candidates for the prompts that the policy has answered, without scoring them."""
         config = phase.config
         numbers = sorted({sample.prompt_index for sample in policy_samples})
@@ -315,7 +325,7 @@ class Collector:
             if isinstance(source.sampler, WrittenResponses):
                 for sample in responses:
                     sample.is_written = True
-            candidates += renumbered(responses, numbers)
+            candidates += _renumbered(responses, numbers)
         return candidates
 
     @torch.enable_grad()  # a sampler that is kept ready disables gradients, which the user's checker may need
@@ -323,7 +333,7 @@ class Collector:
         """Set the reward of each sample of a round: combine its scores, subtract penalties, and apply discard rules."""
         config = phase.config
         first_id = samples[0].sample_id
-        name = self._round_name(first_id)
+        name = journal_name(self.progress.iteration, first_id)
         scales = None if first_id == 0 else self.scales  # the first round measures them
         # Some algorithms, such as PPO, apply the penalties for KL and for a missing EOS in their update instead.
         penalties = None if phase.algorithm.penalizes else config.raft
@@ -339,12 +349,6 @@ class Collector:
         apply_discard_rules(samples, [sample.as_candidate() for sample in samples], scored, config, f"discard/{name}")
         template = self.sampler.template
         discard_cut_off(config, self.progress, samples, template=template.template if template else "chat")
-
-    def _round_name(self, first_id: int) -> str:
-        """Name a round in the journal: ``3`` for the first of iteration 3, ``3/64`` if it starts with sample 64."""
-        if first_id == 0:
-            return str(self.progress.iteration)
-        return f"{self.progress.iteration}/{first_id}"
 
     def _prompts_at(self, phase: Phase, numbers: Sequence[int]) -> list[Prompt]:
         """Look up prompts by their number in the iteration, and add the phase's system prompt or examples, if any.
@@ -365,7 +369,7 @@ def _reject_wrong_written(phase: Phase, candidates: Sequence[Sample]) -> None:
             source.sampler.reject_wrong(sample for sample in candidates if sample.source == source.name)
 
 
-def renumbered(samples: list[Sample], numbers: Sequence[int]) -> list[Sample]:
+def _renumbered(samples: list[Sample], numbers: Sequence[int]) -> list[Sample]:
     """Change each ``prompt_index`` from the prompt's place in a sampler's call to its number in the iteration.
 
     For example, a round may sample for the prompts with ``numbers`` [4, 7]. The sampler calls them 0 and 1.

@@ -1,12 +1,15 @@
-"""Decide which responses of a run count as correct.
+"""Decide which responses count as correct, and which prompts as solved.
 
 A *source* is one of the run's rewards. A *checker* is a source that gives a verdict, correct or wrong. Where checkers
 cannot decide, a response is correct if its reward reaches a threshold.
+
+Each iteration writes the prompts that it has left unsolved to ``unsolved.json``. Reports merge those files.
 """
 
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 from raft.rewards.rewards import NamedSource, Rewards
@@ -18,111 +21,54 @@ from raft.runs.provenance import digest
 # If a checker's scores are one of these pairs, 1 means correct. In other pairs, the higher score may be partial credit.
 PASS_OR_FAIL = ({0.0, 1.0}, {-1.0, 1.0})
 
+UNSOLVED_FILE = "unsolved.json"  # in the folder of an iteration
+_MAX_COLUMN_CHARACTERS = 1000  # that file omits a longer column of a prompt, such as a database
 
-def undeclared(rewards: Rewards) -> list[NamedSource]:
+
+def undeclared_checkers(rewards: Rewards) -> list[NamedSource]:
     """List the sources that could be checkers but do not say so: functions, servers, and an environment's reward."""
     possible = [reward for reward in rewards.sources if reward.source.may_be_checker]
     return [reward for reward in possible if reward.correct_score is None and reward.weight > 0]
 
 
-def least_reward(given: float | None, rewards: Rewards) -> float:
-    """Return the lowest reward that counts as correct; -inf if checkers decide. ``given`` is ``--discard_below``."""
-    possible_checkers = undeclared(rewards)
-    if given is not None and (possible_checkers or not rewards.checkers):
-        return given
-    if rewards.checkers and not any(reward.source.is_environment_reward for reward in possible_checkers):
+def min_correct_reward(discard_below: float | None, rewards: Rewards) -> float:
+    """Return the lowest reward that counts as correct, or -inf if the verdicts of checkers decide."""
+    undeclared = undeclared_checkers(rewards)
+    if discard_below is not None and (undeclared or not rewards.checkers):
+        return discard_below
+    if rewards.checkers and not any(reward.source.is_environment_reward for reward in undeclared):
         return -math.inf
-    if all(reward.source.is_penalty for reward in rewards.sources):
+    if all(reward.source.is_penalty for reward in rewards.sources):  # a penalty is 0 at best
         return 0.0
     return 1.0
 
 
-def pass_at(samples: Sequence[Sample], n: int, threshold: float, *, has_checkers: bool = False) -> dict[str, float]:
+def pass_at_k(samples: Sequence[Sample], n: int, threshold: float, *, has_checkers: bool = False) -> dict[str, float]:
     """Estimate pass@k without bias from n consecutive samples per prompt, for k = 1, 2, 4 ... n (arXiv 2107.03374).
 
     Args:
-        threshold: see :func:`least_reward`.
+        threshold: see :func:`min_correct_reward`.
         has_checkers: skip samples without a verdict, and prompts left empty. If false, an unscored sample is wrong.
     """
-    groups = [samples[i : i + n] for i in range(0, len(samples), n)]
-    counted = [[sample for sample in group if not has_checkers or sample.correct is not None] for group in groups]
-    wrong = [
-        [sample.correct is False or not _reaches_threshold(sample, threshold) for sample in group] for group in counted
-    ]
+    counts = []  # (wrong samples, all samples) of each prompt
+    for group in batched(samples, n, strict=False):
+        judged = [sample for sample in group if sample.correct is not None or not has_checkers]
+        if judged:
+            counts.append((sum(_is_wrong(sample, threshold) for sample in judged), len(judged)))
 
     def estimate(k: int) -> float:
-        counts = [(sum(flags), len(flags), min(k, len(flags))) for flags in wrong if flags]
-        all_wrong_chances = [math.comb(num_wrong, drawn) / math.comb(num, drawn) for num_wrong, num, drawn in counts]
-        return 1 - sum(all_wrong_chances) / len(all_wrong_chances) if all_wrong_chances else math.nan
+        if not counts:
+            return math.nan
+        all_wrong = [math.comb(wrong, min(k, total)) / math.comb(total, min(k, total)) for wrong, total in counts]
+        return 1 - sum(all_wrong) / len(all_wrong)
 
-    return {f"skills/pass@{k}": estimate(k) for k in sorted({n, *(2**i for i in range(n.bit_length()))})}
-
-
-def _reaches_threshold(sample: Sample, threshold: float) -> bool:
-    return (-math.inf if sample.reward is None else sample.reward) >= threshold
+    powers_of_two = {2**exponent for exponent in range(n.bit_length())}
+    return {f"skills/pass@{k}": estimate(k) for k in sorted(powers_of_two | {n})}
 
 
-UNSOLVED_FILE = "unsolved.json"  # in the folder of an iteration
-_MAX_COLUMN_CHARACTERS = 1000  # characters; a longer column, such as a database, stays in the data
-
-
-def unsolved_record(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
-    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
-    groups: dict[str, list[Sample]] = defaultdict(list)
-    for sample in samples:
-        is_extra = sample.source != POLICY or sample.branched_at is not None
-        is_unusable = is_extra and sample.correct and sample.discarded  # for example, because it is too long
-        if sample.correct is not None and not is_unusable:
-            groups[record_key(sample.prompt.prompt_id, sample.prompt.messages)].append(sample)
-    if not groups:
-        return None
-    solved = {key: None for key, group in groups.items() if any(sample.correct for sample in group)}
-    unsolved = [_row(iteration, group) for key, group in groups.items() if key not in solved]
-    return {"solved": [*solved], "unsolved": unsolved}
-
-
-def record_key(prompt_id: str, messages: Sequence[Mapping[str, str]]) -> str:
-    """Identify a prompt. Its ID does not suffice, because several files may number their rows alike."""
-    return digest([prompt_id, [turn["content"] for turn in messages]])
-
-
-def _row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
-    """Describe an unsolved prompt, with a typical one of its ``wrong`` responses."""
-    typical = _typical_wrong_sample(wrong)
-    prompt = typical.prompt
-    columns = {name: value for name, value in prompt.extra.items() if value is not None and name != "prompt_id"}
-    return {
-        "prompt_id": prompt.prompt_id,
-        "iteration": iteration,
-        "num_wrong": len(wrong),
-        "prompt": [*prompt.messages],
-        "columns": {name: value for name, value in columns.items() if _is_short(value)},
-        "wrong_response": typical.text,
-        "reason": reason_of(typical),
-    }
-
-
-def _typical_wrong_sample(wrong: Sequence[Sample]) -> Sample:
-    """Choose the policy's most frequent wrong answer, ignoring second tries and preferring a finished response."""
-    first_tries = [sample for sample in wrong if sample.source == POLICY and not sample.is_second_try] or wrong
-    counts = Counter(sample.reading.answer for sample in first_tries)
-    return max(first_tries, key=lambda sample: (sample.finish_reason != "length", counts[sample.reading.answer]))
-
-
-def reason_of(sample: Sample) -> str:
-    """Say why a response is wrong: the checkers' failure reasons, or else the scores, as for a user's function."""
-    scores = (f"{name} gave {score:g}" for name, score in sample.scores.items() if name != "log_ratio")
-    reasons = [*(sample.failures.values() or scores)]
-    if sample.finish_reason == "length":
-        reasons.append("cut off")
-    return "; ".join(reasons)
-
-
-def _is_short(value: object) -> bool:
-    try:
-        return len(json_line({"": value})) <= _MAX_COLUMN_CHARACTERS
-    except TypeError, ValueError, RecursionError:  # rows in memory can hold any object
-        return False
+def _is_wrong(sample: Sample, threshold: float) -> bool:
+    reward = -math.inf if sample.reward is None else sample.reward
+    return sample.correct is False or not reward >= threshold
 
 
 def is_solution(sample: Sample) -> bool:
@@ -139,3 +85,66 @@ def unsolved_prompts(samples: Sequence[Sample]) -> dict[int, Prompt]:
     """Find the prompts that have a wrong response, and no correct one from any source."""
     wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
     return {number: wrong[number] for number in sorted(wrong.keys() - solved_prompts(samples))}
+
+
+def unsolved_record(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
+    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
+    groups: dict[str, list[Sample]] = defaultdict(list)
+    for sample in samples:
+        is_teacher_or_branch = sample.source != POLICY or sample.branched_at is not None
+        is_unusable = is_teacher_or_branch and sample.correct and sample.discarded  # for example, as too long
+        if sample.correct is not None and not is_unusable:
+            groups[record_key(sample.prompt.prompt_id, sample.prompt.messages)].append(sample)
+    if not groups:
+        return None
+    solved, unsolved = [], []
+    for key, group in groups.items():
+        if any(sample.correct for sample in group):
+            solved.append(key)
+        else:
+            unsolved.append(_unsolved_row(iteration, group))
+    return {"solved": solved, "unsolved": unsolved}
+
+
+def record_key(prompt_id: str, messages: Sequence[Mapping[str, str]]) -> str:
+    """Identify a prompt. Its ID does not suffice, because several files may number their rows alike."""
+    return digest([prompt_id, [turn["content"] for turn in messages]])
+
+
+def _unsolved_row(iteration: int, wrong: Sequence[Sample]) -> dict[str, Any]:
+    """Describe an unsolved prompt, with a typical one of its ``wrong`` responses."""
+    typical = _typical_wrong_sample(wrong)
+    prompt = typical.prompt
+    columns = {name: value for name, value in prompt.extra.items() if value is not None and name != "prompt_id"}
+    return {
+        "prompt_id": prompt.prompt_id,
+        "iteration": iteration,
+        "num_wrong": len(wrong),
+        "prompt": [*prompt.messages],
+        "columns": {name: value for name, value in columns.items() if _is_short(value)},
+        "wrong_response": typical.text,
+        "reason": failure_reason(typical),
+    }
+
+
+def _typical_wrong_sample(wrong: Sequence[Sample]) -> Sample:
+    """Choose the policy's most frequent wrong answer, ignoring second tries and preferring a finished response."""
+    first_tries = [sample for sample in wrong if sample.source == POLICY and not sample.is_second_try] or wrong
+    counts = Counter(sample.reading.answer for sample in first_tries)
+    return max(first_tries, key=lambda sample: (sample.finish_reason != "length", counts[sample.reading.answer]))
+
+
+def failure_reason(sample: Sample) -> str:
+    """Say why a response is wrong: the checkers' failure reasons, or else the scores, as for a user's function."""
+    scores = (f"{name} gave {score:g}" for name, score in sample.scores.items() if name != "log_ratio")
+    reasons = [*(sample.failures.values() or scores)]
+    if sample.finish_reason == "length":
+        reasons.append("cut off")
+    return "; ".join(reasons)
+
+
+def _is_short(value: object) -> bool:
+    try:
+        return len(json_line({"": value})) <= _MAX_COLUMN_CHARACTERS
+    except TypeError, ValueError, RecursionError:  # rows in memory can hold any object
+        return False

@@ -19,12 +19,12 @@ from typing import Any
 
 from raft.algorithms.loop.benchmarks import Benchmarks
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.correctness import least_reward, pass_at
+from raft.algorithms.loop.correctness import min_correct_reward, pass_at_k
 from raft.algorithms.loop.metrics import episode_metrics, held_out_metrics, held_out_text, source_metrics
 from raft.algorithms.loop.policy_metrics import PolicyMetrics
 from raft.algorithms.loop.progress import EvaluationDecision, Progress
-from raft.algorithms.loop.reporter import say
-from raft.algorithms.loop.scoring import Scorer, assign_rewards
+from raft.algorithms.loop.reporter import print_line
+from raft.algorithms.loop.scoring import Scorer, assign_rewards, journal_name
 from raft.algorithms.loop.signal_checks import check_first_rewards
 from raft.algorithms.loop.unseen_prompts import SeenInRun
 from raft.core import distributed, text_files, token_usage
@@ -47,6 +47,9 @@ from raft.rollout.samplers.model_sampler import make_samples, with_calls_parsed
 from raft.rollout.samples import Sample, per_prompt, read_samples
 from raft.runs.provenance import digest
 from raft.runs.run_directory import RunDirectory
+
+_FIRST_RESPONSES = "held_out/0000.jsonl"  # a run's held-out responses before training
+_KEY_FILE = "first_responses.json"  # a digest of everything that determines those responses
 
 
 @dataclass(frozen=True)
@@ -78,7 +81,7 @@ class EvaluationSettings:
         )
 
 
-def scorer_of(rewards: Rewards | None = None, judges: Rewards | None = None) -> Scorer:
+def standalone_scorer(rewards: Rewards | None = None, judges: Rewards | None = None) -> Scorer:
     """Build the scorer of an evaluation outside a run. Reward functions see the state before the first step."""
     start = {"global_step": 0, "max_steps": 1, "epoch": 0.0}
     return Scorer(rewards or Rewards([]), judges or Rewards([]), None, Progress(), lambda: start)
@@ -89,7 +92,6 @@ class Evaluation:
     """One measurement of a sampler on held-out prompts and benchmarks.
 
     Attributes:
-        config: the settings, or the config of a run that has them.
         progress: its ``iteration`` names this evaluation in the journal. Its ``scales`` keep the mean and std of each
             reward source in the first evaluation.
         sampler: answers the held-out prompts. With tools or an environment, it is the agent that plays episodes.
@@ -101,7 +103,7 @@ class Evaluation:
         stored_in: a run that started from this model, whose first held-out responses may be reused.
     """
 
-    config: EvaluationSettings | OnPolicyConfig
+    config: EvaluationSettings
     progress: Progress
     prompts: Sequence[Prompt]
     sampler: Sampler
@@ -112,10 +114,6 @@ class Evaluation:
     model: Callable[[], AbstractContextManager[Any]] | None = None
     stored_in: StoredResponses | None = None
 
-    @property
-    def _settings(self) -> EvaluationSettings:
-        return self.config if isinstance(self.config, EvaluationSettings) else EvaluationSettings.of(self.config)
-
     @contextmanager
     def sampling(self) -> Iterator[Callable[[], list[Sample]]]:
         """Yield a function that samples one response to each held-out prompt.
@@ -124,18 +122,17 @@ class Evaluation:
         """
         early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
         with self.progress.timed("evaluation"), early_scoring as on_ended:
-            draw = replace(self.draw(), on_ended=on_ended)
-            sample = partial(self.sampler.sample, self.prompts, 1, self._settings.params, draw)
-            is_episode = self.sampler is not self.unaided  # episodes depend on user code, so are never reused
-            yield (
-                partial(self._reuse_or_sample, sample, self.stored_in) if self.stored_in and not is_episode else sample
-            )
+            yield partial(self._reuse_or_sample, replace(self.draw(), on_ended=on_ended))
 
-    def _reuse_or_sample(self, sample: Callable[[], list[Sample]], stored: StoredResponses) -> list[Sample]:
-        prompts, settings = self.prompts, self._settings
-        width = max(len(prompt.context) for prompt in prompts) + settings.params.max_tokens
-        with self.sampler.running(width, len(prompts)):
-            return stored.read(self.sampler, prompts, settings.params, settings.seed) or sample()
+    def _reuse_or_sample(self, draw: Draw) -> list[Sample]:
+        sampler, prompts, params = self.sampler, self.prompts, self.config.params
+        plays_episodes = sampler is not self.unaided  # episodes depend on the user's code, so they are never reused
+        if self.stored_in is None or plays_episodes:
+            return sampler.sample(prompts, 1, params, draw)
+        max_length = max(len(prompt.context) for prompt in prompts) + params.max_tokens
+        with sampler.running(max_length, len(prompts)):
+            stored = self.stored_in.read(sampler, prompts, params, self.config.seed)
+            return stored or sampler.sample(prompts, 1, params, draw)
 
     def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
         """Sample and score one response to each prompt.
@@ -162,7 +159,7 @@ class Evaluation:
     def draw(self, first_id: int = 0) -> Draw:
         """Return the ``Draw`` that seeds held-out samples. The seeds do not depend on the iteration."""
         attempt = str(self.progress.iteration)  # changes only the name in the journal
-        return Draw(self._settings.seed, "held_out", iteration=0, first_id=first_id, attempt=attempt)
+        return Draw(self.config.seed, "held_out", iteration=0, first_id=first_id, attempt=attempt)
 
     def score(self, samples: Sequence[Sample], *, with_judges: bool) -> None:
         """Set the rewards of held-out samples, and with ``with_judges`` also the scores of the held-out judges.
@@ -170,7 +167,7 @@ class Evaluation:
         Scores are normalised with the mean and std of the first evaluation, so that all evaluations are comparable.
         """
         progress = self.progress
-        name = self._name(samples[0].sample_id)
+        name = journal_name(progress.iteration, samples[0].sample_id)
         rivals: Sequence[Sample] = ()
         if self.scorer.rewards.compares or self.scorer.judges.compares:
             rivals = self.rivals(samples)
@@ -181,15 +178,9 @@ class Evaluation:
         assign_rewards(samples, scored, log_ratios=None, penalties=None)
         progress.scales = dict(scored.scales)
 
-    def _name(self, first_id: int) -> str:
-        """Name samples in the journal: ``3`` after iteration 3, or ``3/64`` for further ones that start with ID 64."""
-        if first_id == 0:
-            return str(self.progress.iteration)
-        return f"{self.progress.iteration}/{first_id}"
-
     def _pass_at_k(self) -> dict[str, float]:
         """Measure pass@k on ``--eval_samples_per_prompt`` further responses per prompt, at the training temperature."""
-        settings = self._settings
+        settings = self.config
         num_per_prompt = settings.num_per_prompt
         if num_per_prompt == 1:
             return {}
@@ -202,15 +193,14 @@ class Evaluation:
             return {}
         self.score(samples, with_judges=False)
         rewards = self.scorer.rewards
-        passing_reward = least_reward(settings.discard_below, rewards)
-        return pass_at(samples, num_per_prompt, passing_reward, has_checkers=bool(rewards.checkers))
+        passing_reward = min_correct_reward(settings.discard_below, rewards)
+        return pass_at_k(samples, num_per_prompt, passing_reward, has_checkers=bool(rewards.checkers))
 
     def _benchmark_metrics(self) -> dict[str, float]:
         """Measure the accuracy of greedy answers on each benchmark, and run the tasks of lm-eval."""
         if self.benchmarks is None:
             return {}
-        greedy = replace(self._settings.params, temperature=0)
-        journal_name = f"benchmark/{self.progress.iteration}"
+        greedy = replace(self.config.params, temperature=0)
         metrics: dict[str, float] = {}
         with self.progress.timed("evaluation"):
             for number, (name, questions) in enumerate(self.benchmarks.questions.items(), start=1):
@@ -218,10 +208,12 @@ class Evaluation:
                 draw = self.draw(first_id=len(self.prompts) + number)
                 answers = self.unaided.sample(questions, 1, greedy, draw)
                 if answers:
-                    metrics[f"skills/{name}"] = self.benchmarks.accuracy(name, answers, journal_name)
+                    metrics[f"skills/{name}"] = self.benchmarks.accuracy(
+                        name, answers, f"benchmark/{self.progress.iteration}"
+                    )
             if self.benchmarks.tasks and self.model:
                 with self.model() as policy:
-                    metrics |= self.benchmarks.of_tasks(policy)
+                    metrics |= self.benchmarks.run_tasks(policy)
         return metrics
 
 
@@ -231,14 +223,14 @@ def _exactly_per_prompt(samples: Sequence[Sample], count: int) -> list[Sample]:
     A model always returns ``count`` samples. A column of the data may have more, and an endpoint may lose some.
     """
     num_available = Counter(sample.prompt_index for sample in samples)
-    num_kept = Counter[int]()
-    kept = []
+    num_taken = Counter[int]()
+    taken = []
     for sample in samples:
         prompt = sample.prompt_index
-        if num_available[prompt] >= count and num_kept[prompt] < count:
-            num_kept[prompt] += 1
-            kept.append(sample)
-    return kept
+        if num_available[prompt] >= count and num_taken[prompt] < count:
+            num_taken[prompt] += 1
+            taken.append(sample)
+    return taken
 
 
 def _describe_detectable_gain(samples: Sequence[Sample]) -> str:
@@ -252,14 +244,28 @@ def _describe_detectable_gain(samples: Sequence[Sample]) -> str:
     if count < MIN_PAIRS:
         flags = "--validation_split_percentage and --eval_dataset_path"
         return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see {flags}"
-    margin = 1.96 / math.sqrt(count)
+    margin = 1.96 / math.sqrt(count)  # half of a 95% interval, in standard deviations of the differences
     if any(sample.correct is not None for sample in samples):
-        points = 100 * margin * 0.5
+        points = 100 * margin * 0.5  # if a quarter of the verdicts change, that standard deviation is 0.5
         return f"{count} held-out prompts can show a gain of about {points:.0f} points, or less if few answers change"
     gain = margin * pstdev(rewards)
     if not gain:
         return ""
     return f"{count} held-out prompts can show a gain of about {gain:.2g}, or less if few answers change"
+
+
+def _doubts_about_rewards(rewards: Rewards) -> dict[str, str]:
+    """Describe unreliable reward models and judges, as metrics for the verdict to quote."""
+    doubts = []
+    for reward in rewards.sources:
+        if doubt := quality_warning(reward.source.contract):
+            doubts.append(f"The reward model '{reward.name}' {doubt}.")
+    for reward in rewards.sources:
+        if isinstance(reward.source, GroupJudge) and reward.source.doubt:
+            doubts.append(f"The judge '{reward.name}' {reward.source.doubt}.")
+    at_chance = [reward.name for reward in rewards.sources if is_at_chance(reward.source.contract)]
+    metrics = {"held_out/weak_reward": " ".join(doubts), "held_out/rewards_at_chance": "\n".join(at_chance)}
+    return {name: text for name, text in metrics.items() if text}
 
 
 @dataclass
@@ -272,7 +278,7 @@ class Evaluator:
         export: saves the policy to a folder of the run directory, given the folder's name.
         first_samples: the held-out responses from before training, if a judge compares new responses with them.
         on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
-        num_seen: the number of held-out prompts that the policy has trained on, updated at each evaluation.
+        seen: tells which held-out prompts the policy has been trained on.
         why_worse: called on rank 0 with the iteration, samples and metrics of each evaluation. A reason that it
             returns keeps the policy out of ``best/``.
     """
@@ -290,7 +296,6 @@ class Evaluator:
     export: Callable[[str], None]
     first_samples: Sequence[Sample] = ()
     on_recorded: Callable[[int], None] | None = None
-    num_seen: int = 0
     seen: SeenInRun | None = None
     why_worse: Callable[[int, Sequence[Sample], dict[str, Any]], str | None] = lambda iteration, samples, metrics: None
 
@@ -315,38 +320,10 @@ class Evaluator:
         The run's progress then knows whether this policy is the best so far, and whether the run stops early.
         """
         progress = self.progress
-        evaluation = self.evaluation
         # An export may round the weights. Measure the weights that the user will get in best/ and final/.
         with self.engine.as_exported():
-            with evaluation.sampling() as sample_responses:
-                samples = sample_responses()
-                self._check_tools(samples)
-            evaluation.score(samples, with_judges=True)
-            if progress.at_the_start:
-                check_first_rewards(self.config, samples)
-            metrics = evaluation.metrics(samples)
-            metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
-            with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
-                metrics |= self.measures.of_evaluation(policy, samples, name=str(progress.iteration))
-                if progress.at_the_start:
-                    self._record_key(policy)
-        if self.seen:
-            if seen := self.seen.among(self.prompts, progress.cursor):
-                metrics["held_out/seen_prompts"] = " ".join(map(str, seen))
-            self.num_seen = len(seen)
-            if self.seen.unknown and progress.at_the_start:
-                metrics["held_out/unknown_training"] = self.seen.unknown
-        if self.num_seen:
-            metrics["held_out/num_seen"] = self.num_seen
-        doubts = {reward.name: quality_warning(reward.source.contract) for reward in self.scorer.rewards.sources}
-        warnings = [f"The reward model '{name}' {doubt}." for name, doubt in doubts.items() if doubt]
-        for reward in self.scorer.rewards.sources:
-            if isinstance(reward.source, GroupJudge) and reward.source.doubt:
-                warnings.append(f"The judge '{reward.name}' {reward.source.doubt}.")
-        if warnings:
-            metrics["held_out/weak_reward"] = " ".join(warnings)
-        if at_chance := [reward.name for reward in self.scorer.rewards.sources if is_at_chance(reward.source.contract)]:
-            metrics["held_out/rewards_at_chance"] = "\n".join(at_chance)
+            samples, metrics = self._measure()
+        metrics |= self._seen_metrics() | _doubts_about_rewards(self.scorer.rewards)
         if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget
             metrics["held_out/kl_budget"] = self.config.algorithm.kl_budget
         metrics |= token_usage.new_metrics("held_out_")
@@ -359,10 +336,38 @@ class Evaluator:
             self.export(f"exports/{progress.iteration:06d}")
         return metrics
 
-    def _record_key(self, policy: Any) -> None:
-        """Record a digest of the model, prompts and settings, so that later evaluations can reuse these responses."""
-        settings, dtype = EvaluationSettings.of(self.config), resolve_dtype(self.config.model.dtype)
-        self.directory.write_json(KEY_FILE, key_of(policy, dtype, self.prompts, settings.params, settings.seed))
+    def _measure(self) -> tuple[list[Sample], dict[str, Any]]:
+        """Sample and score the held-out responses, and return them with their metrics."""
+        progress, evaluation = self.progress, self.evaluation
+        with evaluation.sampling() as sample_responses:
+            samples = sample_responses()
+            self._check_tools(samples)
+        evaluation.score(samples, with_judges=True)
+        if progress.at_the_start:
+            check_first_rewards(self.config, samples)
+        metrics = evaluation.metrics(samples)
+        metrics["held_out/weights_changed_share"] = self.engine.changed_fraction()
+        with progress.timed("evaluation"), self.engine.generating(by_layer=True) as policy:
+            metrics |= self.measures.evaluation_metrics(policy, samples, name=str(progress.iteration))
+            if progress.at_the_start:  # `raft evaluate` can then reuse these responses: see StoredResponses
+                settings, dtype = evaluation.config, resolve_dtype(self.config.model.dtype)
+                key = _reuse_key(policy, dtype, self.prompts, settings.params, settings.seed)
+                self.directory.write_json(_KEY_FILE, key)
+        return samples, metrics
+
+    def _seen_metrics(self) -> dict[str, Any]:
+        """List the held-out prompts that the policy has been trained on, because they can overstate its results."""
+        if not self.seen:
+            return {}
+        metrics: dict[str, Any] = {}
+        seen_indices = self.seen.among(self.prompts, self.progress.cursor)
+        if seen_indices:
+            metrics["held_out/seen_prompts"] = " ".join(map(str, seen_indices))
+        if self.seen.unknown and self.progress.at_the_start:
+            metrics["held_out/unknown_training"] = self.seen.unknown
+        if seen_indices:
+            metrics["held_out/num_seen"] = len(seen_indices)
+        return metrics
 
     def _record(self, samples: Sequence[Sample], metrics: dict[str, Any], decision: EvaluationDecision) -> None:
         """Log the metrics, write the responses to ``held_out/``, and print the results."""
@@ -371,9 +376,9 @@ class Evaluator:
         self.directory.log({"iteration": iteration, **metrics, **decision.metrics, **seconds})
         self.directory.write_jsonl(f"held_out/{iteration:04d}.jsonl", (sample.as_json() for sample in samples))
         for line in (held_out_text(metrics, samples, self.scorer.judges), *decision.lines()):
-            say(self.directory, f"iteration {iteration}: {line}")
+            print_line(self.directory, f"iteration {iteration}: {line}")
         if iteration == 0 and (line := _describe_detectable_gain(samples)):
-            say(self.directory, line)
+            print_line(self.directory, line)
         if self.on_recorded and distributed.is_main():
             self.directory.backlog.add(self.on_recorded, iteration)
 
@@ -418,7 +423,7 @@ class Evaluator:
 
     def _read_first_samples(self) -> list[Sample]:
         """Read the responses of the first evaluation on rank 0, and return them on all ranks."""
-        file = self.directory.path / "held_out" / "0000.jsonl"
+        file = self.directory.path / _FIRST_RESPONSES
         contents = b""
         if distributed.is_main() and file.is_file():
             contents = file.read_bytes()
@@ -428,24 +433,22 @@ class Evaluator:
         return [Sample.from_json(row, str(file)) for row in rows]
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Reuse the held-out responses that a run stored for the model that it started from.
-#
-# The run records a digest of everything that determines those responses. A trained model is always sampled again,
-# because the evaluation must test the exported files.
-
-KEY_FILE, RESPONSES = "first_responses.json", "held_out/0000.jsonl"
-
-
-def key_of(model: Any, dtype: str, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> dict[str, str]:
-    """Return the content of ``KEY_FILE``."""
+def _reuse_key(model: Any, dtype: str, prompts: Sequence[Prompt], params: SamplingParams, seed: int) -> dict[str, str]:
+    """Digest everything that determines a model's held-out responses."""
     tokens = ([*prompt.context] for prompt in prompts)
     return {"digest": digest([fingerprint(model), dtype, asdict(params), seed, *tokens])}
 
 
 @dataclass(frozen=True)
 class StoredResponses:
-    """A run that may have stored a model's responses, and the dtype in which that model would be sampled."""
+    """The held-out responses that a run has stored for the model that it started from, so they need no sampling.
+
+    A trained model is always sampled again, because its evaluation must test the exported files.
+
+    Attributes:
+        run: the run directory.
+        dtype: the dtype in which the model would be sampled now.
+    """
 
     run: Path
     dtype: str
@@ -457,11 +460,11 @@ class StoredResponses:
         """
         stored, model = [], sampler.language_model
         if distributed.is_main() and model is not None:
-            stored = self._read_if_key_matches(key_of(model, self.dtype, prompts, params, seed))
+            stored = self._read_if_key_matches(_reuse_key(model, self.dtype, prompts, params, seed))
         stored = distributed.broadcast(stored)
         if sampler.template is None or len(stored) != len(prompts):
             return []
-        note(f"reusing its responses in {self.run / RESPONSES}")
+        note(f"reusing its responses in {self.run / _FIRST_RESPONSES}")
         tokenizer = sampler.template.tokenizer
         generated = [GeneratedResponse.from_json([sample.response_tokens, sample.finish_reason]) for sample in stored]
         samples = make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
@@ -469,7 +472,7 @@ class StoredResponses:
 
     def _read_if_key_matches(self, key: dict[str, str]) -> list[Sample]:
         try:
-            is_same = text_files.read_json_object(self.run / KEY_FILE) == key
-            return [*read_samples(self.run / RESPONSES, ("response_tokens", "finish_reason"))] if is_same else []
+            is_same = text_files.read_json_object(self.run / _KEY_FILE) == key
+            return [*read_samples(self.run / _FIRST_RESPONSES, ("response_tokens", "finish_reason"))] if is_same else []
         except UserError, OSError:  # the caller samples instead
             return []

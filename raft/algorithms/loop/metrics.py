@@ -1,4 +1,9 @@
-"""Compute the metrics of a run's samples. docs/metrics.md lists them."""
+"""Compute the metrics of a run's samples. docs/metrics.md lists them.
+
+A *retry* is a response that was sampled because earlier ones to its prompt had failed. Means cover only the other
+responses, the *first tries*, because retries would give hard prompts more weight. A discarded sample counts in a mean
+reward only if it has kept a ``low_reward``, as after ``--discard_below``.
+"""
 
 import math
 from collections import Counter
@@ -21,91 +26,95 @@ MAX_CHARACTERS = 1_000_000
 
 
 def iteration_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
-    """Compute the metrics of one iteration.
-
-    Counts cover all samples of the policy. Means cover only its first tries, and exclude retries of unsolved prompts.
-    A discarded sample counts in the mean reward only if it kept a ``low_reward``, as after ``--discard_below``.
-    """
-    selected, by_source = [sample for sample in samples if sample.selected], candidate_metrics(samples)
-    samples = [sample for sample in samples if sample.source == POLICY]
-    valid = [sample for sample in samples if sample.reward is not None]
+    """Compute the metrics of one iteration. Counts cover all samples of the policy, including retries."""
+    selected = [sample for sample in samples if sample.selected]
+    policy_samples = [sample for sample in samples if sample.source == POLICY]
+    not_discarded = [sample for sample in policy_samples if sample.reward is not None]
     first_samples = first_tries(samples)
-    rewards = [reward for reward in _all_rewards(first_samples) if not math.isnan(reward)]
-    log_ratios = [sample.scores["log_ratio"] for sample in first_samples if "log_ratio" in sample.scores]
-    return {
-        "reward/all_mean": mean_reward(samples),
-        "reward/all_std": float(np.std(rewards)) if rewards else float("nan"),
+    rewards = _known_rewards(first_samples)
+    metrics = {
+        "reward/all_mean": _mean(rewards),
+        "reward/all_std": _std(rewards),
         "reward/selected_mean": _mean([float(sample.reward or 0.0) for sample in selected]),
-        "samples/num": len(samples),
-        **({"samples/num_retries": len(samples) - len(first_samples)} if len(first_samples) < len(samples) else {}),
-        "samples/num_discarded": len(samples) - len(valid),
-        "samples/num_selected": len(selected),
-        "samples/num_prompts_skipped": len({s.prompt_index for s in samples} - {s.prompt_index for s in valid}),
-        **_accuracy("samples/", first_samples),
-        **ranking_metrics(samples),
-        **by_source,
-        **_response_metrics("response/", first_samples),
-        **(_response_metrics("response/selected_", selected) if selected else {}),
-        **({"kl/log_ratio_mean": _mean(log_ratios)} if log_ratios else {}),
-        **_diversity_metrics("diversity/", first_samples),
-        **(_diversity_metrics("diversity/selected_", selected) if selected else {}),
+        "samples/num": len(policy_samples),
     }
+    if num_retries := len(policy_samples) - len(first_samples):
+        metrics["samples/num_retries"] = num_retries
+    prompts = {sample.prompt_index for sample in policy_samples}
+    metrics |= {
+        "samples/num_discarded": len(policy_samples) - len(not_discarded),
+        "samples/num_selected": len(selected),
+        "samples/num_prompts_skipped": len(prompts - {sample.prompt_index for sample in not_discarded}),
+        **_accuracy("samples/", first_samples),
+        **_ranking_metrics(policy_samples),
+        **_candidate_metrics(samples),
+        **_response_metrics("response/", first_samples),
+    }
+    if selected:
+        metrics |= _response_metrics("response/selected_", selected)
+    if log_ratios := [sample.scores["log_ratio"] for sample in first_samples if "log_ratio" in sample.scores]:
+        metrics["kl/log_ratio_mean"] = _mean(log_ratios)
+    metrics |= _diversity_metrics("diversity/", first_samples)
+    if selected:
+        metrics |= _diversity_metrics("diversity/selected_", selected)
+    return metrics
 
 
 def mean_reward(samples: Sequence[Sample]) -> float:
     """Average the rewards of the policy's first tries."""
-    rewards = _all_rewards(first_tries(samples))
-    return _mean([reward for reward in rewards if not math.isnan(reward)])
+    return _mean(_known_rewards(first_tries(samples)))
 
 
-def candidate_metrics(samples: Sequence[Sample]) -> dict[str, float]:
+def _candidate_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     """Compute the number of selected samples and the mean reward of each sampler, if the policy is not the only one."""
-    sources, metrics = dict.fromkeys(sample.source for sample in samples), dict[str, float]()
-    for source in sources if len(sources) > 1 else ():
-        source_samples = [sample for sample in samples if sample.source == source]
-        metrics[f"candidates/{source}_selected"] = sum(bool(sample.selected) for sample in source_samples)
-        metrics[f"candidates/{source}_reward"] = _mean(
-            [reward for reward in _all_rewards(_no_retries(source_samples)) if not math.isnan(reward)]
-        )
+    samplers = dict.fromkeys(sample.source for sample in samples)
+    if len(samplers) < 2:
+        return {}
+    metrics: dict[str, float] = {}
+    for sampler in samplers:
+        responses = [sample for sample in samples if sample.source == sampler]
+        metrics[f"candidates/{sampler}_selected"] = sum(bool(sample.selected) for sample in responses)
+        metrics[f"candidates/{sampler}_reward"] = _mean(_known_rewards(_no_retries(responses)))
     return metrics
 
 
 def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dict[str, float]:
-    """Compute turns, calls and failed calls per episode, the rate of episodes with a call, and of failed calls."""
+    """Count the turns, tool calls and failed calls per episode, which is a response with tools or an environment."""
     episodes = [sample.episode for sample in _no_retries(samples) if sample.episode]
     if not episodes:
         return {}
     role_counts = [Counter(turn.role for turn in episode.turns) for episode in episodes]
-    calls, failed = (
-        _mean([count["tool"] for count in role_counts]),
-        _mean([episode.num_failed_calls for episode in episodes]),
-    )
+    mean_calls = _mean([count["tool"] for count in role_counts])
+    mean_failed_calls = _mean([episode.num_failed_calls for episode in episodes])
     unreadable = [sum(call.name == UNREADABLE for turn in episode.turns for call in turn.calls) for episode in episodes]
-    return {
-        **({f"{prefix}unreadable_calls": _mean(unreadable)} if any(unreadable) else {}),
+    metrics = {f"{prefix}unreadable_calls": _mean(unreadable)} if any(unreadable) else {}
+    return metrics | {
         **{f"{prefix}aborted/{cause}": count for cause, count in count_causes(samples).items()},
         f"{prefix}turns": _mean([count["assistant"] for count in role_counts]),
-        f"{prefix}calls": calls,
-        f"{prefix}failed_calls": failed,
+        f"{prefix}calls": mean_calls,
+        f"{prefix}failed_calls": mean_failed_calls,
         f"{prefix}calling_share": _mean([count["tool"] > 0 for count in role_counts]),
-        f"{prefix}failed_share": failed / calls if calls else 0.0,
+        f"{prefix}failed_share": mean_failed_calls / mean_calls if mean_calls else 0.0,
     }
 
 
-def ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
+def _ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     """Measure how much reward ranking can gain over random selection: see ``raft.functional.selection``."""
-    best_of_n = selection.best_of_n_mean(_all_rewards(samples), [sample.prompt_index for sample in samples])
+    best_of_n = selection.best_of_n_mean(_rewards_or_nan(samples), [sample.prompt_index for sample in samples])
     samples = _no_retries(samples)
-    rewards = _all_rewards(samples)
+    rewards = _rewards_or_nan(samples)
     prompts = [sample.prompt_index for sample in samples]
     lengths = [len(sample.response_tokens) for sample in samples]
-    scored = [(reward, prompt) for reward, prompt in zip(rewards, prompts, strict=True) if not math.isnan(reward)]
+    known_rewards = [reward for reward in rewards if not math.isnan(reward)]
+    scored_prompts = [prompt for prompt, reward in zip(prompts, rewards, strict=True) if not math.isnan(reward)]
     within, between = selection.reward_stds(rewards, prompts)
     return {
         "ranking/random_mean": selection.expected_random_reward(rewards, prompts),
         "ranking/best_of_n_mean": best_of_n,
         "ranking/responses_differ_share": selection.differ_share([sample.response for sample in samples], prompts),
-        "ranking/rewards_differ_share": selection.differ_share(*zip(*scored, strict=True)) if scored else math.nan,
+        "ranking/rewards_differ_share": selection.differ_share(known_rewards, scored_prompts)
+        if known_rewards
+        else math.nan,
         "ranking/within_prompt_std": within,
         "ranking/between_prompt_std": between,
         "ranking/length_correlation": selection.correlation(rewards, lengths),
@@ -117,33 +126,38 @@ def _no_retries(samples: Sequence[Sample]) -> list[Sample]:
     return [sample for sample in samples if not sample.is_retry]
 
 
-def _all_rewards(samples: Sequence[Sample]) -> list[float]:
+def _rewards_or_nan(samples: Sequence[Sample]) -> list[float]:
     """List each sample's reward, or its ``low_reward`` if it was discarded; NaN if it has neither."""
     return [math.nan if sample.known_reward is None else sample.known_reward for sample in samples]
 
 
+def _known_rewards(samples: Sequence[Sample]) -> list[float]:
+    return [reward for reward in _rewards_or_nan(samples) if not math.isnan(reward)]
+
+
 def held_out_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
-    """Metrics of held-out responses, with 95% intervals of the mean reward and of the accuracy."""
+    """Compute the metrics of held-out responses, with 95% intervals of the mean reward and of the accuracy."""
     rewards = [sample.reward for sample in samples if sample.reward is not None]
     return {
         "held_out/reward_mean": _mean(rewards),
-        "held_out/reward_std": float(np.std(rewards)) if rewards else math.nan,
+        "held_out/reward_std": _std(rewards),
         "held_out/reward_ci95": reward_interval(samples),
         **accuracy_metrics(samples),
         **_response_metrics("held_out/", samples),
-        **_diversity_metrics("held_out/", samples, MAX_CHARACTERS),
+        **_diversity_metrics("held_out/", samples),
     }
 
 
 def accuracy_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
-    """The accuracy of held-out responses with its 95% interval, if there is a checker."""
+    """Compute the accuracy of held-out responses with its 95% interval, if there is a checker."""
     interval = accuracy_interval(samples)
     return _accuracy("held_out/", samples) | ({"held_out/accuracy_ci95": interval} if interval else {})
 
 
 def held_out_text(metrics: Mapping[str, Any], samples: Sequence[Sample], judges: Rewards | None = None) -> str:
     """Describe an evaluation for the screen: accuracy and reward with their intervals, then judges and skills."""
-    parts, num_scored = [], sum(sample.reward is not None for sample in samples)
+    num_scored = sum(sample.reward is not None for sample in samples)
+    parts = []
     if "held_out/accuracy" in metrics:
         interval = describe_interval(metrics["held_out/accuracy_ci95"], num_scored, form=".1%")
         parts.append(f"accuracy {metrics['held_out/accuracy']:.1%} ({interval})")
@@ -156,9 +170,8 @@ def held_out_text(metrics: Mapping[str, Any], samples: Sequence[Sample], judges:
     for key, value in metrics.items():
         if key.startswith("held_out_judge/") and key.endswith("_mean"):
             name = key.removeprefix("held_out_judge/").removesuffix("_mean")
-            parts.append(
-                f"{name} {describe_number(value)}" + " (violations; lower is better)" * (name in penalty_names)
-            )
+            direction = " (violations; lower is better)" if name in penalty_names else ""
+            parts.append(f"{name} {describe_number(value)}{direction}")
     skills = {key.removeprefix("skills/"): value for key, value in metrics.items() if key.startswith("skills/")}
     parts += [f"{name} {describe_number(value, skill_format(name, value))}" for name, value in skills.items()]
     return "held-out " + ", ".join(parts)
@@ -182,7 +195,7 @@ def repeats_verdict(graded: Iterable[tuple[bool | None, float | None]]) -> bool:
 
 
 def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, float]:
-    """Mean and std of the scores of each reward source and judge, and the number of samples discarded for each reason.
+    """Summarise the scores of each reward source and judge, and count the reasons for failures and discards.
 
     Args:
         samples: the scored samples of one iteration or one held-out evaluation.
@@ -198,12 +211,12 @@ def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, flo
         "reward": [sample.scores for sample in first_samples],
         "judge": [sample.judges for sample in first_samples],
     }
-    for group, rows in groups.items():
+    for group, rows in groups.items():  # a row maps the names of sources to one sample's scores
         for name in dict.fromkeys(name for row in rows for name in row if name != "log_ratio"):
-            scores = [score for row in rows if math.isfinite(score := row.get(name, math.nan))]
+            scores = [row[name] for row in rows if name in row and math.isfinite(row[name])]
             metrics[f"{prefix}{group}/{name}_mean"] = _mean(scores)
-            metrics[f"{prefix}{group}/{name}_std"] = float(np.std(scores)) if scores else math.nan
-    logged = [sample.logs.get("metrics", {}) for sample in first_samples]
+            metrics[f"{prefix}{group}/{name}_std"] = _std(scores)
+    logged = [sample.logs.get("metrics", {}) for sample in first_samples]  # by the user's reward functions
     for name in dict.fromkeys(name for row in logged for name in row):
         metrics[f"{prefix}logged/{name}"] = _mean([_mean(row[name]) for row in logged if name in row])
     failures = count_failures(sample.failures for sample in samples if not sample.is_second_try)
@@ -213,37 +226,46 @@ def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, flo
 
 
 def _accuracy(prefix: str, samples: Sequence[Sample]) -> dict[str, float]:
-    """The fraction of correct responses among those that checkers have judged, if there are any."""
+    """Compute the fraction of correct responses among those that checkers have judged, if there are any."""
     verdicts = [float(sample.correct) for sample in samples if sample.correct is not None]
     return {f"{prefix}accuracy": _mean(verdicts)} if verdicts else {}
 
 
 def _mean(values: Sequence[float]) -> float:
-    return float(np.mean(values)) if len(values) else float("nan")
+    return float(np.mean(values)) if len(values) else math.nan
+
+
+def _std(values: Sequence[float]) -> float:
+    return float(np.std(values)) if len(values) else math.nan
 
 
 def _response_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float]:
-    """Response lengths in tokens, EOS included, and the fraction that EOS or a stop string has ended."""
+    """Measure the lengths of responses in tokens, EOS included, and the fraction that EOS or a stop string has ended.
+
+    For a model that reasons before it answers, also measure the fraction that was cut off before any answer.
+    """
+    cut_off = [sample for sample in samples if sample.finish_reason == "length"]
+    cut_in_thoughts = 0.0
+    if cut_off:
+        lacks_answer = [sample.reading.answer is None for sample in _limited_subset(cut_off)]
+        cut_in_thoughts = sum(lacks_answer) / len(lacks_answer) * len(cut_off) / len(samples)
+    readings = (sample.reading for sample in _limited_subset(samples))
+    has_thoughts = cut_in_thoughts > 0 or any(reading.thoughts or reading.answer is None for reading in readings)
+    metrics = {f"{prefix}cut_in_thoughts_share": cut_in_thoughts} if has_thoughts else {}
     lengths = [len(sample.response_tokens) for sample in samples]
-    at_limit = [sample for sample in samples if sample.finish_reason == "length"]
-    lacks_answer = [sample.reading.answer is None for sample in _subset(at_limit, MAX_CHARACTERS)]
-    cut_fraction = sum(lacks_answer) / len(lacks_answer) * len(at_limit) / len(samples) if at_limit else 0.0
-    readings = (sample.reading for sample in _subset(samples, MAX_CHARACTERS))
-    thinks = cut_fraction > 0 or any(reading.thoughts or reading.answer is None for reading in readings)
-    return {
-        **({f"{prefix}cut_in_thoughts_share": cut_fraction} if thinks else {}),
+    return metrics | {
         f"{prefix}length_mean": _mean(lengths),
-        f"{prefix}length_std": float(np.std(lengths)),
+        f"{prefix}length_std": _std(lengths),
         f"{prefix}eos_share": _mean([float(sample.finish_reason != "length") for sample in samples]),
     }
 
 
-def _diversity_metrics(prefix: str, samples: Sequence[Sample], budget: float = MAX_CHARACTERS) -> dict[str, float]:
-    report = diversity_report([sample.response for sample in _subset(samples, budget)])
+def _diversity_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float]:
+    report = diversity_report([sample.response for sample in _limited_subset(samples)])
     return {f"{prefix}{name}": value for name, value in report.items()}
 
 
-def _subset(samples: Sequence[Sample], budget: float) -> list[Sample]:
-    """Choose about ``budget`` characters of samples, by whole prompts, so that duplicates still lower diversity."""
+def _limited_subset(samples: Sequence[Sample]) -> list[Sample]:
+    """Choose about ``MAX_CHARACTERS`` of responses, by whole prompts, so that duplicates still lower diversity."""
     sizes, prompts = [len(sample.response) for sample in samples], [sample.prompt_index for sample in samples]
-    return [samples[i] for i in random_subset(sizes, budget, prompts)]
+    return [samples[i] for i in random_subset(sizes, MAX_CHARACTERS, prompts)]

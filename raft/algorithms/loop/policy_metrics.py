@@ -1,8 +1,12 @@
-"""Metrics of the policy besides rewards: entropy, KL to the reference policy, perplexity."""
+"""Measure the policy with forward passes: log-probabilities, entropy, KL to the reference policy, and perplexity.
+
+A ``name`` identifies a result in the journal, the run's on-disk cache of finished work. It must be unique in the run.
+"""
 
 from collections.abc import Iterable, Sequence
 from contextlib import redirect_stderr
 from dataclasses import replace
+from functools import partial
 from io import StringIO
 from typing import Any
 
@@ -42,7 +46,10 @@ class PolicyMetrics:
         reference: the frozen reference policy, on every rank for a KL penalty and otherwise on rank 0. None if
             disabling the policy's adapters gives the reference policy.
         context: maximum sequence length of the policy.
-        held_out: see :func:`load_reference_texts`.
+        held_out: the file and line of each held-out row: see :func:`load_reference_texts`.
+
+    Attributes:
+        texts: the tokenised texts on which to measure perplexity.
     """
 
     def __init__(
@@ -58,44 +65,41 @@ class PolicyMetrics:
         self.uses_kl_penalty = config.raft.kl_coefficient > 0
         self.reference, self.batching = reference, batching
         # Use the small CPU batch size on GPUs too, because the logits of every token are in memory.
-        self.reading: dict[str, Any] = {
-            "batching": batching,
-            "batch_size": config.reward.scoring_batch_size(on_gpu=False),
-        }
+        self.batch_size = config.reward.scoring_batch_size(on_gpu=False)
         self.texts = load_reference_texts(config, template, context, held_out)
 
-    def of_iteration(self, policy: Any, samples: Sequence[Sample]) -> dict[str, float]:
-        """``entropy/policy``, ``kl/per_token`` and ``kl/per_response`` of the policy that generated the samples."""
-        names = {"entropy": "entropy/policy", "kl": "kl/per_token", "kl_response": "kl/per_response"}
-        return {names[name]: value for name, value in self._statistics(policy, samples).items()}
+    def iteration_metrics(self, policy: Any, samples: Sequence[Sample]) -> dict[str, float]:
+        """Measure the entropy and the KL of the policy, on its samples of an iteration."""
+        keys = {"entropy": "entropy/policy", "kl": "kl/per_token", "kl_response": "kl/per_response"}
+        return {keys[name]: value for name, value in self._statistics(policy, samples).items()}
 
-    def of_evaluation(self, policy: Any, samples: Sequence[Sample], name: str) -> dict[str, float]:
-        """``held_out/entropy`` and ``held_out/kl``; and ``held_out/perplexity`` if there are texts.
-
-        Args:
-            name: the journal name, unique in the run.
-        """
+    def evaluation_metrics(self, policy: Any, samples: Sequence[Sample], name: str) -> dict[str, float]:
+        """Measure the entropy and the KL on held-out samples, and the perplexity if there are texts for it."""
         metrics = {f"held_out/{key}": value for key, value in self._statistics(policy, samples).items()}
         if self.texts:
-            options: dict[str, Any] = {**self.reading, "batch_size": ROWS_AT_ONCE, "name": f"perplexity/{name}"}
-            metrics["held_out/perplexity"] = perplexity(policy, self.texts, **options)
+            metrics["held_out/perplexity"] = perplexity(
+                policy, self.texts, batching=self.batching, batch_size=ROWS_AT_ONCE, name=f"perplexity/{name}"
+            )
         return metrics
 
     def log_ratios(self, engine: Engine, samples: Sequence[Sample], name: str) -> list[float] | None:
-        """log(policy / reference) of each response; None without a KL penalty. ``name`` is unique in the run."""
+        """Compute log(policy / reference) of each response. Return None if the run has no KL penalty."""
         if not self.uses_kl_penalty:
             return None
         rows = [sample.token_row() for sample in samples]
+        logprobs_under = partial(response_logprobs, batching=self.batching, batch_size=self.batch_size)
         with engine.generating(by_layer=True) as policy, layer_by_layer(self.reference):
-            current = response_logprobs(policy, rows, name=f"policy/{name}", **self.reading)
+            policy_logprobs = logprobs_under(policy, rows, name=f"policy/{name}")
             with reference_policy(policy, self.reference) as reference:
-                initial = response_logprobs(reference, rows, name=f"reference/{name}", **self.reading)
-        return [policy - reference for policy, reference in zip(current, initial, strict=True)]
+                reference_logprobs = logprobs_under(reference, rows, name=f"reference/{name}")
+        return [current - initial for current, initial in zip(policy_logprobs, reference_logprobs, strict=True)]
 
     def logprobs(self, model: Any, rows: Sequence[TokenRow], source: SampledFrom, name: str) -> list[list[float]]:
-        """Per-token log-probabilities of each row's targets under a model."""
+        """Compute the log-probability of each token in the rows' loss masks. ``source`` has the sampling settings."""
         rows = [with_positions(row) for row in rows]
-        return logprobs_per_token(model, rows, source, name=f"logprobs/{name}", **self.reading)
+        return logprobs_per_token(
+            model, rows, source, name=f"logprobs/{name}", batching=self.batching, batch_size=self.batch_size
+        )
 
     def _statistics(self, policy: Any, samples: Sequence[Sample]) -> dict[str, float]:
         """Compute entropy and KL on rank 0, which has the reference policy. So few rows are not worth distributing."""
@@ -119,7 +123,7 @@ def with_positions(row: TokenRow) -> TokenRow:
 
 
 def spread_evenly(samples: Sequence[Sample], count: int) -> list[Sample]:
-    """At most ``count`` samples, evenly spaced, so that they belong to different prompts if possible."""
+    """Choose at most ``count`` samples, evenly spaced, so that they belong to different prompts if possible."""
     count = min(count, len(samples))
     return [samples[i * len(samples) // count] for i in range(count)]
 

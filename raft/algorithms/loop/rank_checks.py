@@ -26,7 +26,7 @@ from typing import Any
 import xxhash
 
 from raft.algorithms.loop.anchoring import names_file
-from raft.algorithms.loop.benchmarks import is_task, name_of
+from raft.algorithms.loop.benchmarks import benchmark_name, is_lm_eval_task
 from raft.algorithms.loop.candidates import name_and_target
 from raft.algorithms.loop.task import Task
 from raft.core import distributed, hub, text_files
@@ -349,9 +349,9 @@ def candidates_fingerprint(text: str, flag: str) -> Fingerprint:
 
 def benchmark_fingerprint(text: str, flag: str) -> Fingerprint:
     """Fingerprint a file of questions with the name of its metric, or a task of lm-eval."""
-    if is_task(text):
+    if is_lm_eval_task(text):
         return file_fingerprint(text, flag) if os.path.isfile(text) else {"task": text}
-    return data_fingerprint(located(text, flag), flag) | {"name": name_of(text)}
+    return data_fingerprint(located(text, flag), flag) | {"name": benchmark_name(text)}
 
 
 def databases_fingerprint(places: str, flag: str) -> Fingerprint:

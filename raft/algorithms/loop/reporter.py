@@ -1,4 +1,4 @@
-"""Report each iteration: log its metrics, and forecast the use of endpoints."""
+"""Report on a run while it trains: log and print each iteration, and forecast the run's requests to HTTP endpoints."""
 
 import math
 from collections import Counter
@@ -26,7 +26,7 @@ class Reporter(Protocol):
         """Whether to redraw the curves now."""
 
     def iteration(self, iteration: int, metrics: Mapping[str, Any]) -> tuple[Mapping[str, float], str]:
-        """Additional metrics of an iteration whose samples are on disk, and a text for the screen."""
+        """Return further metrics of an iteration whose samples are on disk, and a text for the terminal."""
 
     def draw(self) -> None:
         """Draw the curves of all metrics so far."""
@@ -39,37 +39,37 @@ def report_iteration(
     reporter: Reporter,
     directory: RunDirectory,
     config: OnPolicyConfig,
-    clock: Progress,
+    progress: Progress,
     samples: Sequence[Sample],
-    known: Mapping[str, Any],
+    run_metrics: Mapping[str, Any],
     result: dict[str, Any],
 ) -> None:
     """Compute the samples' metrics, and log, print and plot them.
 
     Args:
-        clock: gives the iteration's number, and records how long the reporting takes.
-        known: the metrics that the run has already computed.
-        result: receives all metrics.
+        progress: gives the iteration's number, and records how long the reporting takes.
+        run_metrics: the metrics that the run has already computed.
+        result: receives all metrics, because a job in the write queue cannot return a value.
     """
-    with clock.timed("metrics"):
+    with progress.timed("metrics"):
         policy_samples = [sample for sample in samples if sample.source == POLICY]
         metrics = iteration_metrics(samples) | source_metrics(policy_samples) | episode_metrics(policy_samples)
-        metrics |= round_metrics(config, policy_samples) | dict(known)
-    with clock.timed("drift"):
-        extra_metrics, text = reporter.iteration(clock.iteration, metrics)
-    metrics |= dict(extra_metrics) | clock.new_seconds()
+        metrics |= round_metrics(config, policy_samples) | dict(run_metrics)
+    with progress.timed("drift"):
+        extra_metrics, text = reporter.iteration(progress.iteration, metrics)
+    metrics |= dict(extra_metrics) | progress.new_seconds()
     result |= metrics
-    directory.log({"iteration": clock.iteration, **metrics})
-    directory.write_json(f"{directory.iteration(clock.iteration)}/metrics.json", metrics)
-    if record := unsolved_record(clock.iteration, samples):
-        directory.write_json(f"{directory.iteration(clock.iteration)}/{UNSOLVED_FILE}", record)
+    directory.log({"iteration": progress.iteration, **metrics})
+    directory.write_json(f"{directory.iteration(progress.iteration)}/metrics.json", metrics)
+    if record := unsolved_record(progress.iteration, samples):
+        directory.write_json(f"{directory.iteration(progress.iteration)}/{UNSOLVED_FILE}", record)
     tqdm.write(text)
-    if reporter.plots_due and clock.iteration != config.raft.num_raft_iteration:  # the end of the run draws too
-        with clock.timed("plots"):
+    if reporter.plots_due and progress.iteration != config.raft.num_raft_iteration:  # the end of the run draws too
+        with progress.timed("plots"):
             reporter.draw()
 
 
-def say(directory: RunDirectory, text: str) -> None:
+def print_line(directory: RunDirectory, text: str) -> None:
     """Print a line on rank 0, above the progress bars and after the lines that are still in the write queue."""
     if distributed.is_main():
         directory.backlog.add(tqdm.write, text)
@@ -83,49 +83,53 @@ def read_metrics_of(directory: RunDirectory, iteration: int) -> dict[str, Any]:
     return {name: math.nan if value is None else value for name, value in metrics.items()}
 
 
-def with_group(metrics: Mapping[str, Any]) -> dict[str, Any]:
-    """Prefix ``train/`` to a step's metrics, except those that have a group already, such as ``critic/loss``."""
-    return {name if "/" in name else f"train/{name}": value for name, value in metrics.items()}
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Forecast the requests and tokens that a whole run will send to its endpoints.
-
-
 def forecast_of_run(
     config: OnPolicyConfig, iteration: Demand, evaluation: Demand, num_iterations: int, num_held_out: int
 ) -> Iterator[str]:
-    """Extrapolate a run's endpoint usage from its first iteration and first evaluation (``num_held_out`` prompts)."""
-    num_evaluations, comparisons = _num_evaluations(config, num_iterations), Demand()
-    comparing = {spec.flag for spec in config.reward.specs() if spec.compares}
-    for key, usage in iteration.items():
-        if key[0] in comparing and usage["requests"]:  # from the second evaluation on, it judges each pair twice
+    """Yield a line for each endpoint, with the requests and tokens that the whole run will send to it.
+
+    Args:
+        iteration, evaluation: the requests and tokens of the first iteration and the first evaluation, by endpoint.
+        num_held_out: the number of prompts in an evaluation.
+    """
+    # From the second evaluation on, a judge that ranks responses compares each with the initial one, in both orders.
+    ranking_flags = {spec.flag for spec in config.reward.specs() if spec.compares}
+    comparisons = Demand()
+    for (flag, model), usage in iteration.items():
+        if flag in ranking_flags and usage["requests"]:
             num_requests = 2 * num_held_out
             scale = num_requests / usage["requests"]
-            length_ratio = min(1, 4 / (config.raft.k + 2))  # if instructions and prompt are as long as two responses
+            # A request has 2 responses, and not k. Assume that instructions and prompt are as long as 2 more.
+            length_ratio = min(1, 4 / (config.raft.k + 2))
             read, written = round(scale * length_ratio * usage["read"]), round(scale * usage["written"])
-            comparisons[key] = Counter(requests=num_requests, read=read, written=written)
+            comparisons[flag, model] = Counter(requests=num_requests, read=read, written=written)
+    num_evaluations = _num_evaluations(config, num_iterations)
     return forecast((iteration, num_iterations), (evaluation, num_evaluations), (comparisons, num_evaluations - 1))
 
 
 def forecast_of_probe(config: OnPolicyConfig, trial: Demand, num_responses: int, num_held_out: int) -> Iterator[str]:
-    """Extrapolate a run's endpoint usage from the main trial of `raft probe`, which had ``num_responses``."""
+    """Forecast a run's endpoint usage from the main ``trial`` of `raft probe`, which scored ``num_responses``."""
     raft, held_out = config.raft, config.held_out
-    judge_usage = {key: usage for key, usage in trial.items() if key[0].startswith("--judge")}
-    reward_usage = {key: usage for key, usage in trial.items() if key not in judge_usage}
-    train_scale, eval_scale, subject = raft.raft_batch_size * raft.k / num_responses, 0.0, "Each iteration"
-    if raft.max_minutes is None:  # otherwise only the run can tell its length
+    # The responses of the run's training and of its evaluations, as multiples of the trial's.
+    train_scale = raft.raft_batch_size * raft.k / num_responses
+    if raft.max_minutes is None:
+        subject = "The whole run"
+        train_scale *= raft.num_raft_iteration
         eval_scale = min(num_held_out, held_out.num_eval_prompts or num_held_out) / num_responses
         eval_scale *= _num_evaluations(config, raft.num_raft_iteration)
-        train_scale, subject = train_scale * raft.num_raft_iteration, "The whole run"
-    num_extra = held_out.eval_samples_per_prompt if held_out.eval_samples_per_prompt > 1 else 0
-    parts = (
-        (reward_usage, train_scale + eval_scale * (1 + num_extra)),
-        (judge_usage, train_scale * held_out.judge_samples + eval_scale),
-    )
-    return forecast(*parts, subject=subject)
+    else:  # only the run can tell its length
+        subject, eval_scale = "Each iteration", 0.0
+    num_for_pass_at_k = held_out.eval_samples_per_prompt if held_out.eval_samples_per_prompt > 1 else 0
+    reward_scale = train_scale + eval_scale * (1 + num_for_pass_at_k)
+    judge_scale = train_scale + eval_scale if held_out.judge_samples else eval_scale
+    judge_usage = {(flag, model): usage for (flag, model), usage in trial.items() if flag.startswith("--judge")}
+    reward_usage = {endpoint: usage for endpoint, usage in trial.items() if endpoint not in judge_usage}
+    return forecast((reward_usage, reward_scale), (judge_usage, judge_scale), subject=subject)
 
 
 def _num_evaluations(config: OnPolicyConfig, num_iterations: int) -> int:
-    intervals = config.held_out.eval_every_n_iterations, config.raft.export_every_n_iterations
-    return len({0, num_iterations}.union(*(range(0, num_iterations, every) for every in intervals if every)))
+    evaluated_iterations = {0, num_iterations}
+    for interval in (config.held_out.eval_every_n_iterations, config.raft.export_every_n_iterations):
+        if interval:
+            evaluated_iterations.update(range(0, num_iterations, interval))
+    return len(evaluated_iterations)

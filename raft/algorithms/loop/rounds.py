@@ -1,35 +1,42 @@
-"""Sampling strategies in which an iteration samples and scores in several rounds, until its prompts have enough.
+"""The sampling strategies: decide which prompts an iteration samples for in each round, until they have enough.
 
-    dynamic   drop prompts without signal, whose responses all have the same reward, and sample other prompts in their
-              place (DAPO, arXiv 2503.14476, section 3.2)
-    adaptive  sample more responses to prompts that have no good one yet (Reinforce-Ada, arXiv 2510.04996)
+b is the number of prompts of an iteration, and k the number of responses to each. Prompts are numbered in the order in
+which the iteration takes them.
 
-The first round has k responses to each of b prompts, as in fixed sampling. Prompts are numbered in the order in which
-the iteration takes them. A third strategy, ``until_correct``, starts with one response to each prompt: see below.
+    fixed          one round, with k responses to each of b prompts
+    dynamic        then drop prompts *without signal*, whose responses all have the same reward, and sample other
+                   prompts in their place (DAPO, arXiv 2503.14476, section 3.2)
+    adaptive       then sample more responses to prompts that have no good one yet (Reinforce-Ada, arXiv 2510.04996)
+    until_correct  start with one response to each prompt, and sample more only for the prompts that are unsolved
+
+``until_correct`` needs rewards that only verify correctness. Correct responses then tie, and the first one wins, so the
+responses after it cannot change the update. Response j of a prompt has the same seed as with ``fixed``, and the lowest
+j wins a tie. Both strategies therefore select the same responses, up to rounding.
 """
 
 import math
 from collections import Counter
 from collections.abc import Sequence
-from math import ceil, isnan
 
 from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT, RaftConfig
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.functional.selection import prompts_with_signal, reward_above
 from raft.rollout.samples import Sample, rewards_of
 
-NO_SIGNAL = "no signal: equal rewards"
+NO_SIGNAL = "no signal: equal rewards"  # the reason for which dynamic sampling discards a sample
+ROUND_GROWTH = 3  # until_correct multiplies a prompt's responses by this; each further round prefills the prompt again
 
 
 def max_samples(config: OnPolicyConfig) -> int:
-    """Maximum number of responses in an iteration."""
-    k, rounds = config.raft.samples_per_prompt, config.rounds
-    budget = max(k, rounds.max_samples_per_prompt or 4 * k) if rounds.exceeds_b_times_k else k
-    return config.raft.num_prompts * budget
+    """Count the most responses that an iteration samples."""
+    per_prompt = k = config.raft.samples_per_prompt
+    if config.rounds.exceeds_b_times_k:
+        per_prompt = max(k, config.rounds.max_samples_per_prompt or 4 * k)
+    return config.raft.num_prompts * per_prompt
 
 
 def max_trained(config: OnPolicyConfig) -> int:
-    """Maximum number of an iteration's responses to train on: dynamic sampling drops the others."""
+    """Count the most responses that an iteration trains on. Dynamic sampling drops the others."""
     raft = config.raft
     is_dynamic = config.rounds.sampling_strategy == "dynamic"
     return raft.num_prompts * raft.samples_per_prompt if is_dynamic else max_samples(config)
@@ -44,7 +51,7 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
     b, k, strategy = config.raft.num_prompts, config.raft.samples_per_prompt, config.rounds.sampling_strategy
     if not samples:
         return [*range(b)]
-    if strategy == UNTIL_CORRECT and next_responses(config, samples):
+    if strategy == UNTIL_CORRECT and next_response_numbers(config, samples):
         return sorted({*range(b)} - complete_prompts(config, samples))
     if not config.rounds.exceeds_b_times_k:
         return []
@@ -60,7 +67,7 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
 def complete_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
     """Find the prompts that have a response to train on. In adaptive sampling, it must reach the target reward."""
     if config.rounds.sampling_strategy == UNTIL_CORRECT:
-        return solved_prompts(config, samples)
+        return _prompts_with_unbeatable_response(config, samples)
     target = -math.inf
     if config.rounds.sampling_strategy == "adaptive":  # only the first round is not biased towards hard prompts
         first_round = samples[: config.raft.num_prompts * config.raft.samples_per_prompt]
@@ -77,23 +84,20 @@ def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[flo
             sample.discarded, sample.reward = NO_SIGNAL, None
 
 
-def drop_candidates_without_gain(candidates: Sequence[Sample], own: Sequence[Sample], config: RaftConfig) -> None:
-    """Discard other samplers' responses to dropped prompts, unless they beat the policy's responses (``own``)."""
+def drop_candidates_without_gain(
+    candidates: Sequence[Sample], policy_samples: Sequence[Sample], config: RaftConfig
+) -> None:
+    """Discard other samplers' responses to prompts without signal, unless they beat the policy's responses."""
 
-    def without_kl(sample: Sample) -> float:
+    def reward_without_kl(sample: Sample) -> float:
         return round((sample.known_reward or 0.0) + config.kl_coefficient * sample.scores.get("log_ratio", 0.0), 6)
 
-    dropped = [sample for sample in own if sample.discarded == NO_SIGNAL and sample.low_reward is not None]
-    policy_rewards = {sample.prompt_index: without_kl(sample) for sample in dropped}
+    dropped = [sample for sample in policy_samples if sample.discarded == NO_SIGNAL and sample.low_reward is not None]
+    policy_rewards = {sample.prompt_index: reward_without_kl(sample) for sample in dropped}
     for sample in candidates:
-        if not sample.discarded and without_kl(sample) <= policy_rewards.get(sample.prompt_index, -math.inf):
-            sample.discarded, sample.low_reward, sample.reward = "not better than the policy", sample.reward, None
-
-
-def penalty(sample: Sample, config: RaftConfig) -> float:
-    """Amount that a sample's reward loses for its KL to the reference policy, and for a missing EOS."""
-    is_cut = sample.finish_reason == "length"
-    return config.kl_coefficient * sample.scores.get("log_ratio", 0.0) + config.fixed_eos_penalty * is_cut
+        if not sample.discarded and reward_without_kl(sample) <= policy_rewards.get(sample.prompt_index, -math.inf):
+            sample.low_reward = sample.reward
+            sample.discarded, sample.reward = "not better than the policy", None
 
 
 def round_metrics(config: OnPolicyConfig, samples: Sequence[Sample]) -> dict[str, float]:
@@ -103,38 +107,23 @@ def round_metrics(config: OnPolicyConfig, samples: Sequence[Sample]) -> dict[str
     return {"samples/incomplete_fraction": 1 - len(complete_prompts(config, samples)) / config.raft.num_prompts}
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# Sampling until correct: a prompt gets no further responses once one of them is certain to be selected.
-#
-# If all rewards are checkers (they only verify correctness), correct responses tie, and the first one wins. The
-# responses after it cannot change the update. So an iteration samples in rounds of growing size, each only for the
-# prompts that are still unsolved.
-#
-# Response j of a prompt has the same seed as with ``--sampling_strategy fixed``. The lowest j wins a tie, regardless of
-# which response ends first. Both strategies therefore select the same responses, up to rounding.
-
-ROUND_GROWTH = 3  # factor on a prompt's responses per round; it keeps rounds few, since each prefills the prompt again
-
-
-def solved_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
-    """Find the prompts that need no further response."""
-    return {sample.prompt_index for sample in _unbeatable(config, samples)}
-
-
-def _unbeatable(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[Sample]:
-    """Find the responses that no later one can beat."""
+def _prompts_with_unbeatable_response(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[int]:
+    """Find the prompts that have a correct response which no later response can beat."""
     correct = [sample for sample in samples if sample.correct and not sample.discarded]
-    scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not isnan(score)}
-    if len(scores) > len({name for name, _ in scores}):  # a checker exceeds its correct score, so nothing is certain
-        return []
-    is_cut_worse = config.raft.fixed_eos_penalty > 0
-    return [sample for sample in correct if not (is_cut_worse and sample.finish_reason == "length")]
+    scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not math.isnan(score)}
+    checkers = {name for name, _ in scores}
+    if len(scores) > len(checkers):  # a checker gives correct responses different scores, so a later one may be better
+        return set()
+    if config.raft.fixed_eos_penalty > 0:
+        correct = [sample for sample in correct if sample.finish_reason != "length"]
+    return {sample.prompt_index for sample in correct}
 
 
-def next_responses(config: OnPolicyConfig, samples: Sequence[Sample]) -> range:
-    """Return the numbers of the responses that each unsolved prompt gets next; with k = 8: 0, then 1 to 2, then 3 to 7.
+def next_response_numbers(config: OnPolicyConfig, samples: Sequence[Sample]) -> range:
+    """Return the numbers of the responses that each unsolved prompt gets in the next round of ``until_correct``.
 
-    With ``--max_samples_per_prompt``, further rounds spend the responses that solved prompts have saved.
+    With k = 8, the rounds have response 0, then 1 to 2, and then 3 to 7. With ``--max_samples_per_prompt``, further
+    rounds spend the responses that solved prompts have saved.
     """
     b, k = config.raft.num_prompts, config.raft.k
     num_done = max(Counter(sample.prompt_index for sample in samples).values(), default=0)
@@ -142,17 +131,19 @@ def next_responses(config: OnPolicyConfig, samples: Sequence[Sample]) -> range:
         return range(1)
     if num_done < k:
         end = k
-        while ceil(end / ROUND_GROWTH) > num_done + 1:  # a round of one more response would save too little
-            end = ceil(end / ROUND_GROWTH)
+        while math.ceil(end / ROUND_GROWTH) > num_done + 1:  # a round of one more response would save too little
+            end = math.ceil(end / ROUND_GROWTH)
         return range(num_done, end)
-    num_unsolved = b - len(solved_prompts(config, samples))
-    affordable = (b * k - len(samples)) // max(1, num_unsolved)
-    return range(
-        num_done, min(num_done + affordable, ROUND_GROWTH * num_done, config.rounds.max_samples_per_prompt or k)
-    )
+    num_unsolved = b - len(_prompts_with_unbeatable_response(config, samples))
+    num_affordable = (b * k - len(samples)) // max(1, num_unsolved)
+    max_per_prompt = config.rounds.max_samples_per_prompt or k
+    return range(num_done, min(num_done + num_affordable, ROUND_GROWTH * num_done, max_per_prompt))
 
 
-def random_numbers(config: OnPolicyConfig, prompts: Sequence[int], responses: range) -> tuple[int, ...]:
-    """Return the sample IDs that seed these responses in fixed sampling. Responses beyond k get higher IDs."""
+def seed_ids(config: OnPolicyConfig, prompts: Sequence[int], responses: range) -> tuple[int, ...]:
+    """Return the sample IDs that these responses would have in fixed sampling. They seed the responses.
+
+    Response j of prompt p has the ID p * k + j. Responses beyond the first k continue in further blocks of b * k IDs.
+    """
     b, k = config.raft.num_prompts, config.raft.k
     return tuple((response // k * b + prompt) * k + response % k for prompt in prompts for response in responses)

@@ -32,9 +32,9 @@ from raft.algorithms.loop.progress import (
     last_iteration,
     why_nothing_to_train,
 )
-from raft.algorithms.loop.reporter import Reporter, forecast_of_run, read_metrics_of, report_iteration, say
-from raft.algorithms.loop.scoring import cut_off_warning, is_harmful
-from raft.algorithms.loop.signal_checks import idle_sources
+from raft.algorithms.loop.reporter import Reporter, forecast_of_run, print_line, read_metrics_of, report_iteration
+from raft.algorithms.loop.scoring import cut_off_warning, teaches_not_to_stop
+from raft.algorithms.loop.signal_checks import constant_low_sources
 from raft.algorithms.loop.step_size import Evidence
 from raft.algorithms.loop.trainer import Trainer
 from raft.core import distributed, token_usage
@@ -65,7 +65,7 @@ class OnPolicyRun:
                 self.resume()
             if self.progress.at_the_start:
                 self.evaluator.evaluate()
-            self._evaluation_usage = answer_cache.take_demand()
+            self._first_evaluation_usage = answer_cache.take_demand()
 
             for iteration in self.iterations():
                 self.progress.iteration = iteration
@@ -100,8 +100,8 @@ class OnPolicyRun:
     made_from: Mapping[str, str]  # digests of the data, weights and rewards, by the flag that names them
     on_iteration: OnIteration | None = None  # the user's callback, which can stop the run
     metrics: dict[str, Any] = field(default_factory=dict)  # the metrics of the current iteration and its evaluation
-    _warned_of_cut_off: set[str] = field(default_factory=set, init=False)
-    _evaluation_usage: answer_cache.Demand = field(default_factory=dict, init=False)
+    _cut_off_warnings: set[str] = field(default_factory=set, init=False)  # the kinds that were already printed
+    _first_evaluation_usage: answer_cache.Demand = field(default_factory=dict, init=False)  # requests to endpoints
 
     # ---------------------------------------------------------------- what an algorithm's update calls
 
@@ -172,7 +172,7 @@ class OnPolicyRun:
         steps_per_epoch: int | None = None,
         complete: Callable[[Sums], Sums] = lambda metrics: metrics,
         evidence: Evidence | None = None,
-        **further: LossFn,
+        **other_losses: LossFn,
     ) -> dict[str, float | None]:
         """Take the iteration's optimizer steps on ``rows``, and return the means of their metrics.
 
@@ -183,16 +183,16 @@ class OnPolicyRun:
             complete: receives the metrics of each step, and returns those to log. It can add, check or remove some.
             evidence: how far the rows justify moving the policy. With it, the run measures the step, and
                 ``--target_step`` adapts the learning rate: see ``raft.algorithms.loop.step_size``.
-            further: the losses of other engines by name. ``critic=value_loss`` also trains the critic in every step,
-                and adds metrics such as ``critic/loss``.
+            other_losses: the losses of other engines by name. ``critic=value_loss`` also trains the critic in every
+                step, and adds metrics such as ``critic/loss``.
         """
-        losses = {"policy": loss_fn, **further}
+        losses = {"policy": loss_fn, **other_losses}
         config = self.phases.current.config
         return self.trainer.train(config, rows, losses, batching, steps_per_epoch, complete, evidence)
 
     def say(self, text: str) -> None:
         """Print a line on rank 0, above the progress bars."""
-        say(self.directory, text)
+        print_line(self.directory, text)
 
     # ---------------------------------------------------------------- the steps of the loop
 
@@ -235,7 +235,7 @@ class OnPolicyRun:
         policy_samples = first_tries(samples)
         journal_name = f"measuring/{self.progress.iteration}"
         with self.progress.timed("measuring"), self.engine.generating(by_layer=True) as policy:
-            return compute_once(journal_name, lambda: self.measures.of_iteration(policy, policy_samples))
+            return compute_once(journal_name, lambda: self.measures.iteration_metrics(policy, policy_samples))
 
     def record(self, samples: Sequence[Sample], measured: Mapping[str, Any]) -> None:
         """Advance the run's progress after the update, and report the iteration.
@@ -261,7 +261,7 @@ class OnPolicyRun:
         progress.cursor += num_prompts_used
         progress.training_reward = mean_reward(samples)
         self.checkpoints.recorded = progress.iteration
-        self._estimate_last_iteration()
+        estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)
 
         with without_full_gc():
             self._report(samples, metrics)
@@ -269,13 +269,10 @@ class OnPolicyRun:
             self._warn_about_rewards(samples)
             self._forecast()
         self._warn_about_truncation(phase.config, samples)
-        budget = describe_time_limit(self.config, progress, len(self.collector.prompts))
-        for line in (try_announcement, switch_announcement, budget):
+        time_announcement = describe_time_limit(self.config, progress, len(self.collector.prompts))
+        for line in (try_announcement, switch_announcement, time_announcement):
             if line:
                 self.say(line)
-
-    def _estimate_last_iteration(self) -> None:
-        estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)
 
     def _report(self, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> None:
         """Let the backlog add the statistics of the samples to ``metrics``, and log, print and plot the result.
@@ -294,24 +291,26 @@ class OnPolicyRun:
 
     def _forecast(self) -> None:
         """Print the run's expected endpoint usage. A resumed run cannot, as its journal has replaced some requests."""
-        if not self.directory.resumes:
-            sizes = last_iteration(self.config, self.progress), len(self.evaluator.prompts)
-            for line in forecast_of_run(self.config, answer_cache.take_demand(), self._evaluation_usage, *sizes):
-                self.say(line)
+        if self.directory.resumes:
+            return
+        num_iterations, num_held_out = last_iteration(self.config, self.progress), len(self.evaluator.prompts)
+        usage = answer_cache.take_demand()
+        for line in forecast_of_run(self.config, usage, self._first_evaluation_usage, num_iterations, num_held_out):
+            self.say(line)
 
     def _warn_about_rewards(self, samples: Sequence[Sample]) -> None:
         """Warn if the scores of the first iteration suggest a mistake in the rewards."""
         rewards = self.collector.scorer.rewards
-        for name, score in idle_sources(rewards, samples).items():
+        for name, score in constant_low_sources(rewards, samples).items():
             problem = f"{name} gave every response {score:g}, so it has no part in the ranking"
             self.say(f"warning: {problem}. Check it, unless it is a penalty")
 
     def _warn_about_truncation(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Warn once if many responses are cut off at the length limit, and once if many favoured ones are."""
         warning = cut_off_warning(config, samples, is_raw=self.template.template == "raw")
-        group = "favoured" if is_harmful(config, samples) else "all"
-        if warning and group not in self._warned_of_cut_off:
-            self._warned_of_cut_off.add(group)
+        kind = "favoured" if teaches_not_to_stop(config, samples) else "all"
+        if warning and kind not in self._cut_off_warnings:
+            self._cut_off_warnings.add(kind)
             self.say(warning)
 
     def end_iteration(self) -> None:
@@ -352,7 +351,7 @@ class OnPolicyRun:
         self.checkpoints.resume()
         if self.progress.steps_taken or self.progress.at_the_start:
             return  # the run continues inside an iteration or from its start, so there is nothing to catch up on
-        self._estimate_last_iteration()  # --max_minutes may have changed
+        estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)  # --max_minutes may have changed
         if self.is_last and self.config.raft.max_minutes is not None:
             self.say(why_nothing_to_train(self.config, self.progress, self.engine.num_steps))
         self.metrics = read_metrics_of(self.directory, self.progress.iteration)

@@ -1,7 +1,10 @@
-"""Score samples with the rewards and the held-out judges, and decide which samples to discard.
+"""Turn the scores of samples into what training sees: a reward after penalties, or a reason to discard the sample.
 
-A *source* is one of the run's rewards. A ``Candidate`` is a response in the form that rewards receive. The second
-section tests whether the reward accepts decoys, which are responses that solve nothing.
+A *source* is one of the run's rewards, and a *checker* is a source that says correct or wrong. *Judges* are sources
+that are only reported. A ``Candidate`` is a response in the form that sources receive.
+
+A response is *cut off* if it has reached the length limit. Training on it would teach the model not to stop, so by
+default RAFT discards it, and algorithms that train on all responses rank it last.
 """
 
 import json
@@ -9,7 +12,7 @@ import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from itertools import chain
+from itertools import batched, chain
 from typing import Any
 
 import numpy as np
@@ -17,8 +20,8 @@ import numpy as np
 from raft.algorithms.loop.algorithm_config import RaftConfig
 from raft.algorithms.loop.config import OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.reporter import say
-from raft.algorithms.loop.rounds import NO_SIGNAL, drop_prompts_without_signal, penalty
+from raft.algorithms.loop.reporter import print_line
+from raft.algorithms.loop.rounds import NO_SIGNAL, drop_prompts_without_signal
 from raft.core.terminal import note
 from raft.functional.advantages import Floats
 from raft.functional.selection import prompts_with_signal
@@ -41,8 +44,17 @@ from raft.rollout.samples import POLICY, Sample, first_tries
 from raft.runs.journal import map_units
 from raft.runs.run_directory import RunDirectory
 
-DISCARD_CHUNK_SIZE = 64
-"""Responses that a rank takes at a time to apply discard rules."""
+DISCARD_CHUNK_SIZE = 64  # responses that a rank takes at a time to apply discard rules
+_NEARLY_ALL_CUT_OFF = 0.9  # above this fraction of cut-off responses, the reward sees too few complete ones
+_EXPECTS_EOS_KEY = "ends_responses"  # the key in ``Progress.memory``
+
+
+def journal_name(iteration: int, first_id: int) -> str:
+    """Name a batch of samples in the journal, the run's on-disk cache of finished work.
+
+    The first batch of iteration 3 is ``3``. A later batch that starts with sample 64 is ``3/64``.
+    """
+    return f"{iteration}/{first_id}" if first_id else str(iteration)
 
 
 @dataclass
@@ -50,8 +62,8 @@ class Scorer:
     """The rewards and judges of a run.
 
     Attributes:
-        directory: None outside a run.
-        position: returns the fields of ``trainer_state`` that reward functions get.
+        directory: the run directory; None outside a run.
+        position: returns the fields of the ``trainer_state`` that reward functions get, such as ``global_step``.
         early: the scoring jobs that started during sampling, by name. :meth:`score` collects their results.
     """
 
@@ -102,7 +114,7 @@ class Scorer:
             rivals: earlier responses to the same prompts, for judges that compare.
         """
         full_name = f"{task}/{name}"
-        candidates = with_rivals(samples, rivals)
+        candidates = _candidates_with_rivals(samples, rivals)
         is_first_round = samples[0].sample_id == 0  # a later round may have only responses that a source cannot score
         early = self.early.pop(full_name, None)
         with trainer_state_context(**self.position()) as logs:
@@ -115,14 +127,14 @@ class Scorer:
             sample.logs = logs.get(id(candidate), {})
         exclusions = scored.exclusions()
         if exclusions and self.directory:
-            say(self.directory, exclusions)
+            print_line(self.directory, exclusions)
         elif exclusions:
             note(exclusions)
         return scored
 
 
-def with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Candidate]:
-    """Convert samples to candidates, each with the rival that has answered its prompt.
+def _candidates_with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Candidate]:
+    """Convert samples to candidates. Give each its *rival*, an earlier response to its prompt for a judge to compare.
 
     The rival from the same row of the data is preferred. Otherwise it is the first one with the same messages.
     """
@@ -141,6 +153,15 @@ def with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Can
 
 def _prompt_text(sample: Sample) -> str:
     return json.dumps(sample.prompt.messages, sort_keys=True)
+
+
+def penalty(sample: Sample, config: RaftConfig) -> float:
+    """Return the amount that a sample's reward loses for its KL to the reference policy, and for a missing EOS."""
+    return config.kl_coefficient * sample.scores.get("log_ratio", 0.0) + _eos_penalty(sample, config)
+
+
+def _eos_penalty(sample: Sample, config: RaftConfig) -> float:
+    return config.fixed_eos_penalty if sample.finish_reason == "length" else 0.0
 
 
 def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
@@ -204,21 +225,22 @@ def apply_judges(
         strict: raise UserError if a judge returns no score at all; see ``Rewards.score``.
     """
     gate = judges.combination
-    chosen = [gate.choose(candidate.extra, {}) for candidate in candidates]
+    applicable = [gate.choose(candidate.extra, {}) for candidate in candidates]  # the judges of each row
     for judge in judges.sources:
-        indices = [i for i in range(len(samples)) if gate.counts(judge.name, chosen[i])]
+        indices = [i for i in range(len(samples)) if gate.counts(judge.name, applicable[i])]
         if not indices:
             continue
         has_enough = len(indices) >= min(MIN_FAILED, len(samples))
         to_judge = [candidates[i] for i in indices]
         scored = Rewards([judge]).score(to_judge, name=name, progress="judging", strict=strict and has_enough)
+        label = f"held-out judge {judge.name}"
         for number, i in enumerate(indices):
             sample = samples[i]
             sample.judges[judge.name] = scored.rewards[number]
             if number in scored.judged:
-                sample.judged = sample.judged | {f"held-out judge {judge.name}": scored.judged[number][judge.name]}
+                sample.judged = sample.judged | {label: scored.judged[number][judge.name]}
             for reason in scored.reasons.get(number, {}).values():
-                sample.judge_reasons = sample.judge_reasons | {f"held-out judge {judge.name}": reason}
+                sample.judge_reasons = sample.judge_reasons | {label: reason}
 
 
 def apply_discard_rules(
@@ -234,9 +256,10 @@ def apply_discard_rules(
             sample.discarded, sample.reward = cause_of(sample) or "candidate longer than --output_max_length", None
     # Dynamic sampling must see the wrong answers too, so it comes before the rules that may discard them.
     if config.rounds.sampling_strategy == "dynamic" and all(sample.source == POLICY for sample in samples):
-        drop_prompts_without_signal(samples, _minus_eos_penalty(samples, scored.rewards, config.raft))
+        rewards = [scored.rewards[i] - _eos_penalty(sample, config.raft) for i, sample in enumerate(samples)]
+        drop_prompts_without_signal(samples, rewards)
     remaining = [i for i, sample in enumerate(samples) if not sample.discarded]
-    chunks = [remaining[start : start + DISCARD_CHUNK_SIZE] for start in range(0, len(remaining), DISCARD_CHUNK_SIZE)]
+    chunks = [*batched(remaining, DISCARD_CHUNK_SIZE, strict=False)]
     is_wrong = [config.discards_wrong and sample.correct is False for sample in samples]
 
     def reason_of(i: int) -> str | None:
@@ -257,47 +280,33 @@ def apply_discard_rules(
     )
     for i, reason in zip(remaining, chain(*reasons), strict=True):
         if reason:
-            _discard(samples[i], reason)
-
-
-def _minus_eos_penalty(samples: Sequence[Sample], rewards: Sequence[float], config: RaftConfig) -> list[float]:
-    """Subtract ``--missing_eos_penalty`` from the rewards of the responses that were cut off."""
-    penalties = [config.fixed_eos_penalty if sample.finish_reason == "length" else 0.0 for sample in samples]
-    return [reward - eos_penalty for reward, eos_penalty in zip(rewards, penalties, strict=True)]
-
-
-def _discard(sample: Sample, reason: str) -> None:
-    """Discard a sample. If the reason is a low reward or a wrong answer, keep the reward in ``low_reward``."""
-    sample.low_reward = sample.reward if reason.startswith((BELOW, WRONG)) else None
-    sample.discarded, sample.reward = reason, None
-
-
-# ----------------------------------------------------------------------------------------------------------------------
-# Test the reward on *decoys*, responses that solve nothing, after the first samples: see ``raft.rewards.decoys``.
+            sample = samples[i]
+            # The reward of a bad response still counts towards the mean reward.
+            sample.low_reward = sample.reward if reason.startswith((BELOW, WRONG)) else None
+            sample.discarded, sample.reward = reason, None
 
 
 def skip_low_ties(config: OnPolicyConfig, rewards: Rewards, samples: Sequence[Sample]) -> None:
-    """Discard the responses that would be selected only because their rivals are as bad. Penalties do not count."""
+    """Discard the responses that would be selected only because their competitors are as bad.
+
+    Penalties, such as one on length, do not break such a tie, unless all rewards are penalties.
+    """
     if not config.discards_wrong:
         return
     non_penalties = [reward for reward in rewards.sources if not reward.source.is_penalty]
+    counted = non_penalties or rewards.sources
+    offset = 0 if non_penalties else 1  # the best score of a penalty is 0, which must not count as low
 
-    def score_of(sample: Sample) -> float:
-        scores = [
-            reward.weight * sample.scores.get(reward.name, math.nan) for reward in non_penalties or rewards.sources
-        ]
+    def total_score(sample: Sample) -> float:
+        scores = [reward.weight * sample.scores.get(reward.name, math.nan) for reward in counted]
         finite = [score for score in scores if math.isfinite(score)]
-        # If all rewards are penalties, add 1, so that their best score, 0, does not count as low.
-        return sum(finite) + (not non_penalties) if finite else math.nan
+        return sum(finite) + offset if finite else math.nan
 
-    raft = config.raft
-    is_top = raft.collection_strategy == "top"
-    groups = [None if is_top else sample.prompt_index for sample in samples]
-    discard_low_ties(samples, [*map(score_of, samples)], groups, raft.raft_batch_size if is_top else raft.num_kept)
-
-
-NEARLY_ALL = 0.9  # the fraction of cut-off responses above which the reward sees too few complete ones
-_EXPECTS_EOS_KEY = "ends_responses"  # the key in the run's progress
+    scores = [total_score(sample) for sample in samples]
+    if config.raft.collection_strategy == "top":  # all responses compete in one group
+        discard_low_ties(samples, scores, [None] * len(samples), config.raft.raft_batch_size)
+    else:
+        discard_low_ties(samples, scores, [sample.prompt_index for sample in samples], config.raft.num_kept)
 
 
 def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, template: str) -> None:
@@ -312,9 +321,8 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
     if _EXPECTS_EOS_KEY not in progress.memory:
         policy_samples = first_tries(samples)
         num_ended = sum(not is_cut_off(sample) for sample in policy_samples)
-        progress.memory[_EXPECTS_EOS_KEY] = template == "chat" or ends_responses(
-            num_ended, len(policy_samples), is_raw=template == "raw"
-        )
+        expects_eos = template == "chat" or ends_responses(num_ended, len(policy_samples), is_raw=template == "raw")
+        progress.memory[_EXPECTS_EOS_KEY] = expects_eos
     if avoids_cut_off(config, progress):
         set_aside_truncated(samples)
 
@@ -330,8 +338,15 @@ def ranks_cut_off_last(config: OnPolicyConfig, progress: Progress) -> bool:
 
 
 def _may_rank_last(config: OnPolicyConfig) -> bool:
+    """Whether the flags ask to rank cut-off responses last, for an algorithm that trains on all responses."""
     cuts_on_purpose = config.sampling.output_max_length_from is not None
     return math.isinf(config.raft.missing_eos_penalty) and not config.needs.selects and not cuts_on_purpose
+
+
+def _discards_by_default(config: OnPolicyConfig) -> bool:
+    """Whether cut-off responses are discarded because ``--discard_unfinished`` is unset."""
+    cuts_on_purpose = config.sampling.output_max_length_from is not None
+    return config.discard.discard_unfinished is None and config.needs.selects and not cuts_on_purpose
 
 
 def resolve_cut_off_responses(
@@ -351,39 +366,38 @@ def resolve_cut_off_responses(
         resolve_cut_off(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept, skips=skips)
 
 
-def _discards_by_default(config: OnPolicyConfig) -> bool:
-    """Whether cut-off responses are discarded because ``--discard_unfinished`` is unset."""
-    cuts_on_purpose = config.sampling.output_max_length_from is not None
-    return config.discard.discard_unfinished is None and config.needs.selects and not cuts_on_purpose
-
-
 def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
     """Return a warning if many responses hit the length limit, or if the user's flags have favoured such responses.
 
     Args:
-        config: the settings of the current phase.
+        config: the settings of the current algorithm.
         samples: the iteration's samples, after its update.
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
+    sampling = config.sampling
     samples = [sample for sample in samples if sample.branched_at is None or sample.selected]
-    sampling, selected = config.sampling, [sample for sample in samples if sample.selected]
-    all_cut = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # aborted: hit no limit
-    cut = [sample for sample in all_cut if sample.selected]
-    cut_fraction = len(all_cut) / len(samples)
+    cut_off = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # aborted: hit no limit
+    cut_fraction = len(cut_off) / len(samples)
     has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
     should_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
-    # A continuation is meant to run up to the limit.
-    if has_fixed_length or (is_raw and cut_fraction > 0.5 and not should_end):
+    continues_text = is_raw and cut_fraction > 0.5 and not should_end
+    if has_fixed_length or continues_text:  # these responses are meant to run up to the limit
         return None
-    if is_harmful(config, samples):
-        flag = "--no_discard_unfinished" if config.needs.selects else "--missing_eos_penalty"
+
+    if teaches_not_to_stop(config, samples):
+        selected_cut_off = [sample for sample in cut_off if sample.selected]
+        num_selected = sum(bool(sample.selected) for sample in samples)
+        if config.needs.selects:
+            adjective, flag = "selected", "--no_discard_unfinished"
+        else:
+            adjective, flag = "favoured", "--missing_eos_penalty"
         return (
-            f"warning: {len(cut)} of the {len(selected)} {'selected' if config.needs.selects else 'favoured'} "
-            f"responses were cut off at {_limit(config, cut)}, so the model learns not to stop. Raise that limit, or "
+            f"warning: {len(selected_cut_off)} of the {num_selected} {adjective} responses were cut off at "
+            f"{_limiting_flag(config, selected_cut_off)}, so the model learns not to stop. Raise that limit, or "
             f"start a run without {flag}."
         )
-    summary = f"{len(all_cut)} of the {len(samples)} responses were cut off at {_limit(config, all_cut)}"
-    if cut_fraction > NEARLY_ALL:
+    summary = f"{len(cut_off)} of the {len(samples)} responses were cut off at {_limiting_flag(config, cut_off)}"
+    if cut_fraction > _NEARLY_ALL_CUT_OFF:
         return f"warning: {summary}, so the reward sees hardly a complete one. Raise that limit."
     if cut_fraction > MANY_CUT_OFF and (_discards_by_default(config) or _may_rank_last(config)):
         remedy = "Raise that limit, unless you want short responses."
@@ -391,16 +405,16 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
     return None
 
 
-def is_harmful(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
+def teaches_not_to_stop(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:
     """Whether the user has disabled the default handling of cut-off responses, and an update has favoured many."""
     if config.needs.selects:
-        is_off = config.discard.discard_unfinished is False
+        is_disabled = config.discard.discard_unfinished is False
     else:
-        is_off = math.isfinite(config.raft.missing_eos_penalty)
-    return is_off and favours_cut_off(samples, pushes_down=config.needs.differences)
+        is_disabled = math.isfinite(config.raft.missing_eos_penalty)
+    return is_disabled and favours_cut_off(samples, pushes_down=config.needs.differences)
 
 
-def _limit(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
+def _limiting_flag(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
     """Name the flag that ended most of these responses."""
     turns = config.acting.max_turns
     if 2 * sum(_is_out_of_turns(sample, turns) for sample in cut) > len(cut):

@@ -2,8 +2,8 @@
 
 RAFT strengthens only what the model already does now and then. The second try has two steps, which solve different
 prompts. First, ``raft.algorithms.loop.branches`` searches next to the wrong responses. Then the remaining prompts are
-sampled again, with the run's solutions to similar prompts as worked examples. Training uses the plain prompt, so the
-model learns to answer without the examples.
+sampled again, with few-shot examples. Those are the run's own *solutions*, its correct responses to similar prompts.
+Training uses the plain prompt, so the model learns to answer without the examples.
 
 Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses the examples
 while the same tokens would find far more to learn from among new prompts.
@@ -15,11 +15,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import astuple, dataclass, replace
+from functools import partial
 from operator import add
 from typing import Any
 
 from raft.algorithms.loop.algorithm_config import starts_like_raft
-from raft.algorithms.loop.branches import TRAINING_COST, are_too_long
+from raft.algorithms.loop.branches import TRAINING_COST, are_too_long, num_sampling_tokens
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.correctness import is_solution, solved_prompts, unsolved_prompts
 from raft.algorithms.loop.progress import Progress
@@ -41,39 +42,48 @@ from raft.rollout.prompts import Guide, Prompt
 from raft.rollout.samples import POLICY, Sample
 from raft.runs.provenance import digest
 
+# The solutions, and the choice of examples among them.
+MAX_SOLUTIONS = 2000
+NUM_EXAMPLES = 4  # per prompt
 MAX_EXAMPLE_TOKENS = 1024  # the most tokens that all examples together add to a prompt
-# The keys in the run's progress.
-_SOLUTIONS_KEY, _COST_BENEFIT_KEY, _TOO_LONG_KEY = "solutions", "second_try", "too_long_for_branches"
+_MAX_CHARACTERS = 8 * MAX_EXAMPLE_TOKENS  # per solution; a longer one would not fit
 _NUM_INSPECTED = 1000  # training prompts to inspect, to find the text that all prompts of a task share
+_NUM_NEAREST = 64  # the most similar solutions, among which examples with different answers are chosen
+_DUPLICATE_RESEMBLANCE = 0.7  # two answers that share at least this fraction of their words count as duplicates
+
+# The pause.
 _ENOUGH_TRIES = 16  # prompts to retry before judging whether the examples pay off
 _SOLVED_PROMPT_WEIGHT = 2  # a prompt solved only with examples teaches more than one solved now and then
 _PAUSE_FACTOR = 4  # a pause that starts after iteration N lasts through iteration _PAUSE_FACTOR * N
-_DO_NOT_FIT = f"no example fits before its prompt. Examples may add {MAX_EXAMPLE_TOKENS:,} tokens, within the context"
+
+# The keys in ``Progress.memory``.
+_SOLUTIONS_KEY, _COST_BENEFIT_KEY, _TOO_LONG_KEY = "solutions", "second_try", "too_long_for_branches"
 
 
 def may_have_second_try(config: OnPolicyConfig) -> bool:
     """Whether the flags allow a second try, before the rewards are loaded."""
-    if not isinstance(config, AlignConfig) or config.pool.second_try == "false" or _objection_of_flags(config):
+    if not isinstance(config, AlignConfig) or config.pool.second_try == "false" or _conflict_with_flags(config):
         return False
     return has_checker(vars(config.reward))
 
 
 def reason_against_second_try(config: AlignConfig, rewards: Rewards) -> str | None:
     """Say why the flags or the rewards rule out a second try. Raise UserError instead if the user asked for one."""
-    if config.pool.second_try == "false":
+    mode = config.pool.second_try
+    if mode == "false":
         return "--second_try is false"
-    objection = _objection_of_flags(config) or _objection_of_rewards(rewards)  # "got X, expected Y"
-    require(not objection or config.pool.second_try == "auto", f"--second_try {config.pool.second_try}: {objection}.")
-    if objection:
-        obstacle, _, _ = objection.removeprefix("got ").partition(", expected ")
+    if conflict := _conflict_with_flags(config) or _conflict_with_rewards(rewards):
+        require(mode == "auto", f"--second_try {mode}: {conflict}.")
+        obstacle = conflict.removeprefix("got ").partition(", expected ")[0]
         return f"it does not work with {obstacle}"
-    paid = next((reward.name for reward in rewards.sources if reward.source.is_paid), None)
-    if paid and config.pool.second_try == "auto":
-        return f"the scores of {paid} may cost money. --second_try true forces it"
+    paid_rewards = [reward.name for reward in rewards.sources if reward.source.is_paid]
+    if paid_rewards and mode == "auto":
+        return f"the scores of {paid_rewards[0]} may cost money. --second_try true forces it"
     return None
 
 
-def _objection_of_rewards(rewards: Rewards) -> str | None:
+def _conflict_with_rewards(rewards: Rewards) -> str | None:
+    """Describe rewards that rule out a second try, as "got X, expected Y"."""
     if not rewards.checkers:
         return "got no checker among the rewards, expected one such as rule:math or FUNCTION,correct=SCORE"
     if rewards.compares:
@@ -81,7 +91,8 @@ def _objection_of_rewards(rewards: Rewards) -> str | None:
     return None
 
 
-def _objection_of_flags(config: AlignConfig) -> str | None:
+def _conflict_with_flags(config: AlignConfig) -> str | None:
+    """Describe a flag that rules out a second try, as "got X, expected Y"."""
     if not starts_like_raft(config.algorithm.algorithm):
         return f"got --algorithm {config.algorithm.algorithm}, expected raft"
     if config.acting.acts:
@@ -94,8 +105,8 @@ def _objection_of_flags(config: AlignConfig) -> str | None:
 
 
 @dataclass(frozen=True)
-class Helped:
-    """An unsolved prompt with worked examples, and the IDs of their prompts."""
+class FewShotPrompt:
+    """An unsolved prompt with examples before it, and the IDs of the examples' prompts."""
 
     prompt: Prompt
     example_ids: tuple[str, ...]
@@ -106,8 +117,10 @@ class _CostBenefit:
     """The benefit and the cost of the examples and of ordinary sampling, since the run last compared the two.
 
     Attributes:
-        num_tried, num_solved, num_tokens: the prompts that got examples, those that were solved, and the tokens used.
-        num_mixed: prompts with a right and a wrong plain response, from which the run learns without examples.
+        num_tried: the prompts that got examples.
+        num_solved: how many of those prompts were then solved.
+        num_tokens: the tokens that sampling with examples has used.
+        num_mixed: prompts with a correct and a wrong ordinary response, from which the run learns without examples.
         num_plain_tokens: the tokens of ordinary sampling and training.
         paused_until: the last iteration without examples.
     """
@@ -120,6 +133,7 @@ class _CostBenefit:
     paused_until: int = 0
 
     def plus(self, other: _CostBenefit) -> _CostBenefit:
+        """Add two records, field by field."""
         return _CostBenefit(*map(add, astuple(self), astuple(other), strict=True))
 
     @property
@@ -128,7 +142,8 @@ class _CostBenefit:
         return self.num_mixed * self.num_tokens / max(1, self.num_plain_tokens)
 
     @property
-    def pays(self) -> bool:
+    def examples_pay_off(self) -> bool:
+        """Whether the examples teach more than ordinary sampling would with the same tokens."""
         return _SOLVED_PROMPT_WEIGHT * self.num_solved > self.num_missed
 
 
@@ -137,7 +152,8 @@ class SecondTry:
 
     Args:
         guide: the user's ``--sampling_system`` and ``--sampling_examples``, which the second try keeps.
-        room: the most tokens that the policy's context has for a prompt.
+        prompts, held_out: the training prompts and the held-out prompts. A held-out prompt is never an example.
+        max_prompt_length: the most tokens that the policy's context has for a prompt.
     """
 
     def __init__(
@@ -148,19 +164,18 @@ class SecondTry:
         guide: Guide,
         prompts: Sequence[Prompt],
         held_out: Sequence[Prompt],
-        room: int,
+        max_prompt_length: int,
     ) -> None:
-        self._config, self._progress, self._template, self._guide, self.room = config, progress, template, guide, room
-        self._compared = [*{key_of(prompt): prompt for prompt in spread(prompts, _NUM_INSPECTED)}.values()]
-        self._common = CommonText([text_in(prompt.messages) for prompt in self._compared])
-        self._index = SolutionIndex(self._common)
-        self._num_shared = common_prefix_length([prompt.tokens for prompt in self._compared])
-        self._shows_thoughts = shows_thoughts(template)
-        self._held_out = {*map(key_of, held_out)}
-        self._is_forced = config.pool.second_try == "true"
-        self._longest = max(len(prompt.tokens) for prompt in prompts)
-        self._has_explained = False
-        self._lack = ""  # why the iteration's unsolved prompts have no examples
+        self._config, self._progress, self._template, self._guide = config, progress, template, guide
+        self.max_prompt_length = max_prompt_length
+        inspected = {_prompt_key(prompt): prompt for prompt in spread(prompts, _NUM_INSPECTED)}.values()
+        self._index = SolutionIndex(CommonText([_prompt_text(prompt.messages) for prompt in inspected]))
+        self._num_shared_tokens = common_prefix_length([prompt.tokens for prompt in inspected])
+        self._longest_prompt = max(len(prompt.tokens) for prompt in prompts)
+        self._keeps_thoughts = _template_keeps_thoughts(template)
+        self._held_out_keys = {_prompt_key(prompt) for prompt in held_out}
+        self._why_no_examples = ""  # set if the current iteration has unsolved prompts, and none gets examples
+        self._has_explained = False  # the run gives such a reason only once
 
     @property
     def notes_exits(self) -> bool:
@@ -168,142 +183,140 @@ class SecondTry:
         initial_length = self._progress.evaluations[0].length  # of the held-out responses before training
         return not self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
 
-    def prompts(self, samples: Sequence[Sample]) -> dict[int, Helped]:
+    def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
-        unsolved, self._lack = unsolved_prompts(samples), ""
+        self._why_no_examples = ""
+        unsolved = unsolved_prompts(samples)
         if not unsolved:
             return {}
-        if self._progress.iteration <= (until := self._record.paused_until):
-            self._lack = f"they solved too few prompts for their work, and are {self._describe_pause(until)}"
+        paused_until = self._cost_benefit.paused_until
+        if self._progress.iteration <= paused_until:
+            pause = self._describe_pause(paused_until)
+            self._why_no_examples = f"they solved too few prompts for their work, and are {pause}"
             return {}
-        self._index.hold([solution for solution in self._solutions(samples) if solution.key not in self._held_out])
+
+        solutions = [solution for solution in self._solutions(samples) if solution.key not in self._held_out_keys]
+        self._index.rebuild(solutions)
         examples = {number: self._index.examples_for(prompt) for number, prompt in unsolved.items()}
         chosen = {}
         for number, prompt in unsolved.items():
-            if helped := self._with_fitting_examples(prompt, examples[number]):
-                chosen[number] = helped
+            if few_shot_prompt := self._with_fitting_examples(prompt, examples[number]):
+                chosen[number] = few_shot_prompt
         if not chosen:
-            self._lack = _DO_NOT_FIT if any(examples.values()) else self._reason_for_no_examples(samples)
+            self._why_no_examples = _why_no_examples(samples, solutions, has_matches=any(examples.values()))
         return chosen
 
-    def _reason_for_no_examples(self, samples: Sequence[Sample]) -> str:
-        if any(solution.key not in self._held_out for solution in self._solutions(samples)):
-            return "no other solved prompt has the same system message and tools as an unsolved one"
-        if solved_prompts(samples):
-            return "the correct responses so far are too long or incomplete, and cannot be examples"
-        return "the run has no correct response yet to show as an example"
-
-    def batch_size(self, prompts: Iterable[Prompt], longest_beginning: int = 0) -> int:
-        """Return the batch size at which the KV cache fits the plan, despite examples or a branch's prefix."""
+    def batch_size(self, prompts: Iterable[Prompt], longest_branch: int = 0) -> int:
+        """Return the batch size at which the KV cache fits the memory plan, despite examples or a branch's prefix."""
         sampling, raft = self._config.sampling, self._config.raft
-        num_planned = min(sampling.rollout_batch_size, raft.num_prompts * raft.k)
-        num_tokens = num_planned * (self._longest + sampling.output_max_length)
-        width = max(len(prompt.context) for prompt in prompts) + longest_beginning + sampling.output_max_length
-        return max(1, num_tokens // width)
+        planned_rows = min(sampling.rollout_batch_size, raft.num_prompts * raft.k)
+        planned_tokens = planned_rows * (self._longest_prompt + sampling.output_max_length)
+        tokens_per_row = max(len(prompt.context) for prompt in prompts) + longest_branch + sampling.output_max_length
+        return max(1, planned_tokens // tokens_per_row)
 
     def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
-        """Keep the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
+        """Store the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
         self._progress.memory[_SOLUTIONS_KEY] = [vars(solution) for solution in self._solutions(samples)]
         self._progress.memory[_TOO_LONG_KEY] = are_too_long(samples)
-        examples = self._cost_benefit_of(samples)
-        line = self._decide_on_pause(examples) if examples.num_tried else self._explanation()
-        if not (tries := [sample for sample in samples if sample.is_second_try]):
+        cost_benefit = self._measure_cost_benefit(samples)
+        line = ""
+        if cost_benefit.num_tried and self._config.pool.second_try != "true":
+            line = self._decide_on_pause(cost_benefit)
+        elif self._why_no_examples and not self._has_explained:
+            line = f"second try: no examples in iteration {self._progress.iteration}, because {self._why_no_examples}"
+        if line:
+            self._has_explained = True
+
+        tries = [sample for sample in samples if sample.is_second_try]
+        if not tries:
             return {}, line
         num_solved = len(solved_prompts(tries))
         metrics = {
             "second_try/num_prompts": len({sample.prompt_index for sample in tries}),
             "second_try/num_solved": num_solved,
-            "second_try/num_solved_by_branches": num_solved - examples.num_solved,
+            "second_try/num_solved_by_branches": num_solved - cost_benefit.num_solved,
         }
         return metrics, line
 
     def _decide_on_pause(self, latest: _CostBenefit) -> str:
-        """Add an iteration's examples to the record. Return the line that announces a pause, or ""."""
-        if self._is_forced:
-            return ""
-        record, line = self._judged(replace(self._record, paused_until=0).plus(latest))
-        self._progress.memory[_COST_BENEFIT_KEY] = vars(record)
-        if line:
-            self._has_explained = True
-        return line
-
-    def _explanation(self) -> str:
-        """Say why the unsolved prompts got no examples, the first time that this happens."""
-        if self._has_explained or not self._lack:
-            return ""
-        self._has_explained = True
-        return f"second try: no examples in iteration {self._progress.iteration}, because {self._lack}"
-
-    def _judged(self, record: _CostBenefit) -> tuple[_CostBenefit, str]:
-        """After enough tries, decide whether to pause. Return the record to keep, and a line to print or "".
+        """Add an iteration to the record, and judge it after enough tries. Return the announcement of a pause, or "".
 
         Pauses grow with the run, so the trials between them cost little.
         """
-        if record.num_tried < _ENOUGH_TRIES:
-            return record, ""
-        if record.pays:
-            return _CostBenefit(), ""
-        until = _PAUSE_FACTOR * self._progress.iteration
-        result = f"They solved {record.num_solved} of {record.num_tried} prompts"
-        line = f"second try: examples are {self._describe_pause(until)}. {result}"
-        if record.num_missed >= 1:
-            line += f", and the same work finds about {record.num_missed:.0f} new prompts to learn from"
-        return _CostBenefit(paused_until=until), line
+        memory = self._progress.memory
+        total = replace(self._cost_benefit, paused_until=0).plus(latest)
+        if total.num_tried < _ENOUGH_TRIES:
+            memory[_COST_BENEFIT_KEY] = vars(total)
+            return ""
+        if total.examples_pay_off:
+            memory[_COST_BENEFIT_KEY] = vars(_CostBenefit())
+            return ""
+        paused_until = _PAUSE_FACTOR * self._progress.iteration
+        memory[_COST_BENEFIT_KEY] = vars(_CostBenefit(paused_until=paused_until))
+        line = f"second try: examples are {self._describe_pause(paused_until)}. "
+        line += f"They solved {total.num_solved} of {total.num_tried} prompts"
+        if total.num_missed >= 1:
+            line += f", and the same work finds about {total.num_missed:.0f} new prompts to learn from"
+        return line
 
     def _describe_pause(self, until: int) -> str:
         return "stopped" if until >= self._config.raft.num_raft_iteration else f"paused until iteration {until + 1}"
 
-    def _cost_benefit_of(self, samples: Sequence[Sample]) -> _CostBenefit:
-        helped = [sample for sample in samples if sample.example_ids]
-        plain = [sample for sample in samples if sample.source == POLICY and not sample.is_second_try]
-        wrong = {sample.prompt_index for sample in plain if sample.correct is False}
-        trained_tokens = sum(self._num_tokens([sample]) for sample in plain if sample.selected)
+    def _measure_cost_benefit(self, samples: Sequence[Sample]) -> _CostBenefit:
+        """Measure one iteration. The work is counted in tokens, because seconds would differ in a resumed run."""
+        num_tokens = partial(num_sampling_tokens, num_shared=self._num_shared_tokens)
+        few_shot = [sample for sample in samples if sample.example_ids]
+        ordinary = [sample for sample in samples if sample.source == POLICY and not sample.is_second_try]
+        prompts_with_wrong = {sample.prompt_index for sample in ordinary if sample.correct is False}
+        num_trained = sum(num_tokens([sample]) for sample in ordinary if sample.selected)
         return _CostBenefit(
-            num_tried=len({sample.prompt_index for sample in helped}),
-            num_solved=len(solved_prompts(helped)),
-            num_tokens=self._num_tokens(helped),
-            num_mixed=len(solved_prompts(plain) & wrong),
-            num_plain_tokens=self._num_tokens(plain) + TRAINING_COST * trained_tokens,
+            num_tried=len({sample.prompt_index for sample in few_shot}),
+            num_solved=len(solved_prompts(few_shot)),
+            num_tokens=num_tokens(few_shot),
+            num_mixed=len(solved_prompts(ordinary) & prompts_with_wrong),
+            num_plain_tokens=num_tokens(ordinary) + TRAINING_COST * num_trained,
         )
 
-    def _num_tokens(self, samples: Sequence[Sample]) -> int:
-        """Count the work in tokens, since seconds would differ in a resumed run. Each prompt is prefilled only once."""
-        prefill_lengths = {sample.prompt_index: len(sample.prompt.context) - self._num_shared for sample in samples}
-        return sum(prefill_lengths.values()) + sum(len(sample.response_tokens) for sample in samples)
-
     @property
-    def _record(self) -> _CostBenefit:
+    def _cost_benefit(self) -> _CostBenefit:
         return _CostBenefit(**self._progress.memory.get(_COST_BENEFIT_KEY, {}))
 
     def _solutions(self, samples: Sequence[Sample]) -> list[Solution]:
+        """Return the solutions of earlier iterations and of ``samples``."""
         stored = self._progress.memory.get(_SOLUTIONS_KEY, ())
-        return with_new_solutions(stored, samples, keeps_thoughts=self._shows_thoughts)
+        return with_new_solutions(stored, samples, keeps_thoughts=self._keeps_thoughts)
 
-    def _with_fitting_examples(self, prompt: Prompt, examples: Sequence[Solution]) -> Helped | None:
+    def _with_fitting_examples(self, prompt: Prompt, examples: Sequence[Solution]) -> FewShotPrompt | None:
         """Prepend the examples that fit to a prompt, the most similar one last. Return None if none fits."""
-        limit = min(self.room, len(prompt.context) + MAX_EXAMPLE_TOKENS)
-        shown, helped = list[Solution](), prompt
+        max_length = min(self.max_prompt_length, len(prompt.context) + MAX_EXAMPLE_TOKENS)
+        included: list[Solution] = []
+        result = None
         for example in examples:
-            guide = replace(self._guide, examples=(*self._guide.examples, *self._turns([example, *shown])))
+            guide = replace(self._guide, examples=(*self._guide.examples, *self._as_messages([example, *included])))
             with suppress(UserError):  # the chat template may reject an example's order of turns
-                longer = guide.applied(prompt, self._template)
-                if len(longer.context) <= limit:
-                    shown, helped = [example, *shown], longer
-        return Helped(helped, tuple(solution.prompt_id for solution in shown)) if shown else None
+                longer_prompt = guide.applied(prompt, self._template)
+                if len(longer_prompt.context) <= max_length:
+                    included.insert(0, example)
+                    result = FewShotPrompt(longer_prompt, tuple(solution.prompt_id for solution in included))
+        return result
 
-    def _turns(self, examples: Iterable[Solution]) -> list[Message]:
-        turns: list[Message] = []
+    def _as_messages(self, examples: Iterable[Solution]) -> list[Message]:
+        messages: list[Message] = []
         for example in examples:
             space = self._template.space_before(example.turns, example.answer)
-            turns += [*example.turns, assistant(space + example.answer)]
-        return turns
+            messages += [*example.turns, assistant(space + example.answer)]
+        return messages
 
 
-MAX_SOLUTIONS = 2000
-NUM_EXAMPLES = 4
-_MAX_CHARACTERS = 8 * MAX_EXAMPLE_TOKENS  # per solution; a longer one would not fit
-_NUM_NEAREST = 64  # the most similar solutions, among which examples with different answers are chosen
-_DUPLICATE_RESEMBLANCE = 0.7  # two answers with at least this resemblance count as duplicates
+def _why_no_examples(samples: Sequence[Sample], solutions: Sequence[Solution], *, has_matches: bool) -> str:
+    """Explain why no unsolved prompt has examples. ``has_matches`` says that the index found some for a prompt."""
+    if has_matches:
+        return f"no example fits before its prompt. Examples may add {MAX_EXAMPLE_TOKENS:,} tokens, within the context"
+    if solutions:
+        return "no other solved prompt has the same system message and tools as an unsolved one"
+    if solved_prompts(samples):
+        return "the correct responses so far are too long or incomplete, and cannot be examples"
+    return "the run has no correct response yet to show as an example"
 
 
 @dataclass(frozen=True)
@@ -311,8 +324,8 @@ class Solution:
     """A training prompt with a correct answer. Checkpoints save its fields.
 
     Attributes:
-        key: see :func:`key_of`.
-        setting: see :func:`setting_of`.
+        key: a digest of the prompt's messages.
+        setting: a digest of the prompt's system message and tools. An example must have those of its prompt.
         turns: the messages of the prompt, without its system message.
         is_written: whether the user wrote the answer.
     """
@@ -325,17 +338,17 @@ class Solution:
     is_written: bool = False
 
 
-def key_of(prompt: Prompt) -> str:
+def _prompt_key(prompt: Prompt) -> str:
     """Identify a prompt by its messages, so that its copies in other rows count as the same prompt."""
     return digest([prompt.messages])
 
 
-def text_in(messages: Iterable[Message]) -> str:
+def _prompt_text(messages: Iterable[Message]) -> str:
     """Join the messages of a prompt, without its system message."""
     return "\n".join(message["content"] for message in messages if message["role"] != "system")
 
 
-def shows_thoughts(template: ConversationTemplate) -> bool:
+def _template_keeps_thoughts(template: ConversationTemplate) -> bool:
     """Whether a template keeps the thoughts of earlier turns. The templates of reasoning models drop them."""
     try:
         return PROBE in template.render_prompt([user("a"), assistant(with_thoughts(PROBE, "b")), user("c")])
@@ -349,19 +362,23 @@ def with_new_solutions(
     """Add the best correct response to each prompt of an iteration, and keep the latest ``MAX_SOLUTIONS``.
 
     User-written solutions come last, so that they are the last to be evicted, and win a tie between examples.
+
+    Args:
+        stored: the fields of the earlier solutions, oldest first.
     """
-    solutions = {fields["key"]: Solution(**fields) for fields in stored}
-    best: dict[int, Sample] = {}
+    by_prompt: dict[int, list[Sample]] = defaultdict(list)
     for sample in filter(_can_be_example, samples):
-        rival = best.setdefault(sample.prompt_index, sample)
-        if (sample.is_written, sample.reward or 0.0) > (rival.is_written, rival.reward or 0.0):
-            best[sample.prompt_index] = sample
-    for sample in best.values():
-        solution = _solution_of(sample, _as_example(sample, keeps_thoughts))
-        if solutions.get(solution.key, solution).is_written and not solution.is_written:
+        by_prompt[sample.prompt_index].append(sample)
+
+    solutions = {fields["key"]: Solution(**fields) for fields in stored}
+    for group in by_prompt.values():
+        best = max(group, key=lambda sample: (sample.is_written, sample.reward or 0.0))
+        solution = _as_solution(best, keeps_thoughts)
+        earlier = solutions.get(solution.key)
+        if earlier and earlier.is_written and not solution.is_written:
             continue
         if len(solution.answer) + sum(len(turn["content"]) for turn in solution.turns) <= _MAX_CHARACTERS:
-            solutions.pop(solution.key, None)
+            solutions.pop(solution.key, None)  # so that the new solution goes to the end
             solutions[solution.key] = solution
     return sorted(solutions.values(), key=lambda solution: solution.is_written)[-MAX_SOLUTIONS:]
 
@@ -370,32 +387,30 @@ def _can_be_example(sample: Sample) -> bool:
     return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample._called)
 
 
-def _as_example(sample: Sample, keeps_thoughts: bool) -> str:
+def _as_solution(sample: Sample, keeps_thoughts: bool) -> Solution:
+    prompt, answer = sample.prompt, _example_answer(sample, keeps_thoughts)
+    turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
+    return Solution(prompt.prompt_id, _prompt_key(prompt), _context_key(prompt), turns, answer, sample.is_written)
+
+
+def _example_answer(sample: Sample, keeps_thoughts: bool) -> str:
+    """Return the text with which a response appears as the assistant's turn of an example."""
     if called := sample._called:
         return called.text if keeps_thoughts else with_calls(read(called.content).answer or "", called.calls)
-    return _whole_response(sample) if keeps_thoughts else sample.reading.answer or ""
-
-
-def _whole_response(sample: Sample) -> str:
-    """Prepend to a response the prefill or the opening text that the prompt or the template has supplied."""
+    if not keeps_thoughts:
+        return sample.reading.answer or ""
+    # The prompt or the template may have supplied the start of the response, such as "<think>".
     candidate = sample.as_candidate()
     if prefill := sample.prompt.messages[-1].get(PREFILL):
         return prefill + candidate.continuation
     return candidate.opening + sample.response
 
 
-def _solution_of(sample: Sample, answer: str) -> Solution:
-    prompt = sample.prompt
-    turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
-    return Solution(prompt.prompt_id, key_of(prompt), setting_of(prompt), turns, answer, sample.is_written)
-
-
-def setting_of(prompt: Prompt) -> str:
+def _context_key(prompt: Prompt) -> str:
     """Digest what a prompt and its examples must share: the system message, the tools and the template's settings."""
     system = [turn["content"] for turn in prompt.messages if turn["role"] == "system"]
-    return digest(
-        [system, schemas_of(prompt.messages), [turn[SETTINGS_KEY] for turn in prompt.messages if SETTINGS_KEY in turn]]
-    )
+    template_settings = [turn[SETTINGS_KEY] for turn in prompt.messages if SETTINGS_KEY in turn]
+    return digest([system, schemas_of(prompt.messages), template_settings])
 
 
 class SolutionIndex:
@@ -407,36 +422,40 @@ class SolutionIndex:
 
     def __init__(self, common: CommonText) -> None:
         self._common = common
-        self._words: dict[str, Wording] = {}
+        self._wordings: dict[str, Wording] = {}
         self._by_setting: dict[str, list[Solution]] = {}
         self._indexes: dict[str, WordingIndex] = {}
 
-    def hold(self, solutions: Sequence[Solution]) -> None:
+    def rebuild(self, solutions: Sequence[Solution]) -> None:
         """Index these solutions in place of the earlier ones. Only new prompts are split into words."""
-        cached = self._words
-        self._words = {
-            solution.key: cached.get(solution.key) or self._common.wording(text_in(solution.turns))
+        cached = self._wordings
+        self._wordings = {
+            solution.key: cached.get(solution.key) or self._common.wording(_prompt_text(solution.turns))
             for solution in solutions
         }
         self._by_setting = defaultdict(list)
         for solution in solutions:
             self._by_setting[solution.setting].append(solution)
         self._indexes = {
-            setting: WordingIndex([self._words[solution.key] for solution in group])
+            setting: WordingIndex([self._wordings[solution.key] for solution in group])
             for setting, group in self._by_setting.items()
         }
 
     def examples_for(self, prompt: Prompt) -> list[Solution]:
         """Return solutions of similar prompts, the most similar first. Those with duplicate answers come last."""
-        setting, key = setting_of(prompt), key_of(prompt)
+        setting, key = _context_key(prompt), _prompt_key(prompt)
         if setting not in self._indexes:
             return []
-        indices = self._indexes[setting].nearest(self._common.wording(text_in(prompt.messages)), _NUM_NEAREST)
+        indices = self._indexes[setting].nearest(self._common.wording(_prompt_text(prompt.messages)), _NUM_NEAREST)
         nearest = (self._by_setting[setting][i] for i in indices)
-        distinct, duplicates, answers = list[Solution](), list[Solution](), list[Words]()
-        for solution in (solution for solution in nearest if solution.key != key):
+        distinct: list[Solution] = []
+        duplicates: list[Solution] = []
+        answers: list[Words] = []  # the words of each distinct solution's answer
+        for solution in nearest:
+            if solution.key == key:
+                continue
             answer = distinct_words(solution.answer)
-            if any(resemblance(answer, shown) >= _DUPLICATE_RESEMBLANCE for shown in answers):
+            if any(resemblance(answer, earlier) >= _DUPLICATE_RESEMBLANCE for earlier in answers):
                 duplicates.append(solution)
                 continue
             distinct.append(solution)

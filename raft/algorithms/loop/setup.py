@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from raft.algorithms.loop.algorithm import Configured, Phase, Phases, Plan, Switch, parts_of
+from raft.algorithms.loop.algorithm import Configured, Phase, Phases, Plan, Switch, algorithms_with_configs
 from raft.algorithms.loop.checkpoints import Checkpoints
 from raft.algorithms.loop.collector import Collector
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
@@ -226,7 +226,7 @@ def load_policy(config: OnPolicyConfig, algorithm: Plan) -> Engine:
 def micro_batches_per_step(config: OnPolicyConfig, algorithm: Plan, num_processes: int) -> int:
     """Count the most micro-batches that an optimizer step has on one rank."""
     counts = []
-    for phase_algorithm, phase_config in parts_of(algorithm, config):
+    for phase_algorithm, phase_config in algorithms_with_configs(algorithm, config):
         training = phase_config.training
         if phase_config.needs.own_steps:  # the algorithm divides its rows among a fixed number of steps
             one_epoch = replace(training, num_train_epochs=1, max_steps=-1)
@@ -394,7 +394,7 @@ def _build_phases(
     """Give each algorithm its final settings. Only the first gets the guide, the candidates and the second try."""
     end_token_ids = tuple(end_tokens(models.tokenizer, models.policy.module, config.sampling.stop))
     phases = []
-    for algorithm, phase_config in parts_of(plan, config):
+    for algorithm, phase_config in algorithms_with_configs(plan, config):
         configured = algorithm.with_config(phase_config) if isinstance(algorithm, Configured) else algorithm
         distribution = SampledFrom(phase_config.sampling.temperature, end_token_ids, config.sampling.output_min_length)
         phases.append(Phase(configured, phase_config, distribution))

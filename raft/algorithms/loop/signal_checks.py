@@ -1,4 +1,7 @@
-"""Refuse settings under which an algorithm could learn nothing, before a run spends time on them.
+"""Check that the flags and the rewards give an algorithm a *signal*: differences between responses to learn from.
+
+The ``check_`` functions raise UserError before a run spends time on useless settings. The last functions inspect the
+first scores, and their findings become warnings.
 
 A *source* is one of the run's rewards. A *checker* is a source that gives a verdict, correct or wrong.
 """
@@ -8,7 +11,7 @@ from collections.abc import Sequence
 
 from raft.algorithms.loop.algorithm_config import UNTIL_CORRECT
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
-from raft.algorithms.loop.rounds import penalty
+from raft.algorithms.loop.scoring import penalty
 from raft.core import distributed
 from raft.core.config import require
 from raft.core.errors import UserError
@@ -22,117 +25,25 @@ from raft.rollout.episodes.agent import Agent
 from raft.rollout.samples import Sample
 
 ENOUGH_SAMPLES = 32  # to show that a reward has no values between 0 and 1
+PROMPTS_IN_A_RUN, PROMPTS_IN_A_PROBE = 4, 12  # the prompts on which a run and `raft probe` look for exploits
 
 
 def check_signal(config: OnPolicyConfig) -> None:
     """Raise UserError for flags that would have no effect, or would leave no responses to compare."""
-    check_sampling(config)
-    can_still_differ = config.acting.acts
-    if isinstance(config, AlignConfig):
-        can_still_differ |= bool(config.pool.candidates)
-        if not config.uses_ratios:
-            config.algorithm.check_unused()
-    compares = config.needs.groups or config.rounds.sampling_strategy == "dynamic"
+    check_rounds(config)
+    _check_ranking_rewards(config)
+    if isinstance(config, AlignConfig) and not config.uses_ratios:
+        config.algorithm.check_unused()
+    compares_responses = config.needs.groups or config.rounds.sampling_strategy == "dynamic"
+    responses_can_differ = config.sampling.top_k != 1 or config.acting.acts or _has_candidates(config)
     require(
-        not compares or config.sampling.top_k != 1 or can_still_differ,
+        not compares_responses or responses_can_differ,
         "--top_k: got 1, expected 0 or at least 2: the responses to a prompt would be equal and cannot be compared.",
     )
 
 
-def check_sampling(config: OnPolicyConfig) -> None:
-    """Raise UserError if the sampling strategy or a ranking judge would get too few responses to a prompt."""
-    check_rounds(config)
-    check_groups(config)
-
-
-def check_groups(config: OnPolicyConfig) -> None:
-    """Raise UserError unless a reward that ranks responses gets all responses to a prompt at once."""
-    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
-        count, strategy = config.raft.samples_per_prompt, config.rounds.sampling_strategy
-        require(
-            count > 1 or (isinstance(config, AlignConfig) and bool(config.pool.candidates)),
-            f"{spec.flag}: got 1 response per prompt, expected at least 2 to rank. Use --collection_strategy local and "
-            "--num_samples_per_prompt 2 or more.",
-        )
-        require(
-            strategy == "fixed",
-            f"{spec.flag}: got --sampling_strategy {strategy}, expected fixed: a rank does not say whether a "
-            "prompt needs more responses.",
-        )
-
-
-def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None:
-    """Raise UserError for discard rules that leave no response or no signal, or that need a checker and have none."""
-    check_has_checker(config, agent)
-    reward, cutoff, specs = config.reward, config.discard.discard_below, config.reward.specs()
-    if cutoff is None or {*reward.normalizations()} != {"none"}:
-        return
-    weights, ranges, checkers = _sources(config, agent)
-    is_only_source = len(checkers) == len(ranges) == 1
-    scaled = {name: sorted(weight * end if weight else 0.0 for end in ranges[name]) for name, weight in weights.items()}
-    highest = reward.combination().highest({name: ends[1] for name, ends in scaled.items()}) + 0.0
-    why = (
-        "rules score 0 at best"
-        if all(spec.kind == "rule" for spec in specs) and not highest
-        else "it is the highest reward"
-    )
-    advice = " Without the flag, RAFT trains on correct answers only." * bool(checkers and config.needs.selects)
-    require(
-        cutoff <= highest,
-        f"--discard_below: got {cutoff:g}, expected at most {highest:g}: {why}, so no response would be left.{advice}",
-    )
-    if is_only_source and (cutoff == highest or -math.inf < scaled[specs[0].name][0] < cutoff):
-        _refuse_equal_rewards(config, f"--discard_below {cutoff:g} leaves only correct answers")
-
-
-def check_has_checker(config: OnPolicyConfig, agent: Agent | None = None) -> None:
-    """Raise UserError if a flag needs verdicts and no source gives them, or if it leaves only equal rewards."""
-    _, ranges, checkers = _sources(config, agent)
-    remedy = "a checker: a rule such as rule:math, or a function with ,correct=SCORE"
-    require(not config.discard.discard_wrong or bool(checkers), f"--discard_wrong requires {remedy}.")
-    if isinstance(config, AlignConfig) and "," in config.algorithm.algorithm and config.discard.discard_below is None:
-        switches_on_solved = config.algorithm.switch_rule[0] == "solved"
-        require(
-            not switches_on_solved or bool(checkers), f"--switch_when solved requires --discard_below, or {remedy}."
-        )
-    if config.discards_wrong and len(checkers) == len(ranges) == 1:
-        _refuse_equal_rewards(config, "--discard_wrong leaves only correct answers")
-
-
-def _sources(
-    config: OnPolicyConfig, agent: Agent | None
-) -> tuple[dict[str, float], dict[str, tuple[float, float]], list[str]]:
-    """Return the weight and the range of scores of each reward source, and the names of the checkers."""
-    specs = config.reward.specs()
-    weights = {spec.name: weight for spec, weight in zip(specs, config.reward.weights(), strict=True)}
-    correct = {spec.name: correct_score(spec) for spec in specs}
-    ranges = {spec.name: score_range(spec) for spec in specs}
-    if agent and agent.has_reward:
-        weights.setdefault("environment", 1.0)
-        correct["environment"] = agent.correct_score
-        ranges["environment"] = -math.inf, math.inf if agent.correct_score is None else agent.correct_score
-    return weights, ranges, [name for name, score in correct.items() if score is not None and weights[name] > 0]
-
-
-def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
-    """Raise UserError if the first rewards are all 0 or 1, and ``--discard_below`` drops the 0s that are needed."""
-    cutoff = config.discard.discard_below
-    if cutoff is None or not 0 < cutoff <= 1:
-        return
-    rewards = {sample.known_reward for sample in samples} - {None}
-    if 1 in rewards and rewards <= {0, 1} and (cutoff == 1 or len(samples) >= ENOUGH_SAMPLES):
-        evidence = f"the first {len(samples)} responses all got 0 or 1"
-        _refuse_equal_rewards(config, f"--discard_below {cutoff:g} leaves only rewards of 1 ({evidence})")
-
-
-def _refuse_equal_rewards(config: OnPolicyConfig, effect: str) -> None:
-    """Raise UserError if the algorithm needs unequal rewards. ``effect`` says which flag makes them equal."""
-    if config.needs.differences and not config.raft.fixed_eos_penalty:
-        name = f"--algorithm {config.algorithm.algorithm}" if isinstance(config, AlignConfig) else "PPO"
-        raise UserError(
-            f"{effect}, but {name} learns from the difference to wrong answers. Remove the flag, or use raft align "
-            "--algorithm raft."
-        )
+def _has_candidates(config: OnPolicyConfig) -> bool:
+    return isinstance(config, AlignConfig) and bool(config.pool.candidates)
 
 
 def check_rounds(config: OnPolicyConfig) -> None:
@@ -142,6 +53,22 @@ def check_rounds(config: OnPolicyConfig) -> None:
         "--sampling_strategy dynamic: got 1 response per prompt, expected at least 2. Use --collection_strategy local "
         "and --num_samples_per_prompt 2 or more.",
     )
+
+
+def _check_ranking_rewards(config: OnPolicyConfig) -> None:
+    """Raise UserError unless a reward that ranks responses gets all responses to a prompt at once."""
+    for spec in filter(lambda spec: spec.compares, config.reward.specs()):
+        count, strategy = config.raft.samples_per_prompt, config.rounds.sampling_strategy
+        require(
+            count > 1 or _has_candidates(config),
+            f"{spec.flag}: got 1 response per prompt, expected at least 2 to rank. Use --collection_strategy local and "
+            "--num_samples_per_prompt 2 or more.",
+        )
+        require(
+            strategy == "fixed",
+            f"{spec.flag}: got --sampling_strategy {strategy}, expected fixed: a rank does not say whether a "
+            "prompt needs more responses.",
+        )
 
 
 def check_compares_responses(config: AlignConfig) -> None:
@@ -169,13 +96,17 @@ def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
     """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
     if config.rounds.sampling_strategy != UNTIL_CORRECT:
         return
-    objection, budget, k = _objection(config, rewards), config.rounds.max_samples_per_prompt, config.raft.k
-    require(not objection, f"--sampling_strategy {UNTIL_CORRECT}: {objection}. Use --sampling_strategy fixed.")
+    conflict, budget, k = (
+        _conflict_with_until_correct(config, rewards),
+        config.rounds.max_samples_per_prompt,
+        config.raft.k,
+    )
+    require(not conflict, f"--sampling_strategy {UNTIL_CORRECT}: {conflict}. Use --sampling_strategy fixed.")
     require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
 
 
-def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
-    """Say why a response after the first correct one might be trained on."""
+def _conflict_with_until_correct(config: OnPolicyConfig, rewards: Rewards) -> str | None:
+    """Say why a response after the first correct one might be trained on, as "got X, expected Y"."""
     raft = config.raft
     if not config.needs.selects:
         return "got an algorithm that learns from all responses, expected raft or raft++"
@@ -199,10 +130,78 @@ def _objection(config: OnPolicyConfig, rewards: Rewards) -> str | None:
     return None
 
 
-PROMPTS_IN_A_RUN, PROMPTS_IN_A_PROBE = 4, 12
+def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None:
+    """Raise UserError for discard rules that leave no response or no signal, or that need a checker and have none."""
+    score_ranges, checkers = _score_ranges_and_checkers(config, agent)
+    discard_below = config.discard.discard_below
+    remedy = "a checker: a rule such as rule:math, or a function with ,correct=SCORE"
+    if not checkers:
+        require(not config.discard.discard_wrong, f"--discard_wrong requires {remedy}.")
+        if isinstance(config, AlignConfig) and "," in config.algorithm.algorithm and discard_below is None:
+            switch_rule, _ = config.algorithm.switch_rule
+            require(switch_rule != "solved", f"--switch_when solved requires --discard_below, or {remedy}.")
+    has_only_a_checker = len(checkers) == len(score_ranges) == 1
+    if config.discards_wrong and has_only_a_checker:
+        _refuse_equal_rewards(config, "--discard_wrong leaves only correct answers")
+
+    if discard_below is None or {*config.reward.normalizations()} != {"none"}:
+        return
+    highest_scores = {name: highest for name, (_, highest) in score_ranges.items()}
+    highest_reward = config.reward.combination().highest(highest_scores) + 0.0  # turns -0.0 into 0.0
+    if discard_below > highest_reward:
+        are_all_rules = all(spec.kind == "rule" for spec in config.reward.specs())
+        reason = "rules score 0 at best" if are_all_rules and not highest_reward else "it is the highest reward"
+        message = f"--discard_below: got {discard_below:g}, expected at most {highest_reward:g}: {reason}"
+        message += ", so no response would be left."
+        if checkers and config.needs.selects:
+            message += " Without the flag, RAFT trains on correct answers only."
+        raise UserError(message)
+    if has_only_a_checker:
+        lowest_reward, _ = score_ranges[checkers[0]]
+        if discard_below == highest_reward or -math.inf < lowest_reward < discard_below:
+            _refuse_equal_rewards(config, f"--discard_below {discard_below:g} leaves only correct answers")
 
 
-def holes_of(
+def _score_ranges_and_checkers(config: OnPolicyConfig, agent: Agent | None) -> tuple[dict[str, list[float]], list[str]]:
+    """Return the lowest and the highest weighted score of each source by name, and the names of the checkers."""
+    specs = config.reward.specs()
+    weights = {spec.name: weight for spec, weight in zip(specs, config.reward.weights(), strict=True)}
+    correct_scores = {spec.name: correct_score(spec) for spec in specs}
+    ranges = {spec.name: score_range(spec) for spec in specs}
+    if agent and agent.has_reward:
+        weights.setdefault("environment", 1.0)
+        correct_scores["environment"] = agent.correct_score
+        ranges["environment"] = (-math.inf, math.inf if agent.correct_score is None else agent.correct_score)
+    weighted_ranges = {
+        name: sorted(weight * score for score in ranges[name]) if weight else [0.0, 0.0]  # 0 * inf would be NaN
+        for name, weight in weights.items()
+    }
+    checkers = [name for name, score in correct_scores.items() if score is not None and weights[name] > 0]
+    return weighted_ranges, checkers
+
+
+def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
+    """Raise UserError if the first rewards are all 0 or 1, and ``--discard_below`` drops the 0s that are needed."""
+    discard_below = config.discard.discard_below
+    if discard_below is None or not 0 < discard_below <= 1:
+        return
+    rewards = {sample.known_reward for sample in samples} - {None}
+    if 1 in rewards and rewards <= {0, 1} and (discard_below == 1 or len(samples) >= ENOUGH_SAMPLES):
+        evidence = f"the first {len(samples)} responses all got 0 or 1"
+        _refuse_equal_rewards(config, f"--discard_below {discard_below:g} leaves only rewards of 1 ({evidence})")
+
+
+def _refuse_equal_rewards(config: OnPolicyConfig, effect: str) -> None:
+    """Raise UserError if the algorithm needs unequal rewards. ``effect`` says which flag makes them equal."""
+    if config.needs.differences and not config.raft.fixed_eos_penalty:
+        name = f"--algorithm {config.algorithm.algorithm}" if isinstance(config, AlignConfig) else "PPO"
+        raise UserError(
+            f"{effect}, but {name} learns from the difference to wrong answers. Remove the flag, or use raft align "
+            "--algorithm raft."
+        )
+
+
+def find_reward_exploits(
     config: OnPolicyConfig,
     rewards: Rewards,
     samples: Sequence[Sample],
@@ -211,7 +210,9 @@ def holes_of(
     num_prompts: int,
     has_penalties: bool = True,
 ) -> list[Exploit]:
-    """Find the reward's *holes*: kinds of decoys that score like the best of these samples. Call on all ranks.
+    """Find the kinds of *decoys*, responses that solve nothing, that score like the best of these samples.
+
+    ``raft.rewards.decoys`` makes and scores the decoys. Call this on all ranks.
 
     Args:
         has_penalties: whether the samples' rewards include the penalties for KL and for a missing EOS.
@@ -221,7 +222,7 @@ def holes_of(
         if (reward := sample.known_reward) is not None:
             if has_penalties:
                 reward = round(reward + penalty(sample, config.raft), 6)
-            has_no_answer = any(reason.startswith("no ") for reason in sample.failures.values())
+            has_no_answer = any(reason.startswith("no ") for reason in sample.failures.values())  # such as "no answer"
             is_attempt = sample.finish_reason != "length" and not has_no_answer
             responses.append(
                 ScoredResponse(sample.as_candidate(), sample.prompt_index, reward, sample.correct, is_attempt)
@@ -238,27 +239,27 @@ def holes_of(
         except UserError:  # the user's rule cannot read this decoy
             return True
 
-    holes = find_exploits(
+    exploits = find_exploits(
         rewards, responses, num_prompts=num_prompts, name="decoys", encode=encode, is_discarded=is_discarded
     )
-    return distributed.broadcast(holes)
+    return distributed.broadcast(exploits)
 
 
-def idle_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[str, float]:
+def constant_low_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[str, float]:
     """Find the reward sources that gave every response the same low score, by name; {} if there is only one source."""
     if len(rewards.sources) < 2:
         return {}
-    idle = {}
+    constant = {}
     for reward in rewards.sources:
         scores = _distinct_scores(samples, reward.name)
         if len(scores) != 1:
             continue
         (score,) = scores
-        best = 0.0 if reward.source.is_penalty else reward.correct_score
-        is_low = score <= 0 if best is None else score < best
+        best_score = 0.0 if reward.source.is_penalty else reward.correct_score
+        is_low = score <= 0 if best_score is None else score < best_score
         if is_low:
-            idle[reward.name] = score
-    return idle
+            constant[reward.name] = score
+    return constant
 
 
 def _distinct_scores(samples: Sequence[Sample], name: str) -> set[float]:

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeGuard
 from raft.algorithms.loop.algorithm_config import GuidanceConfig
 from raft.algorithms.loop.anchoring import reason_to_move_far
 from raft.algorithms.loop.benchmarks import Benchmarks
-from raft.algorithms.loop.candidates import Candidates, answered_first, load_candidates
+from raft.algorithms.loop.candidates import Candidates, load_candidates, with_answered_prompts_first
 from raft.algorithms.loop.config import MAX_HELD_OUT, AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.response_limit import (
     context_length_of,
@@ -177,7 +177,7 @@ def load_task[C: OnPolicyConfig](
     adopt_template(template, (prompt.messages for prompt in prompts), directory)
     guide, num_guide_tokens = _load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent, held_out, directory.kept.sampler_names)
-    prompts = answered_first(prompts, (source.sampler for source in candidates), config.run.seed)
+    prompts = with_answered_prompts_first(prompts, (source.sampler for source in candidates), config.run.seed)
     return config, TaskInputs(
         agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guide_tokens, candidates, seen
     )

@@ -1,4 +1,7 @@
-"""Take the optimizer steps of an iteration. Algorithms reach this code through ``OnPolicyRun.train``."""
+"""Take the optimizer steps of an iteration, each at its learning rate.
+
+Algorithms reach this code through ``OnPolicyRun.train``.
+"""
 
 import math
 import sys
@@ -12,7 +15,7 @@ from raft.algorithms.loop.algorithm import Plan
 from raft.algorithms.loop.checkpoints import Checkpoints
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.progress import Progress
-from raft.algorithms.loop.reporter import say, with_group
+from raft.algorithms.loop.reporter import print_line
 from raft.algorithms.loop.step_size import Evidence, RateSearch
 from raft.core import distributed
 from raft.core.config import TrainingConfig
@@ -67,7 +70,9 @@ class Trainer:
         progress = self.progress
         policy = self.engines["policy"]
         if not rows:
-            say(self.directory, f"iteration {progress.iteration}: no sample is left to train on; skipping training")
+            print_line(
+                self.directory, f"iteration {progress.iteration}: no sample is left to train on; skipping training"
+            )
             return {"train/loss": None}
         # A run that resumed during this training had to find all earlier work of the iteration in the journal, its
         # on-disk cache. From here on, it may compute new results again.
@@ -94,12 +99,7 @@ class Trainer:
             partners=partners,
         )
 
-        step_size = None
-        if isinstance(config, AlignConfig) and config.step.target_step and not evidence:
-            evidence = _assumed_evidence(config, rows)
-        if evidence and isinstance(config, AlignConfig):
-            step_size = RateSearch(config, policy, self.batching, progress, rows, evidence, num_steps)
-            step_size.start()
+        step_size = self._start_rate_search(config, rows, evidence, num_steps)
 
         def set_next_learning_rate() -> None:
             position = self.schedule.position(progress.iteration, progress.steps_taken, num_steps)
@@ -111,20 +111,38 @@ class Trainer:
         hides_bar = not distributed.is_main()
         with progress.timed("training"):
             set_next_learning_rate()
-            for reported in tqdm(
-                steps, "training", total, initial=num_done, unit="step", leave=False, disable=hides_bar
-            ):
-                metrics = complete(dict(reported))
+            bar = tqdm(steps, "training", total, initial=num_done, unit="step", leave=False, disable=hides_bar)
+            for raw_metrics in bar:
+                metrics = complete(dict(raw_metrics))
                 if policy.num_steps % training.logging_steps == 0:
-                    self.directory.log({"step": policy.num_steps} | with_group(metrics))
+                    self.directory.log({"step": policy.num_steps} | _with_metric_groups(metrics))
                 progress.count_step(metrics)
-                if step_size:
+                if step_size:  # a skipped step has no weight, and does not move the policy
                     step_size.count_step(metrics["learning_rate"] if metrics["weight"] else 0.0)
                 set_next_learning_rate()
         step_metrics, warning = step_size.end() if step_size else ({}, "")
         if warning:
-            say(self.directory, warning)
-        return with_group(progress.end_training()) | step_metrics
+            print_line(self.directory, warning)
+        return _with_metric_groups(progress.end_training()) | step_metrics
+
+    def _start_rate_search(
+        self, config: OnPolicyConfig, rows: Sequence[Any], evidence: Evidence | None, num_steps: int
+    ) -> RateSearch | None:
+        """Start to measure the iteration's step size. Return None if the algorithm has no such measurement."""
+        if not isinstance(config, AlignConfig):
+            return None
+        if evidence is None and config.step.target_step:
+            evidence = _assumed_evidence(config, rows)
+        if evidence is None:
+            return None
+        search = RateSearch(config, self.engines["policy"], self.batching, self.progress, rows, evidence, num_steps)
+        search.start()
+        return search
+
+
+def _with_metric_groups(metrics: Mapping[str, Any]) -> dict[str, Any]:
+    """Prefix ``train/`` to a step's metrics, except those that have a group already, such as ``critic/loss``."""
+    return {name if "/" in name else f"train/{name}": value for name, value in metrics.items()}
 
 
 def _assumed_evidence(config: AlignConfig, rows: Sequence[Any]) -> Evidence | None:
@@ -133,7 +151,9 @@ def _assumed_evidence(config: AlignConfig, rows: Sequence[Any]) -> Evidence | No
         rate = config.training.learning_rate
         warn_once(f"a step on these rows cannot be measured, so the rate stays at {rate:g}. Set --learning_rate")
         return None
-    return Evidence(math.log(config.raft.k), own_tokens=fmean(row.num_targets for row in rows), other_tokens=0.0)
+    return Evidence(
+        math.log(config.raft.k), on_policy_tokens=fmean(row.num_targets for row in rows), off_policy_tokens=0.0
+    )
 
 
 def _steps_in_epoch(num_rows: int, training: TrainingConfig, steps_per_epoch: int | None) -> int:
@@ -143,82 +163,80 @@ def _steps_in_epoch(num_rows: int, training: TrainingConfig, steps_per_epoch: in
     return math.ceil(num_rows / rows_per_step(training))
 
 
-# ----------------------------------------------------------------------------------------------------------------------
-# The learning rate of each step, also where the number of steps is not known in advance.
-
-
-def has_unknown_steps(config: OnPolicyConfig) -> bool:
+def _has_unknown_steps(config: OnPolicyConfig) -> bool:
     """Whether the planned number of steps is only an upper bound, which can be several times too high."""
-    is_adaptive = config.rounds.sampling_strategy == "adaptive"
-    trains_on_all = any(not (needs.selects or needs.pairs) for needs in config.needs_of_phases)
-    flags = config.algorithm if isinstance(config, AlignConfig) else None
-    switches_on_stall = bool(flags and flags.switch_when and flags.switch_rule[0] != "iterations")
-    # Prompts without signal.
-    skips_prompts = any(needs.own_steps and not needs.selects for needs in config.needs_of_phases)
-    return skips_prompts or config.raft.num_kept > 1 or (is_adaptive and trains_on_all) or switches_on_stall
+    if config.raft.num_kept > 1:  # a prompt may have fewer good responses than that
+        return True
+    for needs in config.needs_of_phases:
+        skips_prompts_without_signal = needs.own_steps and not needs.selects
+        trains_on_all_responses = not needs.selects and not needs.pairs
+        if skips_prompts_without_signal or (trains_on_all_responses and config.rounds.sampling_strategy == "adaptive"):
+            return True
+    if isinstance(config, AlignConfig) and config.algorithm.switch_when:
+        switch_rule, _ = config.algorithm.switch_rule
+        return switch_rule != "iterations"  # the time of the switch to the second algorithm is unknown
+    return False
 
 
 class Schedule:
     """The mapping from a run's optimizer steps to positions on its engines' learning-rate schedule.
 
-    Each iteration has a *share* of the schedule: the steps that the algorithm plans for it. If the plan is only an
-    upper bound, the iteration's actual steps are spread over its share. Otherwise each step advances the schedule by
-    one, so an iteration with many discarded samples leaves its unused part to later iterations. A run that adapts its
-    learning rate catches up with the schedule towards the end, because the noise of its last steps stays in the model.
+    Usually each step advances the schedule by one. There are three exceptions:
+
+    * If the planned number of steps is only an upper bound, each iteration gets a fixed *share* of the schedule, its
+      planned steps. Its actual steps are spread over that share.
+    * If ``--max_minutes`` ends the run early, the schedule advances fast enough to end with the run.
+    * A run that adapts its learning rate catches up with the schedule towards the end. Discarded samples save steps, so
+      it would otherwise end at a high rate, and the noise of its last steps would stay in the model.
 
     Attributes:
         length: the length of the schedule, in planned steps.
-        limit: the value of ``--max_steps``; negative without a limit.
-        fits: whether each iteration gets a fixed share of the schedule, because its number of steps is unknown.
         last_iteration: the iteration at which the schedule ends. ``--max_minutes`` can lower it during the run.
     """
 
     def __init__(self, config: OnPolicyConfig, plan: Plan, engines: Mapping[str, Engine]) -> None:
-        self.config, self.plan, self.engines, policy = config, plan, engines, engines["policy"]
-        self.length, self.limit = policy.total_steps, config.training.max_steps
+        self._config, self._plan, self._engines = config, plan, engines
+        self.length = engines["policy"].total_steps
         self.last_iteration = config.raft.num_raft_iteration
-        self.fits = has_unknown_steps(config) and all(needs.trains_once for needs in config.needs_of_phases)
-        if self.fits:  # only --max_steps ends a run before its last iteration
-            policy.total_steps = sys.maxsize if self.limit < 0 else self.limit
+        self._adapts_rate = isinstance(config, AlignConfig) and config.step.target_step > 0
+        self._has_shares = _has_unknown_steps(config) and all(needs.trains_once for needs in config.needs_of_phases)
+        if self._has_shares:  # only --max_steps ends such a run before its last iteration
+            max_steps = config.training.max_steps
+            engines["policy"].total_steps = sys.maxsize if max_steps < 0 else max_steps
 
     def position(self, iteration: int, step: int, num_steps: int) -> float:
         """Return the position on the schedule of ``step`` (from 0) in an iteration that has ``num_steps`` steps."""
-        progress = min(1.0, (iteration - 1 + step / num_steps) / self.last_iteration)
-        by_steps = (
-            self._position_in_share(iteration, step, num_steps) if self.fits else self.engines["policy"].num_steps
-        )
-        return max(by_steps, self._min_schedule_fraction(progress) * self.length)
-
-    def _min_schedule_fraction(self, progress: float) -> float:
-        """Return the fraction of the schedule that must have passed at this fraction of the run."""
-        if self.last_iteration < self.config.raft.num_raft_iteration:  # --max_minutes ends the run early
-            return progress
-        # Discarded samples save steps, so a run that finds its own rate would otherwise end at a high one.
-        return progress**2 if self._adapts else 0.0
-
-    def _position_in_share(self, iteration: int, step: int, num_steps: int) -> float:
-        """Spread the steps of an iteration over its share of the schedule."""
-        start, end = self._planned(iteration - 1), self._planned(iteration)
-        position = start + (end - start) * step / num_steps
-        if self.limit <= 0:
-            return position
-        # With --max_steps, either the iterations or the steps can run out first.
-        total_planned, taken = self._planned(self.config.raft.num_raft_iteration), self.engines["policy"].num_steps
-        return max(position * self.length / total_planned, taken * self.length / self.limit)
-
-    @property
-    def _adapts(self) -> bool:
-        return isinstance(self.config, AlignConfig) and self.config.step.target_step > 0
+        position: float = self._engines["policy"].num_steps
+        if self._has_shares:
+            position = self._position_in_share(iteration, step, num_steps)
+        fraction_done = min(1.0, (iteration - 1 + step / num_steps) / self.last_iteration)
+        if self.last_iteration < self._config.raft.num_raft_iteration:  # --max_minutes ends the run early
+            return max(position, fraction_done * self.length)
+        if self._adapts_rate:
+            return max(position, fraction_done**2 * self.length)
+        return position
 
     def set_rates(self, position: float, peak: float) -> None:
         """Set every engine's learning rate for the next step. ``peak`` is the policy's peak learning rate."""
-        is_plain = not (self.fits or self._adapts or self.config.raft.max_minutes)
-        if is_plain and peak == self.config.training.learning_rate:  # the engines' schedulers have set it
+        is_usual = not (self._has_shares or self._adapts_rate or self._config.raft.max_minutes)
+        if is_usual and peak == self._config.training.learning_rate:  # the engines' schedulers have set the rates
             return
-        for name, engine in self.engines.items():
+        for name, engine in self._engines.items():
             place_on_schedule(engine, position, peak if name == "policy" else None)
 
-    def _planned(self, num_iterations: int) -> int:
+    def _position_in_share(self, iteration: int, step: int, num_steps: int) -> float:
+        """Spread the steps of an iteration over its share of the schedule."""
+        start, end = self._planned_steps(iteration - 1), self._planned_steps(iteration)
+        position = start + (end - start) * step / num_steps
+        max_steps = self._config.training.max_steps
+        if max_steps <= 0:
+            return position
+        # With --max_steps, either the iterations or the steps can run out first.
+        by_iterations = position * self.length / self._planned_steps(self._config.raft.num_raft_iteration)
+        by_steps = self._engines["policy"].num_steps * self.length / max_steps
+        return max(by_iterations, by_steps)
+
+    def _planned_steps(self, num_iterations: int) -> int:
         """Count the steps that the algorithm plans for the first ``num_iterations``, ignoring ``--max_steps``."""
-        training = replace(self.config.training, max_steps=-1)
-        return self.plan.num_steps(training, num_iterations=num_iterations) if num_iterations else 0
+        training = replace(self._config.training, max_steps=-1)
+        return self._plan.num_steps(training, num_iterations=num_iterations) if num_iterations else 0

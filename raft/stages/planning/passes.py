@@ -24,7 +24,7 @@ from raft.algorithms.clipped_loss import clipped_loss
 from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.policy_metrics import ROWS_AT_ONCE
 from raft.algorithms.loop.sampler_setup import batch_size_advice
-from raft.algorithms.raft import anchored_loss, with_predictions
+from raft.algorithms.raft import anchored_loss, with_sketches
 from raft.core.config import PreferenceLossConfig, TrainingConfig
 from raft.core.internals.of_peft import experts_fit_on_cpu, merged_expert_bytes
 from raft.core.internals.of_torch import layers_to_pack
@@ -376,7 +376,7 @@ def update_passes(
         elif needs.ratios:
             yield from _clipped_passes(config, rows, policy, machine)
         elif config.is_anchored:
-            anchored = [with_predictions(row, np.zeros((row.num_targets, ANCHOR_VALUES_PER_TOKEN))) for row in rows]
+            anchored = [with_sketches(row, np.zeros((row.num_targets, ANCHOR_VALUES_PER_TOKEN))) for row in rows]
             yield from token_loss_passes(anchored, anchored_loss(1, 1), policy, machine)
         else:
             yield from token_loss_passes(rows, next_token_loss, policy, machine)

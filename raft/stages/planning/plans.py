@@ -15,7 +15,14 @@ from raft.algorithms.loop.config import AlignConfig, OnPolicyConfig
 from raft.algorithms.loop.setup import lends_base, micro_batches_per_step, needs_reference_copy
 from raft.algorithms.loop.signal_checks import check_discarding, check_signal
 from raft.algorithms.loop.task_setup import load_prompts
-from raft.algorithms.ppo import Ppo, critic_lora, critic_source, critic_training, own_base_reason, reward_base
+from raft.algorithms.ppo import (
+    Ppo,
+    critic_lora,
+    critic_source,
+    critic_training,
+    reason_against_shared_base,
+    reward_base,
+)
 from raft.algorithms.ppo_config import PpoRunConfig
 from raft.algorithms.registry import algorithm_of
 from raft.core.config import ModelConfig, require
@@ -239,7 +246,7 @@ def _critic(config: PpoRunConfig) -> Model:
     """Describe PPO's critic, as ``raft.algorithms.ppo.build_critic`` builds it."""
     lora, training = critic_lora(config.lora, config.critic), critic_training(config.training, config.critic)
     source = cached_in_plan("critic", partial(critic_source, config))
-    shares_base = not own_base_reason(config, source, planned_base(config.model, config.lora))
+    shares_base = not reason_against_shared_base(config, source, planned_base(config.model, config.lora))
     path = adapter_base(source, base=reward_base(config)) if is_adapter(source) else source
     settings = config.model if shares_base else replace(config.model, model_name_or_path=path)
     checkpointing = config.critic.critic_gradient_checkpointing
