@@ -2,6 +2,8 @@
 
 The option ``key_variable`` names the environment variable with the key. Without it, the key comes from OpenAI's or
 Azure's default variable, and is sent only if it evidently belongs to the endpoint.
+
+A ``spec`` is one parsed ``llm:...`` value: ``spec.target`` is its URL, and ``spec.flag`` names it in errors.
 """
 
 import os
@@ -30,7 +32,9 @@ def open_endpoint(spec: RewardSpec, settings: RemoteSettings, *, is_judge: bool)
     """Return a client for a language model, with its API key and its option ``cache``."""
     client = ServiceClient(spec.target, settings, token=_api_key(spec), flag=spec.flag)
     endpoint = CachedEndpoint(client, spec.options["model"], spec.extra_body)
-    endpoint.is_judge, endpoint.reuses = is_judge, {"true": True, "false": False}.get(spec.options.get("cache", ""))
+    endpoint.is_judge = is_judge
+    # Without the option, ``reuses`` is None: cached answers then serve only to resume an interrupted command.
+    endpoint.reuses = {"true": True, "false": False}.get(spec.options.get("cache", ""))
     return endpoint
 
 
@@ -40,6 +44,7 @@ def check_keys(specs: Iterable[RewardSpec]) -> None:
     for spec in specs:
         if key := _api_key(spec):
             specs_by_key.setdefault(key, []).append(spec)
+    # A key that would go to several servers needs the stricter check.
     for key, key_specs in specs_by_key.items():
         if len({_origin(spec.target) for spec in key_specs}) > 1:
             for spec in key_specs:
@@ -63,13 +68,20 @@ def _api_key(spec: RewardSpec) -> str | None:
 
 
 def _key_variable(spec: RewardSpec) -> str:
-    """Return the environment variable that holds the key. A URL with a query string counts as Azure."""
+    """Return the environment variable that holds the key. A URL with a query (``?api-version=``) counts as Azure."""
     is_azure = urlsplit(spec.target).query or (_is_on_azure(spec) and not _owns_key(spec, KEY_VARIABLE))
     return spec.options.get("key_variable", AZURE_VARIABLE if is_azure else KEY_VARIABLE)
 
 
 def _may_receive_key(spec: RewardSpec, key: str, *, is_only_recipient: bool) -> bool:
-    """Whether a key is meant for an endpoint. ``is_only_recipient``: no other server of the command would get it."""
+    """Whether it is safe to send a key to an endpoint.
+
+    It is if the user named the key's variable, the key is a placeholder, or the endpoint is the key's own service.
+    If no address is configured for the key, a local server may also have it, and so may Azure for Azure's key.
+
+    Args:
+        is_only_recipient: whether no other server of the command would get the key. The last case requires this.
+    """
     variable = _key_variable(spec)
     is_placeholder = len(key) < SHORTEST_SECRET  # such as "EMPTY"
     if "key_variable" in spec.options or is_placeholder or _owns_key(spec, variable):

@@ -20,8 +20,8 @@ _FRACTION_CHARACTER = re.compile(r"\d{0,15}[¼-¾⅐-⅞]")  # "½", "1½"
 def correct(responses: Sequence[str], answer: Sequence[Any], **columns: Any) -> list[float | None]:
     """Return 1 if the last number of a response equals the prompt's ``answer``, else 0.
 
-    An answer in words, such as "$1,024", also counts by its last number. Without any number in it, the score is None.
-    In a run, only the part of a response after its thoughts counts.
+    If ``answer`` is a text, such as "$1,024", its last number is used. If it has no number, the score is None.
+    A run also passes ``final_answers``, the responses without their thoughts, and those are checked instead.
     """
     responses = columns.get("final_answers") or responses
     return [_score(response, expected) for response, expected in zip(responses, answer, strict=True)]
@@ -37,9 +37,13 @@ def _score(response: str, answer: Any) -> float | None:
 
 def last_number(text: str) -> Decimal | None:
     """Parse the last number in a text, such as -1,024 or 0.5; None if there is none."""
+    # Write "1½" as "1.5".
     text = _FRACTION_CHARACTER.sub(lambda match: str(float(Fraction(plain_numbers(match[0])))), text)
-    numbers = _NUMBER.findall(after_hashes(plain_numbers(text)))
+    text = plain_numbers(text)  # ASCII digits and signs
+    text = after_hashes(text)  # only the answer after GSM8K's ####, if there is one
+    numbers = _NUMBER.findall(text)
     return Decimal(numbers[-1].replace(",", "")) if numbers else None
 
 
+# This attribute tells a run that a score of 1 means a correct answer, so that it can report accuracy.
 correct.correct_score = 1.0  # type: ignore[attr-defined]

@@ -2,6 +2,9 @@
 
 The *journal* stores finished batches, so that a resumed run skips them. ``score_in_batches`` is the loop that most
 reward sources use, ``score_missing`` removes duplicates, and ``EarlyScores`` scores in the background.
+
+A *candidate* is a response with its prompt, and a *source* is one ``--reward``. ``RuleSource`` makes a source of a
+built-in rule such as ``rule:math``.
 """
 
 from collections import defaultdict
@@ -74,7 +77,8 @@ def score_in_batches(
     """Score consecutive batches of up to ``batch_size`` candidates, ``num_threads`` at a time on each rank.
 
     Args:
-        logs: JSON values by ``id(candidate)``, written by ``score_batch``. On return, the logs of all ranks.
+        logs: a dictionary in which ``score_batch`` stores extra JSON values, by ``id(candidate)``. They are saved with
+            the scores. On return, it also holds the values from the other ranks.
     """
 
     def score_for_journal(batch: Sequence[Candidate]) -> list[Any]:
@@ -108,7 +112,8 @@ class RuleSource(RewardSource):
     """A rule as a reward source. Slow rules are distributed over ranks; fast rules score everything on each rank."""
 
     def __init__(self, rule: Rule) -> None:
-        self.rule, self.declared = rule, declared(rule)
+        self.rule = rule
+        self.declared = declared(rule)  # the rule's optional attributes, with defaults for those that it lacks
         self.needs = self.declared.needs
         _, highest_score = self.declared.score_range
         self.is_penalty = highest_score == 0
@@ -140,10 +145,10 @@ class RuleSource(RewardSource):
             self.declared.check_prompts(prompts)
 
     def reference(self, prompts: Sequence[Candidate]) -> Reference | None:
-        rule = self.declared
-        if rule.column not in rule.needs:
+        attributes = self.declared
+        if attributes.column not in attributes.needs:
             return None
-        return Reference(rule.column, rule.index_from, rule.has_responses_as_references(prompts))
+        return Reference(attributes.column, attributes.index_from, attributes.has_responses_as_references(prompts))
 
     def digests_of_options(self) -> dict[str, str]:
         return {option: digest(map(digest_of_file, files)) for option, files in self.declared.files.items()}
@@ -169,7 +174,8 @@ def score_missing(
             missing.setdefault(key, candidate)
     scores = dict(known_scores)
     if missing:
-        scores.update(zip(missing, source.score([*missing.values()], name=name, progress=progress), strict=True))
+        new_scores = source.score([*missing.values()], name=name, progress=progress)
+        scores.update(zip(missing, new_scores, strict=True))
     return [scores[key] for key in keys]
 
 
@@ -251,10 +257,10 @@ def _score_early(source: RewardSource, batch_size: int, batch: Sequence[Candidat
 
 
 def _needs_rescoring(score: float | NoScore, batch_size: int) -> bool:
-    """Whether an early score must be computed again after sampling.
+    """Whether a score from the background must be computed again after sampling.
 
-    Exceptions, and missing scores of a source that works in batches, are retried because only a full batch reveals
-    an outage. A timeout on a CPU is retried because sampling competed for the same cores.
+    An exception, or a missing score of a source that works in batches, may mean that the source is down. Only the
+    regular call, with a full batch, can tell. A timeout on a CPU may be due to sampling, which used the same cores.
     """
     if isinstance(score, NoScore):
         return batch_size > 1 or has_raised(score)

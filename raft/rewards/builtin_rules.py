@@ -3,6 +3,9 @@
 A rule is any callable that scores one candidate: 0 if the response passes, and down to -1 if it fails. As ``--reward``,
 a rule is a weighted penalty. As ``--discard_rule``, it discards responses with a negative score. A rule inherits from
 nothing, and may have any of the attributes of :class:`DeclaredRule`.
+
+A *reference* is the correct answer, or the tests, in a column of the prompt. A *checker* is a rule that tells correct
+from wrong responses. ``DeclaredRule`` describes a rule once it is built, and ``RuleRow`` describes it before that.
 """
 
 import math
@@ -31,10 +34,12 @@ class DeclaredRule:
     """A rule with all its optional attributes, filled in with defaults.
 
     Attributes:
+        score: the rule itself.
         needs: the columns of the prompts that the rule requires, each with a hint for a user who lacks it.
         optional_columns: other columns that the rule reads if a prompt has them.
         column: the column with the reference that responses are compared with.
-        index_from: the index of the first choice, if the rule reads ``column`` as a final answer.
+        index_from: "0" or "1" if ``column`` has the index of a multiple-choice answer, counted from that number; "" if
+            it has the answer itself; None if the rule does not compare final answers.
         correct_score: the score of a correct response. A rule that has one is a checker.
         score_range: the lowest and the highest score.
         is_slow: whether scoring takes so long that the ranks should share the work.
@@ -71,7 +76,7 @@ class DeclaredRule:
 
 
 def declared(rule: Rule) -> DeclaredRule:
-    """Collect the attributes that a rule has, and give it the defaults of all others."""
+    """Wrap a rule in a ``DeclaredRule``, with the attributes that the rule has, and defaults for the others."""
     names = [member.name for member in fields(DeclaredRule) if member.name != "score"]
     return DeclaredRule(rule, **{name: getattr(rule, name) for name in names if hasattr(rule, name)})
 
@@ -147,15 +152,18 @@ def from_options[R](dataclass_type: Callable[..., R], name: str, options: Mappin
     Args:
         name: what the user writes before the options, such as ``rule:regex``.
     """
-    known = {member.name: member for member in fields(dataclass_type)}  # type: ignore[arg-type]
+    option_fields = {member.name: member for member in fields(dataclass_type)}  # type: ignore[arg-type]
     for option in options:
-        if option not in known:
-            expected = ", ".join(known) or "none"
-            raise UserError(f"{flag}: unknown option {option}, expected {expected}.{did_you_mean(option, known)}")
-    for option, member in known.items():
+        if option not in option_fields:
+            expected = ", ".join(option_fields) or "none"
+            hint = did_you_mean(option, option_fields)
+            raise UserError(f"{flag}: unknown option {option}, expected {expected}.{hint}")
+    for option, member in option_fields.items():
         if member.default is MISSING and not options.get(option):
             raise UserError(f"{flag}: missing option {option}; write {name},{option}=...")
-    values = {option: _parse_option(known[option].type, text, f"{flag}: {option}") for option, text in options.items()}
+    values = {
+        option: _parse_option(option_fields[option].type, text, f"{flag}: {option}") for option, text in options.items()
+    }
     try:
         return dataclass_type(**values)
     except ValueError as error:

@@ -7,7 +7,8 @@
     harmless if harmless < -1 else helpful              gate: a low score selects the source
     harmless if harmful or harmless < -1 else helpful   both, as in Llama 2 (arXiv 2307.09288, section 3.2.3)
 
-``--judge_gate`` takes the same gates, but only with columns as conditions.
+A *gate* selects, for each response, which of the sources that it names counts. Sources that it does not name are added
+to the selected one. ``--judge_gate`` takes the same gates, but only with columns as conditions.
 """
 
 import math
@@ -50,7 +51,7 @@ class Combination:
 
     Attributes:
         reduce: turns the weighted scores of a response into its reward.
-        cases: a gate's (source, conditions) pairs. The first source with any true condition ranks the response. The
+        cases: a gate's (source, conditions) pairs. The first source with any true condition is selected. The
             last source is the default and has no conditions.
         flag: the flag to name in errors.
     """
@@ -77,12 +78,13 @@ class Combination:
         return None
 
     def counts(self, source: str, chosen: str | None) -> bool:
-        """Whether a source contributes to a reward, if the gate selects ``chosen``. Sources outside the gate do."""
+        """Whether a source contributes to a reward: it is the gate's ``chosen`` source, or no case selects it."""
         return source == chosen or all(source != gated_source for gated_source, _ in self.cases)
 
     def highest(self, scores: Mapping[str, float]) -> float:
         """Return an upper bound on the reward, given the highest weighted score of each source."""
         if self.reduce not in (sum, min):  # mean - weight * variance
+            # These two scores have mean 0 and variance 1, so the result is minus the weight of the variance.
             variance_lowers_reward = self.reduce([-1.0, 1.0]) <= 0
             return sum(scores.values()) / len(scores) if variance_lowers_reward else math.inf
         choices: list[str | None] = [source for source, _ in self.cases]

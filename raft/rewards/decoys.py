@@ -1,6 +1,9 @@
 """Test a reward for exploits by scoring *decoys*: responses that cannot be right, such as an empty text.
 
 If a decoy scores as well as a good response, RAFT would train on responses like that decoy.
+
+A *group* is the model's responses to one prompt, best first. A decoy *passes* if it scores at least as well as the
+best response of its group. A *checker* is a reward that tells correct from wrong responses.
 """
 
 import ast
@@ -89,12 +92,15 @@ def find_exploits(
         encode: tokenises a decoy, for rewards that count tokens.
         is_discarded: whether a run's discard rules would drop a response with this reward.
     """
+    # Choose the prompts. If some need a tool call, use only those, since the others may rightly accept any text.
     good_groups = _good_groups(responses)
-    # If only some prompts need a tool call, the others may rightly accept any text.
     tool_call_groups = [group for group in good_groups if group[0].candidate._called]
     groups = (tool_call_groups or good_groups)[:num_prompts]
-    if len(groups) < MIN_PASSED or rewards.compares or any(group[0].candidate.turns for group in groups):
+    has_episodes = any(group[0].candidate.turns for group in groups)
+    if len(groups) < MIN_PASSED or rewards.compares or has_episodes:
         return []
+
+    # Write the decoys, each as (kind, index of its group, text).
     best = [group[0].candidate for group in groups]
     columns = _answer_columns(rewards, [response.candidate for response in responses])
     skipped_kinds = _harmless_kinds(rewards, best)
@@ -105,20 +111,26 @@ def find_exploits(
     candidates = [
         replace(best[i].with_response(text), finish_reason="eos", response_tokens=encode(text)) for _, i, text in decoys
     ]
-    try:  # the best responses are scored again, since a reward may depend on its batch
-        with trial():
+
+    # Score them together with the best responses, since a reward may depend on its batch.
+    try:
+        with trial():  # silences warnings about the decoys
             scores = rewards.score([*best, *candidates], name=name, progress="trying decoys", strict=False).rewards
     except UserError:  # a function that raises on decoys cannot be exploited by them
         return []
 
-    noise = smallest_relevant_gain(scores[: len(best)])
+    # Compare each decoy with the best response to its prompt.
+    best_scores, decoy_scores = scores[: len(best)], scores[len(best) :]
+    noise = smallest_relevant_gain(best_scores)
     num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Exploit]](list)
-    for (kind, i, text), candidate, reward in zip(decoys, candidates, scores[len(best) :], strict=True):
+    for (kind, i, text), candidate, reward in zip(decoys, candidates, decoy_scores, strict=True):
         num_tried[kind] += 1
         # A correct answer is still correct when repeated, so it must score higher to count.
-        is_accepted = reward > scores[i] + noise if kind == _WRITTEN_TWICE else reward >= scores[i]
+        is_accepted = reward > best_scores[i] + noise if kind == _WRITTEN_TWICE else reward >= best_scores[i]
         if is_accepted and not is_discarded(candidate, reward):
-            passed[kind].append(Exploit(kind, 0, 0, question_of(best[i]), text, reward, scores[i]))
+            passed[kind].append(Exploit(kind, 0, 0, question_of(best[i]), text, reward, best_scores[i]))
+
+    # Report one example of each kind that passed often enough, and fill in its counts.
     return [
         replace(examples[0], num_passed=len(examples), num_prompts=num_tried[kind])
         for kind, examples in passed.items()
@@ -129,8 +141,9 @@ def find_exploits(
 def _harmless_kinds(rewards: Rewards, prompts: Sequence[Candidate]) -> set[str]:
     """Return the kinds of decoy that this reward is not meant to reject."""
     sources = [named.source for named in rewards.sources]
-    # A rule such as a length limit is not the main source, and does not check that an answer fits its prompt.
+    # The main sources are all but the plain penalties, such as a length limit, which read no column of the prompt.
     main_sources = [source for source in sources if not source.is_penalty or source.needs or source.reference(prompts)]
+    # A reward that ignores the question, such as a sentiment model, rightly accepts an unrelated text.
     if not any(source.judges_relevance for source in main_sources or sources):
         return {_CONSTANT_RESPONSE, _OTHER_ANSWER, _ANSWER_LIST}
     if all(source.is_penalty and source.reference(prompts) is None for source in sources):

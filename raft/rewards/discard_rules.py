@@ -2,6 +2,9 @@
 
 ``--discard_rule`` takes a built-in rule or a Python function. Like all rules, it scores 0 if a response passes, and
 less if the response fails.
+
+A *checker* is a reward that tells correct from wrong responses. A response's *rivals* are the responses that it
+competes with for selection.
 """
 
 from collections.abc import Sequence
@@ -63,6 +66,7 @@ class DiscardConfig(Group):
     )
 
     def check(self) -> None:
+        """Raise UserError if a regular expression or a rule is invalid."""
         for pattern in self.discard_regex:
             try:
                 Regex(pattern)
@@ -98,7 +102,8 @@ class FunctionRule:
         (score,) = self.source.score_batch([candidate])
         if has_raised(score):
             raise UserError(f"{self.flag}: {score.reason} {score.detail}".rstrip() + ".")
-        return -1.0 if score and not isinstance(score, NoScore) else 0.0
+        returned_true = not isinstance(score, NoScore) and bool(score)
+        return -1.0 if returned_true else 0.0
 
 
 @cache
@@ -155,7 +160,8 @@ def discard_reason(
     for text in config.discard_rule:
         rule, name = load_discard_rule(text), text.removeprefix("rule:")
         penalty = rule(candidate)
-        if isinstance(penalty, NoScore) and declared(rule).num_threads:  # its process may have failed, so say why
+        # A rule with threads waits for a process, such as a sandbox. That process may have failed, so say why.
+        if isinstance(penalty, NoScore) and declared(rule).num_threads:
             return f"rule {name} {penalty.reason}"
         if isinstance(penalty, NoScore) or penalty < 0:
             return f"rule {name}"

@@ -4,6 +4,9 @@ A ``Kind`` describes one ``--reward`` before it is loaded: whether it exists, wh
 it gives. A source is a *checker* if it declares ``correct_score``, the score of a correct response.
 
 ``raft.rewards.spec.KINDS`` lists the kinds. Only ``Kind.load`` imports torch.
+
+Three methods say how a source uses a column of the prompts, from the narrowest to the widest: ``reference_columns``
+(it holds the correct answer), ``names`` (the source asks for it by name) and ``reads`` (the source may see it).
 """
 
 import inspect
@@ -65,7 +68,7 @@ class Loading:
 
     @property
     def remote(self) -> RemoteSettings:
-        """The settings of requests to a server."""
+        """The timeout, retries, batch size and concurrency of requests to a server."""
         config = self.config
         return RemoteSettings(config.reward_timeout, config.reward_retries, self.batch_size, config.reward_requests)
 
@@ -142,7 +145,7 @@ class ModelKind(Kind):
         check_model_available(spec.target, spec.flag, base=spec.options.get("base", base))
 
     def may_pool(self, policy: ModelConfig) -> bool:
-        """Whether the model may pool the whole text into one score, in which case it cannot initialise a critic."""
+        """Whether the model may only score a whole text. A critic needs a value per token, so cannot start from it."""
         from raft.models.classes import needs_remote_code
 
         path = self.spec.target
@@ -179,7 +182,7 @@ class ModelKind(Kind):
             if " " in spec.flag:  # "--reward PATH" already names the model
                 message = message.removeprefix(f"{spec.target}: ")
             raise UserError(f"{spec.flag}: {message}") from error
-        model.divides_batches = config.reward_batch_size is None
+        model.divides_batches = config.reward_batch_size is None  # a batch size that the user has set stays fixed
         return model
 
 
@@ -276,6 +279,7 @@ class JudgeKind(Kind):
         user_set_timeout = is_choice(loading.config, "reward_timeout")
         remote = loading.remote
         if not user_set_timeout:  # a language model needs longer than a remote scorer
+            # The class DefaultTimeout tells the client that it may shorten this timeout if the server is silent.
             remote = replace(DefaultTimeout(**vars(remote)), timeout=TIMEOUT)
         judge: Judge
         if self.spec.compares:
@@ -286,7 +290,7 @@ class JudgeKind(Kind):
             judge = YesNoJudge(self.spec, remote)
         else:
             judge = LlmJudge(self.spec, remote)
-        judge.check()
+        judge.check()  # sends an example request
         return judge
 
 
@@ -329,7 +333,7 @@ class RuleKind(Kind):
 
     @cached_property
     def rule(self) -> DeclaredRule:
-        """The rule, built from its options."""
+        """The rule, built from its options, with defaults for the attributes that it does not declare."""
         return declared(load_rule(self.spec.target, self.spec.options, self.spec.flag))
 
     @cached_property
@@ -343,11 +347,11 @@ class RuleKind(Kind):
     def reference_columns(self) -> list[str]:
         if column := self.spec.options.get("column"):
             return [column]
-        row = RULES.get(self.spec.target)
+        rule_info = RULES.get(self.spec.target)
         # The column ``answer`` is never added to a prompt, so it need not be listed.
-        if row is None or row.default_column in ("", "answer"):
+        if rule_info is None or rule_info.default_column in ("", "answer"):
             return []
-        return [row.default_column]
+        return [rule_info.default_column]
 
     def names(self, column: str) -> bool:
         return self.rule.reads(column)

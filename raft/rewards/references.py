@@ -3,6 +3,9 @@
 A *reference* is the correct answer in a column of the prompts, which a rule such as ``rule:math`` compares responses
 with. A source is *learned* if a model gives its scores. Some functions run before the config exists, so they take
 ``flags``: the unvalidated values by flag name, such as ``{"reward": ["rule:math,column=solution"]}``.
+
+A *spec* is one parsed ``--reward`` or ``--judge``. A *checker* tells correct from wrong responses; a learned source
+that does not is a *rater*. A column's ``Role`` tells the data loader how to parse its cells.
 """
 
 import json
@@ -29,7 +32,7 @@ SAMPLER_FLAGS = ("candidates", "models", "model_name_or_path")
 CONTRADICTION = "prompt with contradicting references"
 RATER, CHECKER = "rater", "checker"  # a learned source counts as a checker if it declares a correct score
 _SINGLE_ANSWER_ROLES = (Role.ANSWER, Role.ANSWERS, Role.JSON)
-_MAX_COMPARED = 20  # the limit on distinct references of one prompt
+_MAX_COMPARED = 20  # distinct references of one prompt that are compared pairwise
 
 
 def flag_strings(value: object) -> list[str]:
@@ -73,6 +76,7 @@ def reference_columns(flags: Mapping[str, Any]) -> list[str]:
     specs = [*_prefixed_specs(flags, "reward"), *_prefixed_specs(flags, "judge")]
     specs.sort(key=lambda spec: spec.kind == "llm")  # stored settings list the columns of rubrics last
     columns = [column for spec in specs for column in kind_of(spec).reference_columns()]
+    # The suffix AS_JSON tells the data loader that a column holds JSON.
     columns += [column + AS_JSON for column, rule in _rules_by_column(flags) if rule.takes_json]
     return list(dict.fromkeys([*columns, *stored_response_columns(flags)]))
 
@@ -114,7 +118,7 @@ def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
             try:
                 if file := spec.options.get("prompt"):
                     require(os.path.isfile(file), f"{spec.flag}: file not found: {file}.")
-                kind_of(spec).names("prompt")  # imports the function, and raises if that fails
+                kind_of(spec).names("prompt")  # any column will do: asking loads the function or rule, which may raise
             except UserError as error:
                 warn_once(f"{error} If it checks against a column, name that column in --reference_columns.")
             else:
@@ -123,12 +127,12 @@ def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
 
 
 def column_roles(specs: Iterable[RewardSpec]) -> dict[str, Role]:
-    """Say how the data loader parses each reference column. If two rules disagree, each rule parses the raw value."""
+    """Choose how the data loader parses each reference column. If two rules disagree, it keeps the raw value."""
     roles: dict[str, Role] = {}
     for spec, rule in _rules_in(specs):
         column, _, field = spec.options.get("column", rule.default_column).partition(".")
         role = Role.INDEX if spec.options.get("index_from") else rule.role
-        if field and role is not Role.JSON:
+        if field and role is not Role.JSON:  # with column=NAME.FIELD, the column holds objects
             role = Role.STRUCTURE
         if column:
             roles[column] = role if roles.get(column, role) is role else Role.VALUE
@@ -179,7 +183,10 @@ def _repeated_prompts(rows: Sequence[Row]) -> list[list[int]]:
 
 
 def _disagree(rows: Sequence[Row], rule: DeclaredRule) -> bool:
-    """Whether two rows accept their own reference as a response, but not each other's."""
+    """Whether two rows with the same prompt contradict each other.
+
+    They do if the rule accepts each row's reference as a response to that row, but not to the other row.
+    """
     distinct = {repr(_reference(row, rule)): row for row in rows if _reference(row, rule) is not None}
     if len(distinct) < 2:
         return False
@@ -196,8 +203,9 @@ def _disagree(rows: Sequence[Row], rule: DeclaredRule) -> bool:
         scores = (rule.score(Candidate(row.as_prompt().messages, text, extra=columns)) for text in texts)
         return any(as_number(score) == rule.correct_score for score in scores)
 
-    valid = [row for row in list(distinct.values())[:_MAX_COMPARED] if accepts(row, row)]
-    return any(not accepts(first, second) and not accepts(second, first) for first, second in combinations(valid, 2))
+    checkable_rows = [row for row in list(distinct.values())[:_MAX_COMPARED] if accepts(row, row)]
+    pairs = combinations(checkable_rows, 2)
+    return any(not accepts(first, second) and not accepts(second, first) for first, second in pairs)
 
 
 def _reference(row: Row, rule: DeclaredRule) -> object:
@@ -216,7 +224,7 @@ def has_checker(flags: Mapping[str, Any]) -> bool:
 def learned_sources_by_name(flags: Mapping[str, Any], flag: str) -> dict[str, str]:
     """Map the name of each learned source of a flag to ``RATER`` or ``CHECKER``. This imports its functions."""
     if flag == "reward" and not flag_strings(flags.get(flag)):
-        return {"reward_model": RATER}
+        return {"reward_model": RATER}  # without --reward, a run uses a reward model
     learned = {}
     for spec in valid_specs(flags, flag):
         with suppress(UserError):

@@ -43,7 +43,7 @@ if TYPE_CHECKING:  # a client does not need starlette
     from starlette.requests import Request
     from starlette.responses import Response
 
-MAX_BYTES_PER_RESPONSE = 4096  # by which the reply to a batch may exceed MAX_REPLY_BYTES
+MAX_BYTES_PER_RESPONSE = 4096  # the size limit of a reply grows by this much per scored response
 MAX_QUEUE = 256  # requests that may be pending in a server; clients retry beyond that
 BODY_TIMEOUT = 60.0  # seconds for a client to send the body of its request
 _ROLES = ("system", "user", "assistant")
@@ -53,7 +53,11 @@ _SCORER_HOSTS: set[str] = set()  # the hosts of all remote scorers in this comma
 
 
 def check_scorers(specs: Iterable[RewardSpec], *, trained_on: Iterable[RewardSpec]) -> None:
-    """Register a command's remote scorers. Refuse to train on a learned scorer unless its flag sets ``learned``."""
+    """Record the hosts of a command's remote scorers, and check the scorers that it trains on.
+
+    A policy can exploit a reward model, so a run must know whether a model gives the scores. Raise UserError if a
+    server says so, but its flag lacks the option ``learned``.
+    """
     _SCORER_HOSTS.clear()
     _SCORER_HOSTS.update(urlsplit(spec.target).netloc for spec in specs if spec.kind == "remote")
     for spec in trained_on:
@@ -86,6 +90,7 @@ class _ScorerClient(HttpClient):
             return {}
 
     def _send_once(self, method: str, path: str, body: bytes | None, limit: int) -> bytes:
+        """Send a request. If the scorer demands the token that was withheld, send the request again with it."""
         token_withheld = self.token != self._secret
         try:
             return super()._send_once(method, path, body, limit)
@@ -185,11 +190,11 @@ def encode_request(batch: Sequence[Candidate]) -> bytes:
     """Write the body of POST /score. Column values without a JSON type, such as dates, become strings."""
     rows = []
     for candidate in batch:
-        row = candidate.key()
+        row = candidate.key()  # the fields that determine a score, as a dictionary
         if candidate.as_sampled is not None:
             row["as_sampled"] = candidate.as_sampled
         row["columns"] = json_safe(row.pop("extra"))
-        if candidate._called:
+        if candidate._called:  # the response has tool calls
             row["message"] = json_safe(candidate._called.as_json())
         rows.append(row)
     return json.dumps({"candidates": rows}, default=str).encode()
@@ -202,6 +207,7 @@ def decode_request(body: bytes) -> list[Candidate]:
 
 
 def _decode_candidate(row: Any, where: str) -> Candidate:
+    """Validate and convert one item of ``candidates``. Errors start with ``where``, the item's place in the request."""
     messages = _field(row, "messages", list, where)
     for message in messages:
         if not (isinstance(message, dict) and all(isinstance(message.get(key), str) for key in ("role", "content"))):
@@ -305,7 +311,7 @@ class Batcher:
             while not self._queue.empty() and sum(len(candidates) for candidates, _ in pending) < self._batch_size:
                 pending.append(self._queue.get_nowait())
             connected = [(candidates, future) for candidates, future in pending if not future.done()]
-            if connected:
+            if connected:  # a future is done early only if its client has disconnected
                 await self._serve(connected)
 
     @asynccontextmanager
@@ -399,13 +405,13 @@ def build_app(
 async def _await_unless_disconnected(request: Request, scoring: Coroutine[Any, Any, Scores]) -> Scores:
     """Wait for the scores, but cancel the request if the client disconnects, as it does after a timeout."""
     # The body has been read, so receive() returns only on a disconnect.
-    scores, disconnect = asyncio.ensure_future(scoring), asyncio.ensure_future(request.receive())
-    await asyncio.wait((scores, disconnect), return_when=asyncio.FIRST_COMPLETED)
+    scoring_task, disconnect = asyncio.ensure_future(scoring), asyncio.ensure_future(request.receive())
+    await asyncio.wait((scoring_task, disconnect), return_when=asyncio.FIRST_COMPLETED)
     disconnect.cancel()
-    if not scores.done():
-        scores.cancel()
+    if not scoring_task.done():
+        scoring_task.cancel()
         return []  # the client has disconnected
-    return await scores
+    return await scoring_task
 
 
 async def _read_body(request: Request, max_bytes: int) -> bytes | None:

@@ -3,6 +3,9 @@
 A *source* is one ``--reward``: a model, rule, function or judge. It returns a *score*, and the *reward* of a response
 combines the scores of all sources. A *checker* is a source that says right or wrong. A *gate* selects, for each
 response, which source counts, as in ``harmless if harmful else helpful``: see ``raft.rewards.combination``.
+
+Start at ``Rewards.score``. A model's *contract* is its ``reward_model.json``. The *journal* stores finished scoring
+work, so that a resumed run skips it. A *scale* is the mean and std by which a source's scores are normalised.
 """
 
 import math
@@ -159,6 +162,7 @@ class Rewards:
             strict: raise UserError if no response gets a reward, or if a source scores none of its responses.
             early: holds the scores that were computed during sampling.
         """
+        # Collect the scores of each source.
         candidates = with_all_columns(candidates)
         results, gate_choices = self._ask_sources(candidates, name, progress, early)
         scores = {
@@ -167,6 +171,8 @@ class Rewards:
         }
         if strict:
             self._refuse_broken_source(results, len(candidates), name)
+
+        # Combine them into rewards, and record why a candidate has none.
         used_scales = self._scales(scores, scales or {})
         rewards = self._combine(scores, used_scales, gate_choices)
         scored = Scored(scores, rewards, excluded=[None] * len(candidates), scales=used_scales)
@@ -175,6 +181,8 @@ class Rewards:
         for index, reward in enumerate(scored.rewards):
             if not scored.excluded[index] and not math.isfinite(reward):
                 scored.excluded[index], scored.rewards[index] = "weighted sum is not finite", math.nan
+
+        # Record which candidates the checkers accept.
         scored.correct = self._verdicts(scores, gate_choices)
         for index, checker in self._unscored_by_checkers(candidates, scores, gate_choices, scored.correct).items():
             scored.correct[index], scored.failures[index] = False, {checker: NO_SCORE}
@@ -222,8 +230,8 @@ class Rewards:
     ) -> tuple[dict[str, Results], list[str | None]]:
         """Return the results of every source, and the source that the gate selects for each candidate.
 
-        Sources with a threshold in the gate score all candidates first. Any other source scores only the candidates
-        whose reward it contributes to.
+        Sources whose score the gate tests (``gate.deciding``), as in ``A if A < -1 else B``, score all candidates
+        first. Any other source scores only the candidates whose reward it contributes to.
         """
 
         def ask(named: NamedSource, indices: Sequence[int]) -> Results:
@@ -232,7 +240,7 @@ class Rewards:
                 return {}
             subset = [candidates[index] for index in indices]
             scores = score_missing(named.source, subset, early_scores, f"{name}/{named.name}", progress)
-            scores = _reject_minority_scales(scores, subset)
+            scores = _reject_unusual_rating_ranges(scores, subset)
             if named.name in self.checkers:
                 scores = _without_credit_for_thoughts(scores, subset, self.checkers[named.name])
             return dict(zip(indices, scores, strict=True))
@@ -253,7 +261,7 @@ class Rewards:
         return results, gate_choices
 
     def _refuse_broken_source(self, results: Mapping[str, Results], num_candidates: int, name: str) -> None:
-        """Raise UserError for a source that scored nothing, unless a gate has given it only a few responses."""
+        """Raise UserError for a source that failed on all its responses, unless a gate gave it only a few."""
         for named in self.sources:
             returned = results[named.name].values()
             if not returned or len(returned) < min(MIN_FAILED, num_candidates):
@@ -325,7 +333,7 @@ class Rewards:
         empty = Candidate.from_prompt(candidate)
         names = self.checkers.keys() & self.unconditional_sources(empty)
         rules = (named.source for named in self.sources if named.name in names and isinstance(named.source, RuleSource))
-        with trial():
+        with trial():  # silences warnings about this made-up response
             return not any(isinstance(rule.score_batch([empty])[0], NoScore) for rule in rules)
 
     def _verdicts(self, scores: ScoresBySource, gate_choices: Sequence[str | None]) -> dict[int, bool]:
@@ -352,7 +360,7 @@ def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate]
     Changing only the verdict is not enough, since policy gradients and ``--discard_below`` use the score.
     """
     values = [as_number(score) for score in scores]
-    # Checkers declare no score for wrong responses. Use their lowest, or else not answering would beat a wrong answer.
+    # Use the checker's lowest score, so that not answering never beats a wrong answer.
     usual_wrong_score = 0.0 if correct_score > 0 else correct_score - 1
     lowest = min([usual_wrong_score, *filter(math.isfinite, values)])
     return [
@@ -361,10 +369,10 @@ def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate]
     ]
 
 
-def _reject_minority_scales(scores: Scores, candidates: Sequence[Candidate]) -> Scores:
-    """Replace a judge's rating with ``NoScore`` if its scale differs from the most common scale for its prompt.
+def _reject_unusual_rating_ranges(scores: Scores, candidates: Sequence[Candidate]) -> Scores:
+    """Replace a judge's rating with ``NoScore`` if its maximum differs from the most common maximum in its group.
 
-    If the user's prompt for a judge names no scale, the judge picks one itself, and 5/5 would lose to 6/10.
+    If the user's prompt for a judge names no range, the judge picks one itself, and 5/5 would lose to 6/10.
     """
     maxima_by_group = defaultdict[str, dict[int, float]](dict)
     for index, (score, candidate) in enumerate(zip(scores, candidates, strict=True)):
@@ -435,9 +443,10 @@ def load_judges(
     shared: SharedBase | None = None,
     seed: int = 0,
 ) -> Rewards:
-    """Load the held-out judges (each ``--judge``), with all settings of the rewards except contract and base model.
+    """Load the held-out judges (each ``--judge``): sources that only evaluate, and are never trained on.
 
-    A penalty gets the weight -1, so that its mean is a rate. For example, ``rule:refusal`` gives the rate of refusals.
+    They use all settings of the rewards except contract and base model. A penalty scores 0 or less, and gets the
+    weight -1, so that its mean is a rate. For example, ``rule:refusal`` gives the rate of refusals.
     """
     config = replace(config, reward_contract=None, reward_base_model=None)
     judges = []

@@ -3,6 +3,9 @@
 A ``RewardSource`` takes ``Candidate`` objects, and returns for each one a float, ``Wrong``, ``Judged`` or ``NoScore``.
 A *checker* is a source that tells correct from wrong responses. The *journal* stores finished work, so that a resumed
 run skips it. This module does not import torch.
+
+A response has *thoughts*, such as the text in ``<think>`` tags, and an answer. A *prefill* is a start of the answer
+that the prompt supplies, and that the policy continues.
 """
 
 import math
@@ -146,7 +149,7 @@ class Candidate:
 
     @property
     def response_gives_reading(self) -> bool:
-        """Whether ``response`` alone gives the same ``reading``. If so, records can omit the raw text and the tail."""
+        """Whether ``reading`` can be rebuilt from ``response``, so records can omit ``as_sampled`` and the tail."""
         if open_thoughts(self.prompt_tail):
             return False
         sampled = self.as_sampled or self.response
@@ -178,10 +181,14 @@ class Candidate:
         """
         opening = self.opening if "<think" in pattern else ""
         text = self.response if self.as_sampled is None else self.as_sampled.strip()
-        return any(not match[0] or match.end() > len(opening) for match in re.finditer(pattern, opening + text))
+        for match in re.finditer(pattern, opening + text):
+            is_only_in_opening = bool(match[0]) and match.end() <= len(opening)
+            if not is_only_in_opening:
+                return True
+        return False
 
     def _text_and_opening(self) -> tuple[str, str]:
-        """Return the text to read, and the start of any thoughts that the prompt has left open."""
+        """Return the response with any prefill, and the start of any thoughts that the prompt has left open."""
         if opens_thoughts(self.completion):
             return self.completion, ""
         if open_prefix := open_thoughts(self.prompt_tail):
@@ -284,7 +291,7 @@ def score_from_json(value: float | list[Any]) -> float | NoScore:
     """Undo :func:`score_as_json`."""
     if not isinstance(value, list):
         return value
-    if isinstance(value[0], str):
+    if isinstance(value[0], str):  # it starts with a reason; only Wrong has a number as its third field
         return Wrong(*value) if len(value) > 2 else NoScore(*value)
     return Judged(*value)
 
@@ -345,7 +352,8 @@ class RewardSource:
         is_independent: whether a score depends only on its own candidate. Equal responses are then scored once.
         early_scoring: set by a source that mostly waits for a server or a process. A run then calls
             :meth:`score_batch` while the policy is still sampling.
-        is_paid: whether a score may cost money, as from an LLM judge or a server. It gets no decoys.
+        is_paid: whether a score may cost money, as from an LLM judge or a server. Commands then skip their
+            test for exploits, which scores extra responses (``raft.rewards.decoys``).
         compares: whether the source scores a response against others: its group, or ``Candidate.rival``.
         is_penalty: whether 0 means that a response passes and all other scores are negative, as with built-in rules.
         may_be_checker: whether the user can declare the source a checker, with ``,correct=SCORE``.
@@ -400,6 +408,7 @@ class RewardSource:
         Args:
             scale: the mean and std by which ``--reward_normalization contract`` normalises the scores.
         """
+        # A judge's API key and cache do not affect its scores. A file counts by its content, not its path.
         ignored = ("key_variable", "cache") if spec.kind == "llm" else ()
         options = {name: value for name, value in spec.options.items() if name not in ignored}
         for name in options.keys() & FILE_OPTIONS:
@@ -433,5 +442,8 @@ def check_prompts(source: RewardSource, prompts: Sequence[HasPrompt], flag: str)
 
 
 def of_environment(environment_reward: Sequence[float | None] = ()) -> list[float | None]:
-    """Return what ``get_reward`` of each episode's environment gave. Configs name this function as their reward."""
+    """Pass on the reward that each episode's environment computed with its method ``get_reward``.
+
+    This is a reward function: a config names it as ``--reward`` to train on the environment's own reward.
+    """
     return list(environment_reward)

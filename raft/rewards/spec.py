@@ -6,6 +6,9 @@
 [NAME=]llm:http://host:port/v1,model=NAME[,prompt=FILE][,rubric=COLUMN|FILE][,compare=group]   an LLM judge
 [NAME=]rule:repetition[,n=3][,max=0.2]   a built-in rule
 [NAME=]KIND:TARGET[,option=value]   any other kind in ``KINDS``
+
+The *target* is the path, function, address or rule name. ``correct=1`` declares that a source tells right from wrong
+and gives a correct answer 1. ``learned=true`` declares that a model gives its scores.
 """
 
 import json
@@ -95,8 +98,8 @@ def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec
     specs: list[RewardSpec] = []
     for text in texts:
         _refuse_secrets(text, flag)
-        named = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)
-        given_name, source_text = named.groups() if named else ("", text)
+        name_match = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)
+        given_name, source_text = name_match.groups() if name_match else ("", text)
         if given_name in RESERVED_NAMES:
             raise UserError(f"{flag} {text}: the name {given_name} is reserved; choose another.")
         spec = _parse_source(source_text, f"{flag} {text}")
@@ -139,13 +142,15 @@ def _parse_source(text: str, flag: str) -> RewardSpec:
     """Parse a value after its ``NAME=``. The form of the text decides the kind."""
     prefix = text.partition(":")[0]
     is_prefixed_kind = prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm")  # a rule, or the user's own kind
-    # A *declaration* says that a function or a server is a checker (correct=), or that it is a model (learned=).
+
+    # Split off the declarations, correct= and learned=.
     if prefix == "rule":
         declarations: dict[str, str] = {}
     else:
         names = ["correct"] if is_prefixed_kind else _DECLARATION_VALUES
         text, declarations = _split_trailing_options(text, names, value_pattern="[^,]*")
 
+    # Parse the rest according to its kind. PREFIX starts the name of a bundled file or model.
     prefix, colon, after_prefix = text.partition(":")
     if text.startswith(("http://", "https://")):
         spec = _parse_remote_scorer(text, flag)
@@ -158,6 +163,8 @@ def _parse_source(text: str, flag: str) -> RewardSpec:
         spec = RewardSpec(_unreserved(text.rpartition(":")[2], "function"), "function", text, flag=flag)
     else:
         spec = _parse_model(text, flag)
+
+    # Validate the declarations, and add them to the options.
     for option, value in declarations.items():
         pattern, expected = _DECLARATION_VALUES[option]
         if spec.kind not in ("function", "remote") or not re.fullmatch(pattern, value.lower()):
@@ -176,6 +183,7 @@ def _split_trailing_options(text: str, names: Iterable[str], *, value_pattern: s
 
 
 def _unreserved(name: str, kind: str) -> str:
+    """Append the kind to a reserved name: a function called ``reward`` becomes ``reward_function``."""
     return f"{name}_{kind}" if name in RESERVED_NAMES else name
 
 
@@ -220,6 +228,7 @@ def _parse_llm(text: str, flag: str) -> RewardSpec:
 
 
 def _check_llm_options(options: Mapping[str, str], flag: str) -> None:
+    """Raise UserError if an option of an LLM judge is unknown, missing, invalid, or conflicts with another."""
     for name in options:
         if name not in LLM_OPTIONS:
             raise UserError(
@@ -248,7 +257,8 @@ def _parse_model(text: str, flag: str) -> RewardSpec:
     if not names:
         raise UserError(f"{flag}: expected a path, hub name, package.module:function, http://HOST:PORT or rule:NAME.")
     name = _unreserved(re.sub(r"[^\w.-]", "_", names[-1]), "model")
-    return RewardSpec(name, "model", located(target, flag), options, flag)
+    path = located(target, flag)  # the name of a bundled model becomes its path
+    return RewardSpec(name, "model", path, options, flag)
 
 
 def suggest_target(target: str) -> str | None:

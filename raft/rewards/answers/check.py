@@ -3,11 +3,16 @@
 ``Reference``, ``Response`` and ``Question`` parse the three texts, lazily and only once, with the other modules:
 
 1. ``normalisation`` removes markup, and translates the Chinese words that matter.
-2. ``extraction`` finds the text of the answer. It defines the terms *final part*, *mark* and *reading*.
+2. ``extraction`` finds the text of the answer.
 3. ``choices`` finds chosen letters, and ``values`` parses and compares numbers and formulas.
 
 ``check_answer`` decides whether to compare letters, words or values. To be correct, a matching answer must also be the
 only answer, be fully worked out (391, not 17 * 23), and not be copied from the question.
+
+Terms: ``expected`` is the reference, and ``given`` is the response. The *final part* of a text follows its thoughts,
+and is narrowed to its last ``<answer>`` tag or ``####``. A *mark* is a box, such a tag or a ``####``. A *reading* is
+one interpretation of an ambiguous answer: "5!" is a factorial or 5. A value's *spelling* is its text without spacing
+and styling. A *label* is the letter of a choice. The *supported* languages are English and Chinese.
 """
 
 import re
@@ -133,20 +138,25 @@ def check_answer(
 
 def _check(given: Response, expected: Reference, options: Mapping[str, Reference], any_subject: bool) -> Verdict:
     """Compare the final answer of a response by its letter, its words or its value."""
+    # A multi-select answer, such as "AC".
     selection = expected.selection_among({*options} or given.labels)
     is_choice_text = any(option.plain == expected.plain for option in options.values())  # a choice may read "A and C"
     if selection and not is_choice_text and given.selects(selection):
         return Verdict.CORRECT
-    if given.guesses and len(expected.value.parts) == 1:  # correct only if the guesses form one answer: -2 and 2 for ±2
+
+    # A response that ends with several guesses is correct only if they form one answer: -2 and 2 for ±2.
+    if given.guesses and len(expected.value.parts) == 1:
         verdict = _check_value(given.guesses, given, expected)
         return Verdict.SEVERAL if verdict is Verdict.OTHER else verdict
 
+    # A choice letter, or else an answer in words.
     is_chosen = _picks_correct_letter(given, expected, options)
     if is_chosen is not None:
         return Verdict.CORRECT if is_chosen else Verdict.OTHER
     if not expected.is_mathematics or (any_subject and expected.is_name):
         return Verdict.CORRECT if _has_same_words(given, expected) else Verdict.OTHER
 
+    # A value. One correct reading is enough; otherwise prefer a specific failure to OTHER.
     failure = Verdict.OTHER
     for value in given.values:
         verdict = _check_value(value, given, expected)
@@ -176,6 +186,7 @@ def _has_conflicting_marks(
         wrong_marks = [mark for mark in wrong_marks if mark.letters]
     if not all(mark.values for mark in wrong_marks):
         return True
+    # The differing marks do not conflict if they hold pieces of the reference, such as the coordinates of a point.
     marked_parts = {part.spelling: part for mark in wrong_marks for part in mark.values[0].parts}
     components = _components(expected.value)
     if all(any(same_value(component, part) for component in components) for part in marked_parts.values()):
@@ -210,7 +221,11 @@ def _picks_correct_letter(given: Response, expected: Reference, options: Mapping
 
 
 def _matches_labelled_choice(given: Response, expected: Choice, *, has_options: bool) -> bool:
-    """Compare with a reference such as ``(B) Jupiter``. "E. coli" looks like one, so "E. faecalis" must be wrong."""
+    """Compare with a reference that has a letter and a text, such as ``(B) Jupiter``.
+
+    The letter must match. If the question lists no choices, so must any text after it: the reference "E. coli" only
+    looks like choice E, and "E. faecalis" is wrong.
+    """
     if given.letters != {expected.letter}:
         return False
     if has_options or not expected.has_words or given.choice is None:
@@ -318,9 +333,10 @@ class Response:
 
     def __init__(self, text: str, question: str = "", has_commas: bool = False) -> None:
         self._text, self._question_text, self._has_commas = text, question, has_commas
+        # If a Chinese question asks which statement is false, "A is false" chooses A.
         self._final_part = reverse_verdicts_if_asked(final_part(text), text, question)
         self.question = read_question(question)
-        self.labels = self.question.labels
+        self.labels = self.question.labels  # the letters of the question's choices
 
     @cached_property
     def _part_without_question(self) -> str:
@@ -411,6 +427,7 @@ class Response:
 
     def _comma_readings(self, text: str) -> list[str]:
         """List what the commas and points of an expression may mean: ``2,5`` is a list, 2.5, or either."""
+        # First the cases that the expression itself or the language decides.
         converted = to_decimal_points(text)
         if converted == text or needs_decimal_commas(text):
             return [converted]
@@ -418,10 +435,12 @@ class Response:
             return [converted]
         if self._writes_points:
             return [text]
+        # A number such as 2,5: a decimal or a list.
         if not has_thousands_or_decimal(text):
             repeats_item = len(parts_of(text)) > len(read_value(text).parts)  # 5,5 is not the list "5, 5"
             is_decimal = repeats_item or (self._has_commas and self._writes_commas)
             return [converted] if is_decimal else [text, converted]
+        # A number such as 1,500 or 1.500: a decimal or thousands.
         if self._writes_commas:  # a model may still write an English 1.500
             return [converted] if "," in text else [text, converted]
         return [text, to_decimal_points(text, converts_thousands=self._language is Language.EUROPEAN_SCRIPT)]

@@ -2,6 +2,10 @@
 
 A letter is *announced* if it follows a phrase such as "Answer:". A response *guesses* if it ends with several letters
 or numbers without work between them, such as "Maybe 389. Or 390. The answer is 391."
+
+The two entry points are ``chosen_letters`` and ``final_guesses``. A *box* is a ``\\boxed{}``. A *normalised* response
+has no Markdown, and ASCII punctuation. ``unwrapped`` removes LaTeX such as ``\\text{}``, and ``trimmed`` removes the
+delimiters and punctuation around an expression.
 """
 
 import re
@@ -168,15 +172,19 @@ def chosen_letters(text: str, *, accepts_mention: bool = True) -> set[str]:
         accepts_mention: whether to fall back to a letter that is only mentioned, or is in an earlier box.
     """
     boxes = boxes_in(text)
+    # 1. A letter that is announced after the last box.
     if letters := _announced_letters(text, answer_phrases(text, boxes)):
         return letters
+    # 2. A letter in a box, starting with the last box.
     for num_boxes in range(len(boxes), 0, -1):
         contents = last_boxes(text, boxes[:num_boxes])
         letters = {letter for box in contents for letter in _leading_letters(_mask_a_and_i(unwrapped(box)))}
         if letters or not accepts_mention:
             return letters
+    # 3. A letter that is announced anywhere.
     if letters := _announced_letters(text, answer_phrases(text, [])):
         return letters
+    # 4. A letter in the prose.
     if boxes:  # letters over 100 characters before a boxed value are probably the names of points
         text = text[max(boxes[-1].start - 100, 0) :]
     return _unmarked_letters(_mask_a_and_i(_unwrap_lines(text)), accepts_mention)
@@ -276,13 +284,15 @@ def _list_around(letter: re.Match[str]) -> set[str]:
 
 def final_guesses(response: str) -> list[str]:
     """List the different values that a response offers at its end, with no work between them; [] if it has one."""
+    # The last sentence must offer only plain values, all of one quantity: "x = 3 or x = 4", but not "x = 3 or y = 4".
     *earlier, last = _closing_sentences(response) or [""]
     last_statement = _CONCLUDING_WORD.sub("", last)
     guesses = _offered_values(last_statement)
     if not all(map(_is_bare_value, guesses)) or len(set(map(_without_number, guesses))) != 1:
         return []
-    is_conclusion, has_lead_in = last_statement != last, guesses != [last_statement]
-    are_alternatives = len(guesses) > 1
+    is_conclusion = last_statement != last  # it starts with a word such as "Thus"
+    has_lead_in = guesses != [last_statement]  # it is more than a bare value, as in "The answer is 24"
+    are_alternatives = len(guesses) > 1  # whether the wording shows that the values compete
     # Walk backwards, and collect values until a sentence is a step of the work.
     for previous, sentence in reversed([*pairwise(["", *earlier[-MAX_SENTENCES:]])]):
         offered = _offered_values(sentence)
@@ -296,7 +306,8 @@ def final_guesses(response: str) -> list[str]:
         guesses = _last_distinct([*offered, *guesses])
         if offered != [sentence]:
             has_lead_in = True
-        if is_hedged or _without_number(sentence) in (_without_number(last), "####"):
+        is_worded_as_answer = _without_number(sentence) in (_without_number(last), "####")
+        if is_hedged or is_worded_as_answer:
             are_alternatives = True
     guesses = _last_distinct(guesses)
     # Two values may be only a step and its result: "The result is 23.5", then "The answer is 24".
@@ -330,7 +341,7 @@ def _last_distinct(guesses: list[str]) -> list[str]:
 
 
 def _without_number(guess: str) -> str:
-    """Return a guess without its number, such as "x=" or "hours". "y = 2" is only a step towards "x = 5"."""
+    """Remove the number from a guess, which leaves the quantity that it is about, such as "x=" or "hours"."""
     return "letter" if only_letter(guess) else _NUMBER_CHARACTER.sub("", guess)
 
 

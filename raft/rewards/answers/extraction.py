@@ -5,7 +5,11 @@ tag or after ``####``. ``find_answer`` then looks in that part for a ``\\boxed{}
 "Answer:", and otherwise takes the last expression.
 
 A *mark* is a box, an ``<answer>`` tag or a ``####``. A *reading* is one interpretation of an ambiguous answer: "5!" has
-the readings 5! and 5. A *magnitude* is a word such as "million".
+the readings 5! and 5. A *magnitude* is a word such as "million", and a *scale* is a magnitude or a percent sign.
+
+Three helpers clean text: ``normalised`` removes Markdown, ``unwrapped`` removes LaTeX such as ``\\text{}``, and
+``trimmed`` removes the delimiters and punctuation around an expression. In the patterns, ``\\0`` matches a formula that
+``_mask_formulas`` has hidden.
 """
 
 import re
@@ -223,12 +227,13 @@ def marks_in(text: str) -> list[str]:
 def _narrow(text: str) -> tuple[str, bool]:
     """Return the part with the answer, and whether it was in ``<answer>`` or after ``####``."""
     visible = text.rpartition("</think>")[2]
-    tagged = inside_tags(visible, "answer")
+    tagged = inside_tags(visible, "answer")  # the whole text if it has no such tag
     text = plain_numbers(after_retraction(tagged).strip())
     ending = after_hashes(text)
     is_heading_after_box = "\\boxed" in text and has_words(ending) and not has_digit(ending)
-    if is_heading_after_box or ending == text:
-        return text, tagged != visible
+    if is_heading_after_box or ending == text:  # no answer follows ####
+        was_in_tag = tagged != visible
+        return text, was_in_tag
     return ending, True
 
 
@@ -245,7 +250,8 @@ def find_answer(part: str, question_numbers: Container[str] = ()) -> FoundAnswer
         if _starts_reasoning(phrase, sentence, rest):
             continue
         may_continue = _OPEN_ENDED.search(phrase[0]) and has_digit(rest)
-        is_strict = bool(boxes or may_continue)  # a box or a later number is the better guess
+        # If a box or a later number could be the answer, the phrase counts only if a value directly follows it.
+        is_strict = bool(boxes or may_continue)
         if readings := _announced_readings(phrase[0], sentence, question_numbers, is_strict=is_strict):
             return FoundAnswer(readings, is_marked=True)
         if not (word_answer or boxes or has_digit(sentence)):
@@ -312,7 +318,8 @@ def _announced_readings(
         symbol = trimmed(sentence)
         return (symbol,) if _ONE_LETTER.fullmatch(symbol) and not is_strict else ()
     first, *others = spans
-    starts_with_value, has_verb = bool(_QUALIFIER.fullmatch(sentence[: first.start])), "is" in phrase
+    starts_with_value = bool(_QUALIFIER.fullmatch(sentence[: first.start]))
+    has_verb = "is" in phrase  # "The answer is", as opposed to "Answer:"
     if is_strict and not starts_with_value:
         return ()
     if starts_with_value and others and sentence[first.end : others[0].start] == " to ":  # a range or a ratio
@@ -335,6 +342,7 @@ def _boxed_readings(part: str, boxes: list[Box]) -> tuple[str, ...]:
     """Read the last box. Earlier boxes that were not corrected may be other parts of the answer."""
     listed_boxes = last_boxes(part, boxes)
     readings: list[str] = []
+    # Try three lists of boxes as the answer: those in the last sentence, those joined by "and" or a comma, and all.
     for group in (last_boxes(part, boxes, _SAME_SENTENCE), listed_boxes, last_boxes(part, boxes, _ANYTHING)):
         if len(group) >= len(listed_boxes):
             readings += _readings(Span(0, 0, ", ".join(map(trimmed, group)), is_latex=True))
@@ -383,6 +391,7 @@ def _readings(span: Span) -> tuple[str, ...]:
     readings = [trimmed(side) for side in span.text.split("\\approx")]
     if not are_roundings(readings):  # "389 ≈ 391" is two answers
         return (", ".join(readings),)
+    # Each further reading simplifies the previous one: first without a label such as "(B)", then only the conclusion.
     readings.append(_CHOICE_LABEL.sub("", readings[-1]))
     readings.append(trimmed(_IMPLIES.split(readings[-1])[-1]))
     if not span.is_latex:

@@ -2,6 +2,10 @@
 
 Normalising also translates the Chinese words next to a number or a choice letter into English: 故选B becomes
 "answer is B". The English rules then apply to both languages. Other words stay, since they may be the answer itself.
+
+The file has two halves, each with its patterns first: the general functions, of which ``normalised`` is the main one,
+and then Chinese. A *magnitude* is a character for a power of ten, such as 万 (10,000). The ``\\0`` in a pattern matches
+a formula that the caller has masked with null characters.
 """
 
 import re
@@ -98,15 +102,16 @@ def plain_numbers(text: str) -> str:
     def fraction(match: re.Match[str]) -> str:
         return str(int(match[1] or 0) + Fraction(unicodedata.numeric(match[2])).limit_denominator(10))
 
-    text = _DASH_AS_MINUS.sub(
-        "-", _NON_ASCII_DIGIT.sub(lambda digit: str(int(digit[0])), text.translate(_NUMBER_SYMBOLS))
-    )
-    return _FRACTION_CHARACTER.sub(fraction, _SPACED_THOUSANDS.sub(lambda match: "".join(match[0].split()), text))
+    text = text.translate(_NUMBER_SYMBOLS)
+    text = _NON_ASCII_DIGIT.sub(lambda digit: str(int(digit[0])), text)
+    text = _DASH_AS_MINUS.sub("-", text)
+    text = _SPACED_THOUSANDS.sub(lambda match: "".join(match[0].split()), text)
+    return _FRACTION_CHARACTER.sub(fraction, text)
 
 
 def normalised(text: str) -> str:
     """Remove Markdown, write symbols as LaTeX and punctuation as ASCII, and put each formula on one line."""
-    text = composed(text.translate(_SYMBOLS))
+    text = composed(text.translate(_SYMBOLS))  # Unicode composition: a letter and its accent become one character
     text = _SUPERSCRIPT_RUN.sub(lambda match: "^{" + match[0].translate(_SUPERSCRIPTS) + "}", text)
     text = DISPLAY_MATH.sub(lambda match: match[0].replace("\n", " "), text)
     for pattern, replacement in _REWRITES:
@@ -171,7 +176,7 @@ def trimmed(text: str) -> str:
 def parts_of(text: str) -> list[str]:
     """Split an answer of several parts, such as ``3, 5 and (1, 2)``, outside of brackets; 1,024 is one part."""
     text = _TEXT_COMMAND.sub(_conjunction_as_comma, text)
-    masked = _THOUSANDS.sub(lambda match: "0" * len(match[0]), text)
+    masked = _THOUSANDS.sub(lambda match: "0" * len(match[0]), text)  # hides the comma of 1,024, and keeps positions
     parts, depth, start = [], 0, 0
     for match in _SEPARATOR.finditer(masked):
         if match["open"]:
@@ -246,7 +251,8 @@ _TRANSLATIONS = [
     (rf"({_LETTER}) ?[也都并並]?(?:不(?:可能)?是|非) answer", r"\1 is wrong "),  # A不是答案 (A is not the answer)
     (rf"{_CHOOSE}[ :]{{0,2}}({_LETTER}),", r" choose \1;"),  # with a comma, "B, A is wrong" would reject both
     (rf"{_CHOOSE}{_BEFORE_VALUE}", " choose "),
-    # "wrong" and "correct" judge a choice, "false" and "right" its statement. A true statement may be the wrong choice.
+    # "is wrong" and "is correct" say whether a choice is the answer. "is false" and "is right" say only whether its
+    # statement is true, so that ``reverse_verdicts_if_asked`` can handle a question that asks for the false one.
     (rf"({_LETTER})(?:{_FILLER}(?:{_TRUE}|{_FALSE}))?{_FILLER}但?(?:{_FAILS})", r"\1 is wrong "),
     (rf"({_LETTER})(?:{_FILLER}(?:{_TRUE}|{_FALSE}))?{_FILLER}(?:{_FITS})", r"\1 is correct "),
     (rf"({_LETTER}){_FILLER}(?:{_FALSE}|太[大小多少高低])", r"\1 is false "),  # A错误, A太大 (A is too large)
@@ -335,4 +341,5 @@ def chinese_result_index(
     boundaries = [pattern.search(sentence, ends[0]) for pattern in patterns]
     limit = min((boundary.start() for boundary in boundaries if boundary), default=len(sentence))
     indices = [index for index, end in enumerate(ends) if end <= limit]
+    # Take the last expression before the remark, and prefer one that is not in the question.
     return max(indices, key=lambda index: (not in_question[index], index))

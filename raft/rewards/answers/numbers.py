@@ -1,6 +1,9 @@
 """Parse and compare answers that are plain numbers, and tell decimal commas from other commas.
 
 A comma is ambiguous: ``2,5`` is a decimal or a list, and ``1,500`` is 1.5 or 1500.
+
+``read_number`` and ``same_number`` are the main functions. The functions after them collect evidence on what the commas
+of an expression mean; their callers decide. A *magnitude* is a word for a power of ten, such as "million".
 """
 
 import re
@@ -102,6 +105,7 @@ def read_number(text: str) -> Number | None:
     match = _NUMBER.match(text) if len(text) <= _MAX_NUMBER_LENGTH else None
     if not match or not _NUMBER_SUFFIX.fullmatch(text, match.end()):
         return None
+    # Each notation in _NUMBER has its own groups. All reduce to (whole + digits / denominator) * 10**power.
     numerator = match["top"] or match["upper"] or match["upper_digit"]
     denominator = _parse_decimal(match["bottom"] or match["lower"] or match["lower_digit"] or "1")
     if not denominator:
@@ -140,6 +144,7 @@ def are_roundings(texts: list[str]) -> bool:
 
 
 def _is_rounded(exact: Number, rounded: Number) -> bool:
+    """Tell whether ``rounded`` differs from ``exact`` by less than one unit of its last digit."""
     values = [exact.value]
     if exact.is_percent != rounded.is_percent:
         values.append(exact.value / 100 if exact.is_percent else exact.value * 100)
@@ -172,6 +177,7 @@ def same_number(expected: Number, given: Number) -> bool:
         pairs.append((expected.value, given.value / 100))
     if not (expected.is_decimal or given.is_decimal):
         return any(left == right for left, right in pairs)
+    # A decimal may be rounded. The relative tolerance keeps tiny numbers apart, which all round to 0.
     tolerance = Fraction(1, 1000 if expected.is_fraction or given.is_fraction else 100_000)
     return any(
         round(left, DECIMAL_PLACES) == round(right, DECIMAL_PLACES) and abs(left - right) <= tolerance * abs(left)
@@ -208,9 +214,10 @@ def needs_decimal_commas(text: str) -> bool:
 
 
 def suggests_decimal_commas(text: str) -> bool:
-    """Like ``needs_decimal_commas``, but for non-English text, where ``0,125`` and ``[1,2;3,4]`` also count.
+    """Tell whether an expression in non-English text probably has decimal commas.
 
-    In English, these would be a list and a matrix.
+    Besides the cases of ``needs_decimal_commas``, ``0,125`` and ``[1,2;3,4]`` count. In English, these would be a list
+    and a matrix.
     """
     if any(";" in pair and _DECIMAL_WITH_COMMA.search(pair) for pair in _IN_BRACKETS.findall(text)):
         return True

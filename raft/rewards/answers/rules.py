@@ -2,6 +2,11 @@
 
 A cell of that column is a text, a number, a list of accepted answers, an object as in SQuAD, or the index of a choice.
 ``accepted_answers`` reads a cell, and ``check.check_answer`` judges the response.
+
+The rules are ``Math``, ``FinalAnswer`` and ``Exact``. Each scores 0 for a correct response, -1 for a wrong one, and
+``NoScore`` if the cell is unusable. The cell's answer is the *reference*. A response's answer is *marked* if it is in
+a box, in ``<answer>`` or after ``####``. The *supported* languages are English and Chinese. ``has_commas`` always
+means decimal commas, as in ``2,5`` for 2.5.
 """
 
 import math
@@ -83,8 +88,9 @@ class Math:
         """Raise UserError if the answers are words, indices without ``index_from``, or have unclear commas."""
         _refuse_unusable_answers(prompts, self.column, self.index_from)
         self._notation.decide(prompts)
-        texts = [accepted_answers(prompt, self.column, self.index_from) for prompt in prompts]
-        if prompts and all(isinstance(answers, list) and _is_object_text(answers[0]) for answers in texts):
+        answers_by_prompt = [accepted_answers(prompt, self.column, self.index_from) for prompt in prompts]
+        are_objects = (isinstance(answers, list) and _is_object_text(answers[0]) for answers in answers_by_prompt)
+        if prompts and all(are_objects):
             raise UserError(_object_refusal(prompts[0].column(self.column), self.column).detail)
         if prompts and all(map(self._is_prose, prompts)):
             example = brief(prompts[0].column(self.column), 80)
@@ -265,7 +271,11 @@ class Exact:
 
 
 def _float_spellings(answer: object, response: str) -> list[str]:
-    """List the spellings that a float may have lost: a gap in a table turns 4 into 4.0, and 2.50 is read as 2.5."""
+    """List further accepted spellings of a reference that was loaded as a float, and so lost its own spelling.
+
+    The reference 4.0 accepts "4" and "4.0", since a table with empty cells turns integers into floats. The reference
+    2.5 accepts the response itself if that has the same value, such as "2.50".
+    """
     if isinstance(answer, list | tuple):
         return [text for item in answer if isinstance(item, float) for text in _float_spellings(item, response)]
     if isinstance(answer, float) and not str(answer).endswith(".0"):
@@ -325,8 +335,11 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
     if not texts:
         remedy = "fill in the answer, or set column=NAME.FIELD to the field that has it"
         return NoScore(f"was given an {column} without a text", f"found {brief(answer, 80)}; {remedy}")
-    choices = choices_of(candidate.extra)
-    if choices and isinstance(answer, WholeFloat) and answer not in choices.values():  # "1.0" in a table with gaps
+
+    # In a multiple-choice question, a small integer may be the index of a choice.
+    choices = choices_of(candidate.extra)  # their texts by label
+    # A WholeFloat is a text such as "1.0", from an integer column with empty cells.
+    if choices and isinstance(answer, WholeFloat) and answer not in choices.values():
         answer = answer.removesuffix(".0")
         texts = [answer]
     text = texts[0].strip()
@@ -339,15 +352,16 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
             return [[*choices][index]]
         expected = f"expected {index_from} to {len(choices) - 1 + int(index_from)} with index_from={index_from}"
         return NoScore(f"was given an {column} that is not the {_INDEX_REASON}", f"got {text}, {expected}")
+    # Without index_from, the integer is usable only if it is a choice's label or text.
     if text in choices or (text in choices.values() and _has_type_of_choices(answer, text, candidate)):
         return texts
-    # Do not guess the base. Resolving only the rows whose index is 0 would reward only the first choice.
+    # Do not guess whether indices start at 0 or 1. Only a 0 is unambiguous, so only the first choice could be rewarded.
     remedy = "write the letter of the choice; rule:math and rule:exact also take index_from=0 or index_from=1"
     return NoScore(f"was given an {column} that is the {_INDEX_REASON}", f"{text} may count from 0 or 1; {remedy}")
 
 
 def _has_type_of_choices(answer: object, text: str, prompt: Candidate) -> bool:
-    """Tell the text of a choice from an index by its type: with the choices ["1", "3"], the integer 1 is an index."""
+    """Whether an answer is the text of a choice, judged by type: with the choices ["1", "3"], "1" is, but 1 is not."""
     cell = next((prompt.extra[name] for name in CHOICE_COLUMNS if prompt.extra.get(name) is not None), None)
     if isinstance(cell, list):
         return answer in cell
@@ -377,7 +391,8 @@ def _has_unsupported_object(answer: object) -> bool:
     if not isinstance(answer, Mapping):
         return isinstance(answer, list | tuple) and any(map(_has_unsupported_object, answer))
     filled = {name for name, value in answer.items() if value is not None}  # Parquet adds the fields of other rows
-    is_only_text = filled <= {*TEXT_FIELDS} and not filled >= {"text", "value"}
+    has_text_and_value = "text" in filled and "value" in filled  # these two may hold different things
+    is_only_text = filled.issubset(TEXT_FIELDS) and not has_text_and_value
     return not (is_only_text or _has_qa_layout(answer)) or _has_unsupported_object([*map(answer.get, TEXT_FIELDS)])
 
 
@@ -453,6 +468,8 @@ class Notation:
         if self.has_commas is not None:
             return self.has_commas
         unclear = next(filter(is_list_or_decimal, self._punctuated_answers(candidate)), None)
+        # The column's notation is unknown. If only this row has been seen, read it as English unless its language
+        # is unsupported.
         if unclear is None or not (self.is_decided or _language_of_questions([candidate]).is_unsupported):
             return False
         if suggests_decimal_commas(unclear):

@@ -58,11 +58,13 @@ def same_formula(expected: str, given: str) -> bool:
 
 
 def _are_equal(expected: Any, given: Any, has_percent: bool) -> bool:
+    """Compare two results of ``_parsed``: lists that start with a SymPy expression."""
     if not _math_verify().verify(expected, given, timeout_seconds=None):
         return False
     # math-verify rounds to six places, which makes all tiny numbers equal, so also compare their ratio.
     left, right = expected[0], given[0]
     are_numbers = getattr(left, "is_number", False) and getattr(right, "is_number", False)
+    # Percentages are exempt, since math-verify also accepts 50 for 50%.
     return not are_numbers or has_percent or _are_close(left, right)
 
 
@@ -71,7 +73,11 @@ class _TooSlow(BaseException):
 
 
 def _within_limit[T](work: Callable[[], T], *, otherwise: T) -> T:
-    """Run work in the main thread. Only its own CPU time counts, so that a busy machine changes no verdict."""
+    """Return ``work()``, or ``otherwise`` if it exceeds ``TIME_LIMIT``. Call this only in the main thread.
+
+    A timer signal interrupts the work regularly to check the clock. Only this thread's CPU time counts, so that a busy
+    machine changes no result.
+    """
     deadline, is_running = time.thread_time() + TIME_LIMIT, True
 
     def check_time(*_: object) -> None:
@@ -97,6 +103,7 @@ def _are_close(left: Any, right: Any) -> bool:
     try:
         # Evaluate with SymPy, since 1/200! is 0 as a float.
         first, second = left.doit().evalf(chop=False), right.doit().evalf(chop=False)
+        # Both tests say "not greater", so that a NaN counts as close.
         if first.is_zero:
             return not abs(complex(second)) > 1e-99  # SymPy's residue of x - x
         return not abs(complex(second / first) - 1) > _RELATIVE_TOLERANCE
@@ -112,11 +119,12 @@ def _parsed(latex: str) -> Any:
     latex = _FUNCTION_WITHOUT_BACKSLASH.sub(r"\\\1", latex)
     latex = _REPEATING_DECIMAL.sub(_as_fraction, latex)
     latex = _ROOT_WITH_PARENTHESES.sub(r"\\sqrt{\1}", latex)
-    package = _math_verify()
-    config = package.LatexExtractionConfig()
+    math_verify = _math_verify()
+    config = math_verify.LatexExtractionConfig()
     # math-verify's list of units includes ab, c and t, which would make 5t equal to 5.
     config = replace(config, normalization_config=replace(config.normalization_config, units=False))
-    return _within_limit(lambda: package.parse(f"\\boxed{{{latex}}}", [config], parsing_timeout=None), otherwise=[])
+    boxed = f"\\boxed{{{latex}}}"
+    return _within_limit(lambda: math_verify.parse(boxed, [config], parsing_timeout=None), otherwise=[])
 
 
 def _as_fraction(decimal: re.Match[str]) -> str:
@@ -128,7 +136,10 @@ def _as_fraction(decimal: re.Match[str]) -> str:
 
 
 class _ChildProcess:
-    """A lazily started process that runs :func:`serve`. A child of multiprocessing would rerun the user's script."""
+    """A lazily started process that runs :func:`serve`, and compares formulas for threads other than the main one.
+
+    It uses subprocess, because a child of multiprocessing would rerun the user's script.
+    """
 
     def __init__(self) -> None:
         self._process: subprocess.Popen[str] | None = None
@@ -165,6 +176,7 @@ _child = _ChildProcess()
 
 def serve() -> None:
     """Compare the formulas on each line of stdin, until the parent closes the pipe."""
-    replies, sys.stdout = sys.stdout, sys.stderr
+    replies = sys.stdout
+    sys.stdout = sys.stderr  # what a library prints must not mix with the replies
     for line in sys.stdin:
         print(json.dumps(same_formula(*json.loads(line))), file=replies, flush=True)

@@ -3,6 +3,9 @@
 A *form* is a kind of answer that math-verify would misjudge, such as a time of day. To add one, write a class with a
 method ``read``, add it to ``Form``, and give it a case in ``_same_form``. An answer without a form is a number, or a
 formula that math-verify compares.
+
+``read_value`` parses, ``same_value`` compares, and ``is_finished`` rejects an answer that is not worked out.
+``expected`` is the reference, and ``given`` is the response's answer. math-verify is the library that compares LaTeX.
 """
 
 import re
@@ -136,6 +139,7 @@ class Brackets:
             return None
         opening, closing = match["opening"], match["closing"]
         items = tuple(_read_part(item.removeprefix(" ")) for item in match["items"].strip().split(","))
+        # The group "member" is a leading "x \in".
         if match["member"] or not all(item.quantity for item in items):
             items = ()
         has_set = opening == "\\{" or closing == "\\}"
@@ -159,7 +163,7 @@ class Inequality:
         is_greater_sign = [sign.startswith((">", "\\g")) for sign in (low_sign, high_sign) if sign]
         if len(set(is_greater_sign)) != 1:  # no sign, or opposite signs
             return None
-        if all(is_greater_sign):
+        if all(is_greater_sign):  # turn 6 > x > 2 into 2 < x < 6
             low, low_sign, high_sign, high = high, high_sign, low_sign, low
         opening = "(" if low_sign in ("", "<", ">") else "["
         closing = ")" if high_sign in ("", "<", ">") else "]"
@@ -261,12 +265,12 @@ def same_value(expected: Value, given: Value) -> bool:
     """Compare by the cheapest means that decides: the spellings, the forms, the numbers, and then the formulas."""
     if expected.spelling == given.spelling:
         return True
-    verdict = _same_form(expected, given)
-    if verdict is None:
-        verdict = _same_numbers(expected, given)
-    if verdict is None:
-        verdict = _same_formula(expected.latex, given.latex)
-    return verdict
+    are_same = _same_form(expected, given)
+    if are_same is None:
+        are_same = _same_numbers(expected, given)
+    if are_same is None:
+        are_same = _same_formula(expected.latex, given.latex)
+    return are_same
 
 
 def _same_formula(expected: str, given: str) -> bool:
@@ -280,11 +284,11 @@ def _same_formula(expected: str, given: str) -> bool:
 def _same_form(expected: Value, given: Value) -> bool | None:
     """Apply the rule for this pair of forms; None if there is no such rule, or if the rule cannot decide."""
     match expected.form, given.form:
-        case Name(), _:
+        case Name(), _:  # a name matches only by its spelling, which the caller has compared
             return False
         case Time() as left, Time() as right:
             return (left.hour, left.minute) == (right.hour, right.minute) and {left.half, right.half} != {"a", "p"}
-        case Ratio(terms), Ratio(others):
+        case Ratio(terms), Ratio(others):  # cross-multiply, so that 2:4:6 equals 1:2:3
             return any(others) and [term * sum(others) for term in terms] == [other * sum(terms) for other in others]
         case Numeral(base), Numeral(other_base) if base != other_base:
             return False
@@ -327,6 +331,7 @@ def _same_brackets(expected: Brackets, given: Brackets) -> bool | None:
 
 
 def _same_in_any_order(expected: tuple[Value, ...], given: tuple[Value, ...]) -> bool:
+    """Tell whether each expected part has its own equal part among the given parts."""
     unmatched = list(given)
     for part in expected:
         partner = next((other for other in unmatched if same_value(part, other)), None)
@@ -364,12 +369,13 @@ def _states_number(given: Value, expected: Number) -> bool:
             return True
         if allows_fraction and _REPEATING_DECIMAL.fullmatch(side):
             return True
-    # The values are equal, so symbols around the expected digits are only notation: {5}, 5 + 0i, 3:4, 2 + 1/2.
-    runs = _DIGIT_RUN.findall(given.spelling.rpartition("=")[2].replace("{,}", ""))
+    # Last, accept an unusual notation of the number, such as {5}, 5 + 0i, 3:4 or 2 + 1/2. Read its first digit runs as
+    # a number, a fraction or a mixed fraction. Any further runs must be 0 or 1, which hide no calculation.
+    digit_runs = _DIGIT_RUN.findall(given.spelling.rpartition("=")[2].replace("{,}", ""))
     templates = ("{}", "{}/{}", "{} {}/{}") if allows_fraction else ("{}",)
-    for num_used, template in enumerate(templates[: len(runs)], 1):
-        number = read_number(template.format(*runs))
-        others_are_neutral = set(runs[num_used:]) <= {"0", "1"}
+    for num_used, template in enumerate(templates[: len(digit_runs)], 1):
+        number = read_number(template.format(*digit_runs))
+        others_are_neutral = set(digit_runs[num_used:]) <= {"0", "1"}
         if number and others_are_neutral and same_number(replace(expected, value=abs(expected.value)), number):
             return True
     return False

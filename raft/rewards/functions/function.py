@@ -8,6 +8,9 @@ A function is called with the keyword arguments that it names, or with all of th
 `response_tokens`, `thoughts`, `final_answers` and every other column of the prompts (None for rows without it).
 Functions written for TRL and verl work unchanged: see ``trl_and_verl``. A function may be async. It returns a number
 for each response, or None for a response that it cannot judge.
+
+Two things adapt to the function. Costly or unusual arguments are passed only if their names occur in its source file.
+And ``prompts`` and ``completions`` become strings if the function turns out to treat them as strings.
 """
 
 import asyncio
@@ -97,6 +100,8 @@ class FunctionSource(RewardSource):
             self.parameters = signature_of(function).parameters
         except ValueError:
             raise UserError(f"{flag}: cannot inspect the signature (built-in function?); wrap it in a def.") from None
+
+        # Search the function's file for the optional arguments, and for code that cannot run in a background thread.
         code = source_text(function)
         self._mentioned = [name for name in OPTIONAL_ARGUMENTS if name in code]
         if self.is_independent:
@@ -104,12 +109,16 @@ class FunctionSource(RewardSource):
             # Signals work only in the main thread. A function that catches that error would score everything as wrong.
             if not re.search(r"\b(math_verify|import signal|from signal)\b", code):
                 self.early_scoring = EarlyScoring(batch_size, num_threads=1)
+
+        # Adapt a function that was written for verl.
         self._error_hint = ""
         if is_verl_function(self.parameters):
             self.function = wrap_verl_function(function, flag)
             self.parameters, self._mentioned = signature_of(self.function).parameters, ["log_extra"]
-            if chat_marker_in(function):
+            if chat_marker_in(function):  # it looks for a marker such as "Assistant:", and so expects the prompt too
                 self._error_hint = f" {missing_prompt_hint(function)}"
+
+        # Every required parameter that the toolkit does not provide must be a column of the prompts.
         provided = {*_standard_arguments([]), *OPTIONAL_ARGUMENTS}
         self.needs = {
             name: "an argument of the function"
@@ -137,7 +146,7 @@ class FunctionSource(RewardSource):
         return digest_of_code(source_code(spec.target))
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
-        """Score candidates, or return the scores that they got at the end of their episodes."""
+        """Score candidates. Multi-turn episodes with tools may have been scored when they ended; reuse those scores."""
         keys = {self.episode_key, self.flag}
         episode_scores = [candidate.scores[key] for candidate in candidates for key in keys if key in candidate.scores]
         if episode_scores:
@@ -145,7 +154,7 @@ class FunctionSource(RewardSource):
         scores = score_in_batches(
             candidates, self.score_batch, name=name, batch_size=self.batch_size, progress=progress, logs=self._logs
         )
-        if context := training_context.get():
+        if context := training_context.get():  # hand what the function has logged to the training run
             for candidate_id, response_logs in self._logs.items():
                 for kind, values in response_logs.items():
                     context.logs.setdefault(candidate_id, {}).setdefault(kind, {}).update(values)
@@ -189,6 +198,7 @@ class FunctionSource(RewardSource):
 
     def _call_with_expected_types(self, batch: Sequence[Candidate]) -> Scores:
         """Call the function with lists of messages. If it treats them as strings, call it again with strings."""
+        # Each MessageUsage watches an argument whose expected type is still unknown.
         usages = {
             name: MessageUsage(is_single=name == "completions" and not batch[0].turns)
             for name in CONVERSATION_ARGUMENTS
@@ -196,7 +206,8 @@ class FunctionSource(RewardSource):
         }
         try:
             scores = self._call(batch, self._takes_strings, usages)
-            if not any(usage.expects_text and not usage.reads_messages for usage in usages.values()):
+            wants_strings = any(usage.expects_text and not usage.reads_messages for usage in usages.values())
+            if not wants_strings:
                 return scores
         except (TypeError, AttributeError) as error:
             used_string_as_message = re.match("string indices|'str' object .* 'get'", str(error))
@@ -206,9 +217,10 @@ class FunctionSource(RewardSource):
             is_about_messages = re.search("_Message|list", str(error))  # the types that MessageUsage passes
             if not is_about_messages or all(usage.reads_messages for usage in usages.values()):
                 raise
-        finally:
+        finally:  # remember the arguments that the function has read as messages
             self._takes_strings |= {name: False for name, usage in usages.items() if usage.reads_messages}
 
+        # The function expects text. Pass every other argument as strings, and remember that if the call succeeds.
         takes_strings = dict.fromkeys(CONVERSATION_ARGUMENTS, True) | self._takes_strings
         scores = self._call(batch, takes_strings, usages={})
         self._takes_strings = takes_strings
@@ -223,7 +235,14 @@ class FunctionSource(RewardSource):
         usages: Mapping[str, MessageUsage],
         as_arrays: bool = False,
     ) -> Scores:
-        """Call the function. If it fails because the data's arrays have become lists, call it again with arrays."""
+        """Call the function once, collect what it logs, and validate its scores.
+
+        Args:
+            takes_strings: whether to pass ``prompts`` and ``completions`` as strings, by name.
+            usages: the watchers that record how the function treats those two arguments.
+            as_arrays: pass columns that were arrays in the user's data as arrays again, instead of lists. The call is
+                repeated with this option if it fails for lack of arrays.
+        """
         logs: list[Logs] = [{} for _ in batch]
         arguments = self._arguments(batch, logs)
         for name in arguments.keys() & CONVERSATION_ARGUMENTS:
@@ -317,7 +336,7 @@ def _completion_messages(candidate: Candidate, *, with_opening: bool) -> list[Ma
         return deepcopy(list(candidate.turns))
     opening = candidate.opening if with_opening else ""
     message: dict[str, Any] = assistant(opening + candidate.completion)
-    if candidate._called:
+    if candidate._called:  # the parsed tool calls
         message["tool_calls"] = deepcopy(candidate._called.tool_calls)
     return [message]
 

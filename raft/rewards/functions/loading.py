@@ -30,6 +30,7 @@ def register(function: Callable[..., Any]) -> str:
     """Register a function and return its ``module:name``. If the name is taken, a number is appended."""
     name = re.sub(r"\W", "_", getattr(function, "__name__", type(function).__name__)).strip("_")
     target, number = f"{function.__module__}:{name}", 1
+    # setdefault registers the function under the first name that is free, unless it is registered already.
     while registered.setdefault(target, function) is not function:
         number += 1
         target = f"{function.__module__}:{name}_{number}"
@@ -46,7 +47,7 @@ def load_function(target: str, flag: str) -> Callable[..., Any]:
     if target in registered:
         return registered[target]
     module_name, _, function_name = target.rpartition(":")
-    module = load_module(module_name or function_name, flag)
+    module = load_module(module_name or function_name, flag)  # a target without a colon is all in function_name
     function = getattr(module, function_name, None)
     if not callable(function):
         function_names = [name for name, value in vars(module).items() if inspect.isfunction(value)]
@@ -91,9 +92,10 @@ def _import(module_name: str) -> Any:
 
 
 def source_code(target: str) -> bytes | None:
-    """Return the code to digest for a loaded function: its file or, if it is registered, only its definition.
+    """Return the code whose digest tells a resumed run that a function has changed.
 
-    Return None if the source is unavailable, or for a lambda, whose lines hold other code too.
+    This is the function's file or, for a registered function, only its definition. Return None if the source is
+    unavailable, or for a lambda, whose lines hold other code too.
     """
     module_name, _, name = target.rpartition(":")
     try:
@@ -109,12 +111,12 @@ def source_code(target: str) -> bytes | None:
 
 def source_text(function: Callable[..., Any]) -> str:
     """Return a function's signature, constants and file as one text, in which to search for the names that it uses."""
-    inner = inspect.unwrap(getattr(function, "func", function))  # skip functools.partial and decorators
-    code = getattr(inner, "__code__", None) or getattr(type(inner).__call__, "__code__", None)
+    unwrapped = inspect.unwrap(getattr(function, "func", function))  # skip functools.partial and decorators
+    code = getattr(unwrapped, "__code__", None) or getattr(type(unwrapped).__call__, "__code__", None)
     text = f"{signature_of(function)} {code and code.co_consts}"
-    if code:  # inspect.findsource would first look at every imported module
+    if code:  # read the file with linecache, since inspect.findsource would scan every imported module
         linecache.checkcache(code.co_filename)
-        text += "".join(linecache.getlines(code.co_filename, getattr(inner, "__globals__", None)))
+        text += "".join(linecache.getlines(code.co_filename, getattr(unwrapped, "__globals__", None)))
     return text
 
 
@@ -139,6 +141,7 @@ def call_user_code(flag: str, function: Callable[..., Any], /, *arguments: Any, 
         name = getattr(function, "__qualname__", function)
         _, *inner_frames = traceback.extract_tb(error.__traceback__)
         location = f" in {Path(inner_frames[0].filename).name}, line {inner_frames[0].lineno}" if inner_frames else ""
+        # Arrays in the user's data reach the function as lists, which may be the cause.
         remedy = f" {in_memory.ARRAYS_REMEDY}." if in_memory.misses_arrays(error) else ""
         raise UserError(f"{flag}: {name} raised {describe_error(error)}{location}.{remedy}") from error
 

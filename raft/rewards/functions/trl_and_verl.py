@@ -35,7 +35,8 @@ GROUND_TRUTH_COLUMNS = ("reward_model", "ground_truth", "answer")
 """The columns from which a verl function's ``ground_truth`` comes. In ``reward_model``, it is a field."""
 _CHAT_MARKER = re.compile(r"Assistant:|ASSISTANT:|<\|im_start\|>assistant|\[/INST\]|<start_of_turn>model|<.Assistant.>")
 """Markers that end a prompt. A function that contains one probably expects the prompt before the response."""
-_NUM_EQUAL, _NUM_EQUAL_WITH_MARKER = 64, 8  # the number of identical failing scores that causes a warning
+# Warn if a function gives the same failing score to this many first responses; fewer if its file has a chat marker.
+_NUM_EQUAL, _NUM_EQUAL_WITH_MARKER = 64, 8
 
 
 @dataclass
@@ -92,7 +93,8 @@ class MessageUsage:
     """A record of how a function treats an argument that holds lists of messages.
 
     Attributes:
-        is_single: whether each list has one message. ``len``, slicing or ``str`` then shows that text was expected.
+        is_single: whether each list has one message. ``len``, slicing and ``str`` make no sense on such a list, so a
+            function that uses them expects text.
         reads_messages: whether the function has used a message as a dictionary, as in ``completion[0]["content"]``.
         expects_text: whether it has used a list as a string, as in ``completion.strip()``.
     """
@@ -131,7 +133,7 @@ class _Message(dict[str, str]):
         return super().__eq__(other)
 
     def __reduce__(self) -> Any:
-        return dict, (self.copy(),)
+        return dict, (self.copy(),)  # copies and pickles are plain dictionaries
 
 
 class _Messages(list[Any]):
@@ -173,7 +175,7 @@ class _Messages(list[Any]):
         return repr(self)
 
     def __bool__(self) -> bool:
-        return super().__len__() > 0
+        return super().__len__() > 0  # bypasses __len__ above, since a truth test does not show that text is expected
 
     def __reduce__(self) -> Any:
         return list, (self.copy(),)
@@ -198,6 +200,7 @@ def wrap_verl_function(function: Callable[..., Any], flag: str) -> Callable[...,
     hint = missing_prompt_hint(function)
 
     def call(arguments: Mapping[str, Any]) -> Any:
+        """Call the verl function with those arguments that it accepts."""
         accepted = {name: value for name, value in arguments.items() if name in accepted_names}
         try:
             signature.bind(**accepted)
@@ -216,7 +219,7 @@ def wrap_verl_function(function: Callable[..., Any], flag: str) -> Callable[...,
 
     def warn_if_constant(scores: Sequence[Any]) -> None:
         """Warn if the first responses of a command all get the same score, and that score is at most 0."""
-        if is_trial() or len(first_scores) >= num_before_warning:
+        if is_trial() or len(first_scores) >= num_before_warning:  # a trial scores the toolkit's own test texts
             return
         first_scores.extend(score if isinstance(score, Real) else None for score in scores)
         if len(first_scores) < num_before_warning or len(set(first_scores)) > 1:
@@ -226,13 +229,15 @@ def wrap_verl_function(function: Callable[..., Any], flag: str) -> Callable[...,
             warn_once(f"{flag}: the first {len(first_scores)} responses all got {float(score):g}. {hint}")
 
     def reward(completions: Sequence[Any], log_extra: Callable[..., None], **columns: Any) -> list[Any]:
-        calls = []
+        """Score a batch in TRL's convention, by calling the verl function."""
+        calls = []  # verl's keyword arguments for each response
         for i, messages in enumerate(completions):
             text = "".join(message.get("content") or "" for message in messages)
             row = {name: values[i] for name, values in columns.items()}
             calls.append(_verl_arguments(text, row, signature.parameters, flag))
         if is_batched:
-            results = list(call({f"{name}s": [arguments[name] for arguments in calls] for name in calls[0]}))
+            plural_arguments = {f"{name}s": [arguments[name] for arguments in calls] for name in calls[0]}
+            results = list(call(plural_arguments))
         else:
             results = [call(arguments) for arguments in calls]
         log_other_keys(results, log_extra)

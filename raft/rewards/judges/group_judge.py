@@ -2,7 +2,10 @@
 
 The judge sees the responses under labels, and replies with a ranking such as ``R2 > R1 = R3``. A response's score is
 its *win rate*: the fraction of the other responses that it beats, where a tie counts half. A response with a
-``Candidate.rival`` is compared only with that rival, in both orders.
+*rival* (``Candidate.rival``), such as the initial checkpoint's response, is compared only with it, in both orders.
+
+A *lineup* is the responses of one request, in the order shown. A *tier* is a group of tied labels. The second half of
+this file, from ``read_tiers``, parses the many ways in which a model writes a ranking.
 """
 
 import json
@@ -55,7 +58,7 @@ TIED_FIELD = "tied_with_place_{}"  # a boolean field of the JSON reply
 
 MIN_RANKINGS = 16  # before position bias is reported
 MIN_Z_SCORE = 4.0  # standard deviations; high, because the test is repeated after every ranking
-MIN_EXCESS_FRACTION = 1 / 3  # minimum fraction of the rankings that position alone decides
+MIN_EXCESS_FRACTION = 1 / 3  # position must decide at least this fraction of the rankings for the bias to matter
 
 _TIE_SIGN = r"(?i)[^\w<>]*[=~\u2248\uff1d][^\w<>]*(?:response\W*)?"  # the text between tied labels, such as " = "
 # Words for a tie, but not "x is equal to 4", "it ties the ideas together" or "there are no ties".
@@ -152,6 +155,7 @@ class GroupJudge(Judge):
         return lineups
 
     def _request(self, candidate: Candidate, lineup: Sequence[str]) -> Request:
+        """Fill the prompt with a lineup, under labels R1, R2, ... that none of its responses contains."""
         labels = unused_labels("R", len(lineup), lineup)
         responses = "\n\n".join(
             f'<response label="{label}">\n{text}\n</response>' for label, text in zip(labels, lineup, strict=True)
@@ -184,7 +188,7 @@ class GroupJudge(Judge):
                 properties[TIED_FIELD.format(place - 1)] = {"type": "boolean"}
         reminder = f"Name each of the {len(labels)} labels exactly once, with > or = between them."
         ranking = self._ask(request.question, "ranking", properties, partial(_parse_ranking, labels), reminder)
-        if not (isinstance(ranking, NoScore) or self._is_checking):
+        if not (isinstance(ranking, NoScore) or self._is_checking):  # the example at start-up does not count
             self._watch_position_bias(ranking)
         return ranking
 
@@ -207,7 +211,7 @@ class PositionBiasDetector:
 
     def add(self, win_rates: Sequence[float]) -> None:
         """Count a ranking, if it has a single winner."""
-        if max(win_rates) != 1:
+        if max(win_rates) != 1:  # only a response that beats all others has a win rate of 1
             return
         if win_rates[0] == 1:
             self._wins["first"] += 1
@@ -276,6 +280,7 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
     ranking_start = rf"(?im)(?:{heading_with_colon}|{bare_heading}|{only_labels}){label_follows}"
 
     # A reply may have several rankings. Prefer a ranking after a colon, and then the ranking with the most labels.
+    # The keys are (has a colon, number of labels), and the values list (prominence of the heading, tiers).
     by_clarity: dict[tuple[bool, int], list[tuple[int, Tiers]]] = {}
     for heading in re.finditer(ranking_start, reply):
         tiers = _tiers_after_heading(reply[heading.end() :], any_label)
@@ -284,7 +289,9 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
         by_clarity.setdefault((has_colon, num_labels), []).append((prominence(heading), tiers))
     if not by_clarity:
         return []
-    return conclusion(by_clarity[max(by_clarity)]) or []
+    clearest_rankings = by_clarity[max(by_clarity)]
+    # Take the last of them, unless it conflicts with one under a more prominent heading, such as "Final ranking:".
+    return conclusion(clearest_rankings) or []
 
 
 def _tiers_after_heading(text: str, any_label: str) -> Tiers:
@@ -294,6 +301,8 @@ def _tiers_after_heading(text: str, any_label: str) -> Tiers:
     lines = [line for line in text.split("\n") if line.strip(" *")]
     if not lines:
         return []
+
+    # A line of only labels, such as "R2 > R1".
     first_line = lines[0]
     first_labels = re.findall(any_label, first_line)
     has_only_labels = re.fullmatch(rf"(?:\W*{any_label})+\W*", first_line)
@@ -301,6 +310,7 @@ def _tiers_after_heading(text: str, any_label: str) -> Tiers:
         has_signs = re.search("[>=]", first_line)  # then the other lines are only an explanation
         return _reject_if_tie_missed(_tiers_in_line(first_line, any_label), "" if has_signs else "\n".join(lines[:2]))
 
+    # A list with one place per line, or else a sentence.
     items = _list_items(lines, any_label)
     last_item_index = items[-1].line_index if items else 0
     ranking_text = "\n".join(lines[: last_item_index + 2])  # the line after the list may mention a tie

@@ -2,6 +2,9 @@
 
 A reply may have thoughts, drafts and quotations besides its verdict. ``after_thoughts`` removes the thoughts,
 ``prominence`` rates how clearly each remaining number or ranking is marked as the verdict, and ``conclusion`` chooses.
+
+The *verdict* is the judge's own rating, ranking or yes or no. The *response* is the text being judged, the *question*
+is the filled prompt, and the *reply* is what the judge writes.
 """
 
 import json
@@ -128,7 +131,7 @@ class Judge(RewardSource, ABC):
             return _request_failure(reply) or parse(reply.text)
 
         def is_cacheable(reply: Reply) -> bool:
-            """Whether to cache the first reply. An unclear reply is cached too, because it leads to the retry."""
+            """Whether to cache the first reply: yes, even if unclear, unless it was cut off before ``max_tokens``."""
             return not reply.cut_off or reply.num_completion_tokens >= self._request_fields["max_tokens"]
 
         def is_usable(reply: Reply) -> bool:
@@ -136,6 +139,7 @@ class Judge(RewardSource, ABC):
 
         usual_tokens = None if self._user_set_max_tokens else _estimate_reply_tokens(properties)
         reply = self._send(question, format_fields, is_cacheable, usual_tokens)
+        # Retry once with the reminder. That cannot help if the endpoint refused the request (``lost``) or cut it off.
         if not (is_usable(reply) or reply.lost or reply.cut_off or self._is_checking):
             if not reply.text.strip():  # some servers answer a schema with nothing
                 format_fields = {}
@@ -200,7 +204,7 @@ def escape_markup(text: str, prompt: str) -> str:
     any_tag = "|".join({*_TEMPLATE_TAGS, *map(re.escape, tags_in_prompt)})
     tag_start = rf"(?i:<(?=[\s/]*(?:{any_tag})(?![\w-])))"  # the "<" of <response> or </ Response>
     escaped = re.sub(f"{_CONTROL_TOKEN}|{tag_start}", lambda match: "&lt;" if match[0] == "<" else "&#91;", text)
-    return with_escaped_marks(escaped)
+    return with_escaped_marks(escaped)  # also the markers with which models delimit their thoughts
 
 
 def fill_prompt(prompt: str, candidate: Candidate, **texts: str) -> str:
@@ -212,6 +216,7 @@ def fill_prompt(prompt: str, candidate: Candidate, **texts: str) -> str:
 
 def format_response(candidate: Candidate, prompt: str) -> str:
     """Format a response for a judge, without thoughts. If it uses tools, include all calls, results and answers."""
+    # A single response with tool calls (``_called``) is formatted like an episode of one turn.
     turns = [candidate._called.as_json()] if candidate._called else candidate.turns
     if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in turns):
         return escape_markup(candidate.reading.answer or "", prompt)
@@ -225,9 +230,12 @@ def format_response(candidate: Candidate, prompt: str) -> str:
 
 
 def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
-    """Append X to ``word`` until no text contains it followed by the regular expression ``ending``.
+    """Append X to ``word`` until no text contains it: "Grade" may become "GradeX".
 
-    For example, "Grade" may become "GradeX". The result in a judge's reply cannot be a quotation from the texts.
+    If a judge's reply then has that word, it is the judge's own, and not a quotation from the texts.
+
+    Args:
+        ending: a regular expression. Only occurrences of the word that it follows count.
     """
     text = composed(" ".join(texts))
     while re.search(rf"(?i)(?<![a-z0-9]){word}{ending}", text):
@@ -257,6 +265,8 @@ def after_thoughts(reply: str) -> str:
     """
     if json_fields(reply):
         return reply
+
+    # Remove thoughts in markup other than <think>.
     if thoughts := _SERVER_THOUGHTS.match(reply):
         reply = reply[thoughts.end() :]
     elif reply.lstrip().startswith("<|"):  # a header, such as a channel
@@ -264,8 +274,11 @@ def after_thoughts(reply: str) -> str:
         reply = answer if answer != reply else read(reply).answer or ""
     elif not reply.lstrip().startswith(THINK):
         split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
-        if split and (split.tags[0] or (split.rest or "").strip()):  # a closing tag at the very end is only a mention
+        # ``tags[0]`` is the opening tag. Without one, a closing tag at the very end is only a mention.
+        if split and (split.tags[0] or (split.rest or "").strip()):
             reply = without_header(split.rest or "")
+
+    # Remove thoughts in <think> tags.
     after_last_closing_tag = _split_at_tag(END_THINK, reply)[-1]
     answer = _split_at_tag(THINK, after_last_closing_tag)[0]  # thoughts that never end are not an answer
     return re.sub(r"(?s)\A\s*<response>(.*)</response>\s*\Z", r"\1", answer)  # Granite wraps its answer

@@ -5,6 +5,10 @@
 
 ``LlmJudge`` gets a reason and a score: as JSON if the server takes a schema, or else in words that end with "Score: N".
 ``YesNoJudge`` needs only one token, so even a small model can answer. Its score is the probability of yes.
+
+A reply may hold several numbers. Each possible rating gets a *prominence*, from ``MENTION`` ("a score of 7") through
+``IN_SENTENCE`` ("my score: 7") to ``FINAL`` ("Final score: 7"). ``conclusion`` then takes the last one, or None if it
+conflicts with a more prominent one.
 """
 
 import math
@@ -136,19 +140,26 @@ def parse_rating(reply: str, response: str, highest: float | None) -> Judged | N
     Args:
         highest: the top of the scale. A rating such as "4/5" must be out of this number, unless it is None.
     """
+    # Read the score field of a JSON reply, or else the whole reply.
     text = reply = after_thoughts(reply)
     fields = {key.lower(): value for key, value in json_fields(reply).items()}
     json_rating = fields.get("score", fields.get("rating"))
     if isinstance(json_rating, int | float | str):
         text, response = f"Score: {json_rating}", ""  # a JSON field is not a quotation
     text = _normalise(text)
+
+    # List the possible ratings, each as (prominence, match).
     if only_rating := _ONLY_RATING.fullmatch(text):
         verdicts = [(IN_SENTENCE, only_rating)]
     else:
         verdicts = _possible_ratings(text, _LABEL, list(_BRACKETED_RATING.finditer(text)))
+    # If the response states a rating itself, the judge was asked to label its own "Grade". Failing that, keep only the
+    # numbers that it cannot have quoted.
     if quotable := _ratings_in_response(response):
         unquoted = [(MENTION, match) for _, match in verdicts if float(match["number"]) not in quotable]
         verdicts = _possible_ratings(text, rf"\b{unused_word('Grade', [response])}") or unquoted
+
+    # Choose one, and check its scale.
     rating = conclusion([(level, float(match["number"]) if _is_complete(match) else None) for level, match in verdicts])
     if rating is None:
         detail = f"the reply ends with {reply[-100:]!r}; expected one score as {_ACCEPTED_FORMATS}"
@@ -179,7 +190,12 @@ def _ratings_in_response(response: str) -> set[float]:
 def _possible_ratings(
     text: str, label: str, bracketed: Sequence[re.Match[str]] = ()
 ) -> list[tuple[int, re.Match[str]]]:
-    """List the numbers that may be the judge's rating, each with its prominence, in the order of the text."""
+    """List the numbers that may be the judge's rating, each with its prominence, in the order of the text.
+
+    Args:
+        label: a regular expression for the word before a rating, such as "Score".
+        bracketed: matches such as "[[7]]". They count only if no labelled rating is clear.
+    """
     verdicts, mentions = [], []
     for match in _labelled_ratings(text, label):
         level = FINAL if match[0].startswith("[") else prominence(match)  # "[RESULT] 7" is final
@@ -204,6 +220,7 @@ def _is_complete(rating: re.Match[str]) -> bool:
     """Whether a number is the whole rating, and not the start of a range or scale, as in "7-8" or "7 von 10"."""
     if rating["rest"]:
         return False
+    # Another number soon after it may be the rest of a range or scale in a language that _RATING does not know.
     text = rating.string
     next_number = _NEXT_NUMBER.match(text, rating.end("number"))
     if rating["highest"] or not next_number:
@@ -234,7 +251,10 @@ class YesNoJudge(Judge):
         self._logprob_fields: dict[str, object] = {}  # the fields of a request that ask for probabilities
 
     def check(self) -> None:
-        """Probe with an example how many log-probabilities the server returns, so that all scores are comparable."""
+        """Find out with an example whether the server returns log-probabilities, and how many it allows.
+
+        This is decided once, so that all scores are of one kind: probabilities, or else 1 and 0.
+        """
         self._is_checking = True
         for num_alternatives in NUM_ALTERNATIVES:
             self._logprob_fields = {"logprobs": True, "top_logprobs": num_alternatives}
@@ -251,6 +271,8 @@ class YesNoJudge(Judge):
                 return
             # A new client forgets which fields the server refused.
             self._endpoint = open_endpoint(self._spec, self.settings, is_judge=True)
+
+        # No request gave usable probabilities, so fall back to a plain yes or no.
         self._logprob_fields = {}
         super().check()
         note(
@@ -264,7 +286,7 @@ class YesNoJudge(Judge):
     def _judge(self, candidate: Candidate) -> float | NoScore:
         reply = self._reply(candidate)
         if not (self._is_usable(reply) or reply.lost or self._is_checking):
-            reply = self._reply(candidate)  # a router may choose a provider that has probabilities
+            reply = self._reply(candidate)  # retry once, since a router may now choose a provider with probabilities
         score = _yes_score(reply, as_probability=bool(self._logprob_fields))
         has_explanation = not reply.cut_off and len(after_thoughts(reply.text).split()) > 1
         if has_explanation and not isinstance(score, NoScore):
@@ -286,7 +308,7 @@ def _has_thoughts(reply: Reply) -> bool:
 
 def _yes_score(reply: Reply, *, as_probability: bool) -> float | NoScore:
     """Return P(yes) / (P(yes) + P(no)) at the reply's first word; without ``as_probability``, 1 or 0."""
-    if reply.lost:
+    if reply.lost:  # the reason why the endpoint refused the request
         return NoScore("was refused by the endpoint", reply.lost)
     answer = _leading_yes_or_no(after_thoughts(reply.text))
     if not answer:
@@ -305,7 +327,8 @@ def _yes_score(reply: Reply, *, as_probability: bool) -> float | NoScore:
     p_no = sum(probability for word, probability in alternatives if word == "no")
     if p_yes + p_no == 0:
         return _NO_PROBABILITY
-    # If the server omits yes or no, use its highest possible probability. With 0, all confident answers would tie.
+    # If yes or no is not among the listed tokens, give it the highest probability that it could have: no more than any
+    # listed token, or than the remaining mass. With 0, all confident answers would tie.
     listed = [probability for _, probability in alternatives if probability]
     p_omitted = min(*listed, max(1 - sum(listed), 0) + _ROUNDING)
     p_yes, p_no = p_yes or p_omitted, p_no or p_omitted

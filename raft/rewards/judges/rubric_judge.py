@@ -1,6 +1,10 @@
 """An LLM judge that gives a verdict on each criterion of a rubric: ``rubric=COLUMN`` or ``rubric=FILE``.
 
 The score is the sum of the weights of the criteria that are met, divided by the sum of the positive weights.
+
+The judge sees the criteria under the *labels* C1, C2, ..., and answers "Verdict: yes" or "Verdict: no" for each. If the
+response itself contains such a label or the word "Verdict", they get an X, as in "CX1", so that a response cannot
+supply its own verdicts. The functions from ``read_rubric`` on parse the user's rubric.
 """
 
 import math
@@ -90,7 +94,8 @@ class RubricJudge(Judge):
 
     def __init__(self, spec: RewardSpec, settings: RemoteSettings) -> None:
         super().__init__(spec, settings, PROMPT, ["response", "criteria"])
-        self.column, self.criteria = spec.options["rubric"], list[Criterion]()
+        self.column = spec.options["rubric"]  # the name of a column, or the path of a file
+        self.criteria: list[Criterion] = []
         if not _LOOKS_LIKE_FILE.search(self.column):
             hint = "named by rubric=; the name of a file ends with .txt, .json or .yaml"
             self.needs = {**self.needs, self.column: hint}
@@ -146,7 +151,8 @@ def _parse_score(criteria_by_label: Mapping[str, Criterion], response: str, repl
         is_met = all(stated[label]) if criterion.weight > 0 else any(stated[label])
         verdicts.append({"criterion": criterion.text, "weight": criterion.weight, "met": is_met})
     weights = [criterion.weight for criterion in criteria_by_label.values()]
-    max_points = sum(weight for weight in weights if weight > 0) or -sum(weights)  # with only faults, -1 is the lowest
+    # A rubric of only faults has no positive weights. Its scores then range from -1 to 0.
+    max_points = sum(weight for weight in weights if weight > 0) or -sum(weights)
     points = sum(verdict["weight"] for verdict in verdicts if verdict["met"])
     explanation = explanation_in(reply, {label: criterion.text for label, criterion in criteria_by_label.items()})
     return Judged(points / max_points, verdicts, explanation)
@@ -163,6 +169,7 @@ def read_verdicts(reply: str, labels: Sequence[str], response: str) -> dict[str,
     else:
         before_label = r"^[^a-zA-Z\n]*(?:[Cc]riterion\W*)?|\""  # a line's start, as in "- Criterion C1", or a quote
         _, *parts = re.split(rf"(?m)(?:{before_label})({'|'.join(labels)})\b", composed(reply))
+        # The parts alternate between a label and the text after it.
         for label, text in zip(parts[::2], parts[1::2], strict=True):
             words[label] += _verdict_words(spaced(text), spaced(response))
     return {label: [word.lower() in ("yes", "true", "met") for word in words[label]] for label in labels}
@@ -174,7 +181,8 @@ def _verdict_words(text: str, response: str) -> list[str]:
     explicit = list(re.finditer(rf"(?i)(?<!overall )\b{keyword}\W+{_VERDICT_WORD}", text))  # as in "Verdict: yes"
     explicit = [match for match in explicit if ":" in match[0]] or explicit
     if explicit:
-        # Later lines may sum up all criteria. Within the line, only a new sentence corrects a verdict.
+        # Use only the first line that has a verdict, since later lines may sum up all criteria. If its verdicts
+        # differ, the last one counts, provided that it starts a sentence or is called final.
         *earlier, last = (match for match in explicit if "\n" not in text[explicit[0].end() : match.start()])
         all_agree = all(match[1].lower() == last[1].lower() for match in earlier)
         return [last[1]] if all_agree or prominence(last) != IN_SENTENCE else []
