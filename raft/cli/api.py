@@ -146,9 +146,11 @@ def score(
     if rows is None:
         return _call_command("score", config, flags, to_stdout=False)
     path = in_memory.register_rows("rows", rows)
-    stored_rows = in_memory.rows_by_path(path)  # a reward may call raft.score too, which replaces the stored rows
+    # Look the rows up before scoring, because a reward may call raft.score too, which replaces the stored rows.
+    stored_rows = in_memory.rows_by_path(path)
     scored = _call_command("score", config, {**flags, "dataset_path": path}, to_stdout=False)
-    if not (flags.get("num_rows") or (config and config.files.num_rows)):
+    reads_all_rows = not (flags.get("num_rows") or (config and config.files.num_rows))
+    if reads_all_rows:
         sources = [f"{name}[{i}]" for name, part in stored_rows.items() for i in range(part.num_read)]
         scored = _with_skipped_rows(scored, sources)
     return [{name: value for name, value in row.items() if name != "source"} for row in scored]
@@ -215,7 +217,8 @@ class Run:
         """Return the samples as a data set of the library ``datasets``."""
         from datasets import Dataset
 
-        return Dataset.from_list([{"retry": False} | row for row in self.samples()])  # the first row sets the columns
+        # The first row decides the columns, so give every row the optional key "retry".
+        return Dataset.from_list([{"retry": False} | row for row in self.samples()])
 
     def load(
         self,
@@ -256,7 +259,8 @@ class Run:
         model = load_in_dtype(config, dtype, is_reward=is_reward).eval()
         tokenizer = load_tokenizer(config, needs_eos=not is_reward)
         if not is_reward and (task := ModelTask.of_tokenizer(tokenizer)) and task.temperature is not None:
-            set_generation_eos(model, tokenizer)  # as `raft merge` does; an adapter has the settings of its base
+            # Apply the run's generation settings, as `raft merge` does. An adapter loads with those of its base model.
+            set_generation_eos(model, tokenizer)
         if device_map is not None:
             model = move_to_devices(model, device_map, max_memory, offload_folder)
         return model, tokenizer
@@ -267,10 +271,11 @@ class Run:
 def _call_command(name: str, config: Any, flags: Mapping[str, Any], **options: Any) -> Any:
     """Do what ``raft NAME`` does, with errors as exceptions; return what the command's ``main`` returns."""
     journal = sys.modules.get("raft.runs.journal")  # only looked up, because importing it would import torch
-    if journal and journal.is_recording():
+    if journal and journal.is_recording():  # a run is in progress, and one of the user's functions has called this
         return _call_within_run(name, config, flags, **options)
+    # Forget the warnings, functions and data of an earlier call in this process.
     start_command()
-    registered.clear()  # functions of an earlier call
+    registered.clear()
     in_memory.array_libraries.clear()
     load_discard_rule.cache_clear()
     config = agreed_config(COMMANDS[name], partial(_checked_config, name, config, flags))
@@ -294,7 +299,7 @@ def _run_and_clean_up(name: str, config: Any, **options: Any) -> Any:
             raise KeyboardInterrupt(message) from None
         raise SystemExit(stop.code) from None
     finally:
-        signals.forget()
+        signals.forget()  # restores the caller's signal handlers
         close_all()
 
 
@@ -338,7 +343,7 @@ def _call_within_run(name: str, config: Any, flags: Mapping[str, Any], **options
 def _checked_config(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     """Build the config of a call, and run the checks that need no model."""
     environment.set_defaults()
-    config_class, _ = COMMANDS[name].load(())
+    config_class, _ = COMMANDS[name].load(arguments=())
     files = [str(config)] if isinstance(config, str | Path) else []
     settings = given_settings(config) if config and not files else Given()
     settings.add({flag: _as_flag_value(flag, value) for flag, value in flags.items()})

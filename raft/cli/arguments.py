@@ -12,6 +12,9 @@ A later source in this list overrides an earlier one, and every value keeps its 
 A stored run's config.yaml has both the user's *choices* and the defaults that the run derived, which are *inherited*.
 ``raft.runs.config_file`` tells them apart. A config class adapts these steps with the methods of
 ``raft.core.settings.CommandConfig``.
+
+A ``Given`` is a dict of values by flag that also knows each value's origin. Its ``add`` sets values with an origin,
+``rewrite`` changes values and keeps their origins, and ``only`` filters the flags by name.
 """
 
 import shlex
@@ -110,6 +113,8 @@ def from_dict[C](config_class: type[C], mapping: Mapping[str, Any], files: Seque
 def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     """Merge the sources that the module's docstring lists, and build the config."""
     config_class = schema.config_class
+
+    # Sources 4 to 6: the stored run, the files and the flags.
     given, repeated = _merge_files_and_flags(schema, files, flags)
     given = _without_overruled_file_values(schema, given.without_default_run(config_class.replaces_default_run))
     resumed = _settings_of_resumed_run(schema, given)
@@ -117,6 +122,7 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     if given.get(ORIGINS_KEY):  # by now it only lists the choices that the user deleted from a config.yaml
         del given[ORIGINS_KEY]
 
+    # Sources 2 and 3 depend on those values, and go below them.
     choices = given.only(lambda name: not given.is_inherited(name))
     values = Given(_settings_of_default_run(schema, choices), "default_run")
     values.add(config_class.dependent_defaults(choices), "default")
@@ -128,7 +134,8 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     if "reference_columns" in schema.flags:
         values.rewrite({"reference_columns": all_reference_columns(values)})
 
-    # Mark the learning rate as a default that the run may replace. A config object without this mark keeps its rate.
+    # Always list the learning rate. If no one has set it, that marks it as a default, which the run may replace. A
+    # config object that a script has built lacks this mark, and keeps its rate.
     if "learning_rate" in schema.flags:
         values.rewrite({"learning_rate": values.get("learning_rate", schema.defaults["learning_rate"])})
 
@@ -164,10 +171,11 @@ def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -
     resumed_run = _resolve_resume_dir(schema, config_files, flags)
     evaluated_runs = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
     values = Given({"config": files} if files else {})
-    repeated = _RepeatedRun.of(schema, flags, flags, run=None)
+    # The flags themselves may be a run's config.yaml, which a program has loaded.
+    repeated = _RepeatedRun.of(schema, settings=flags, written=flags, run=None)
     for file in config_files:
         settings, written = file.settings, flattened(file.contents)
-        if run := run_of_config(file.path):
+        if run := run_of_config(file.path):  # a run's own config: find its inputs, which may have moved
             target_run = run if run.resolve() in evaluated_runs else resumed_run
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
                 settings.rewrite(relocated_for_command(settings, run, flags, target_run=target_run))
@@ -215,7 +223,7 @@ def _without_inherited(schema: Schema, given: Given) -> Given:
     def is_from_task(name: str) -> bool:  # raft sft took these from a raft align config, and cannot derive them
         return bool(given.get("task")) and (name.endswith("dataset_path") or schema.flags[name].group == "reading")
 
-    if ORIGINS_KEY not in given:
+    if ORIGINS_KEY not in given:  # no value comes from a run's config.yaml
         return given
     return given.only(lambda name: not given.is_inherited(name) or is_from_task(name))
 
@@ -239,6 +247,7 @@ def _resolve_resume_dir(schema: Schema, files: Sequence[_ConfigFile], flags: Giv
         return None
     if "output_dir" not in flags:
         file = next(file for file in reversed(files) if "output_dir" in file.settings)
+        # If the user has changed a setting that is fixed on resume, the file may be meant for a new run.
         fixed = {name for name in file.settings if schema.flags[name].options.on_resume == "fixed"}
         fixed -= {ORIGINS_KEY, *START_FLAGS}
         edited = edited_settings(read_mapping(schema, file.used, str(file.path)), schema.defaults)
@@ -289,11 +298,13 @@ def _outdated_defaults(schema: Schema, merged: Given, resumed: Given) -> set[str
     """Name the defaults of a resumed run that depend on a flag that the user changes now, and that may change too."""
     may_change = {name for name, flag in schema.flags.items() if flag.options.on_resume == "next_iteration"}
     set_now = {name for name in merged if merged.origin(name) in ("user", "file")}
-    deleted = set(merged.get(ORIGINS_KEY, "").split())
+    deleted = set(merged.get(ORIGINS_KEY, "").split())  # the choices that the user has removed from config.yaml
     changed = {name for name in may_change & (set_now | deleted) if merged.get(name) != resumed.get(name)}
+
+    # Follow the rules of the inherited defaults, because a default may depend on another default.
     inherited = set(filter(merged.is_inherited, may_change))
     rules = [rule for rule in schema.config_class.defaults if rule.flag in inherited]
-    while affected := {rule.flag for rule in rules if changed & rule.reads} - changed:  # defaults depend on each other
+    while affected := {rule.flag for rule in rules if changed & rule.reads} - changed:
         changed |= affected
     return changed & {rule.flag for rule in rules}
 
@@ -328,6 +339,7 @@ class _RepeatedRun:
 
     def applied_to(self, fresh: Given) -> Given:
         """Add the earlier run's defaults that still hold to ``fresh``, and print which are kept and which are not."""
+        # Of the defaults that a new run could derive differently, keep those that no change has outdated.
         changed = self._changed_flags(fresh)
         outdated = self._dependent_defaults(fresh, changed) - _MACHINE_DEPENDENT_FLAGS
         differing = {
@@ -341,6 +353,7 @@ class _RepeatedRun:
             if self.stored.is_of_default_run(name) and fresh.is_of_default_run(name):
                 values[name] = value
 
+        # Print the result.
         renewed = outdated & differing.keys()
         causes = [name for name in changed if self._dependent_defaults(fresh, {name}) & renewed] or changed
         self._note_renewed(f"because you changed {', '.join(sorted(causes))}", differing, outdated, fresh)
@@ -413,12 +426,11 @@ class _RepeatedRun:
         """Print the ``stored`` defaults among ``names``, which the new run chooses again."""
         texts = []
         for name, before in stored.items():
-            is_measured = name in self._computed_flags
-            if name not in names or (is_measured and before is None):  # with None, the earlier run chose no value
+            is_computed = name in self._computed_flags
+            if name not in names or (is_computed and before is None):  # with None, the earlier run chose no value
                 continue
-            is_known = (
-                not is_measured and name not in _MACHINE_DEPENDENT_FLAGS
-            )  # otherwise the run prints the value later
+            # The run prints a computed or machine-dependent value later, once it knows the value.
+            is_known = not is_computed and name not in _MACHINE_DEPENDENT_FLAGS
             setting = f"{name} {self._fresh_value(name, fresh)}" if is_known else name
             texts.append(f"{setting} (was {before})")
         if texts:

@@ -142,12 +142,13 @@ def agreed_config[C](command: Command, read_config: Callable[[], C]) -> C:
     if not (command.joins and _has_other_processes()):
         return read_config()
     try:
+        # Reading a config may recreate a deleted merged copy of an adapter. The ranks must join their group first.
         with merging_with({}, joins=True):
             config = read_config()
     except (UserError, OSError) as error:
         from raft.algorithms.loop.rank_checks import report_failure
 
-        report_failure(error)
+        report_failure(error)  # the other ranks are waiting in check_processes
         raise
     from raft.algorithms.loop.rank_checks import check_processes
 
@@ -175,12 +176,14 @@ def run_command(command: Command, config: Any, **options: Any) -> Any:
     """Call a command's ``main`` with a checked config, and return its result."""
     # showing_usage ends with a collective, so no rank deletes cached answers before all have finished.
     with caching_answers(config), showing_usage(), merging_for(config):
-        return importlib.import_module(command.module).main(_with_initial_model(config), **options)
+        main = importlib.import_module(command.module).main
+        config = _with_initial_model(config)  # may write a modified copy of the model
+        return main(config, **options)
 
 
 def _with_initial_model(config: Any) -> Any:
     """In a training config, replace ``--model_name_or_path`` by the model to load, such as a run's final/."""
-    trains = config.inputs().run is not None
+    trains = config.inputs().run is not None  # only training commands have a run directory
     if not trains:
         return config
     from raft.cli.model_copies import initial_model  # imports torch

@@ -70,7 +70,10 @@ class CompletionConfig(CommandConfig):
 
 def main(config: CompletionConfig) -> None:
     """Print the script."""
-    flags_by_command = {command.name: listed_flags(command.load(["--help"])[0]) for command in listed()}
+    flags_by_command = {}
+    for command in listed():
+        config_class, _ = command.load(["--help"])  # the class whose flags --help shows
+        flags_by_command[command.name] = listed_flags(config_class)
     write_script = _zsh_script if config.completion.shell == "zsh" else _bash_script
     print(write_script(flags_by_command), end="")
 

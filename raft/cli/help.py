@@ -77,7 +77,7 @@ def default_cases(flag: Flag, rules: Sequence[Default]) -> list[tuple[str, str, 
 
     The first case that applies wins.
     """
-    flag_rules = [rule for rule in reversed(rules) if rule.flag == flag.name]
+    flag_rules = [rule for rule in reversed(rules) if rule.flag == flag.name]  # a later rule overrides an earlier one
     are_all_conditional = flag_rules and all(rule.when for rule in flag_rules)
     if are_all_conditional and flag_rules[-1].value != flag.default and not _states_default(flag):
         flag_rules.append(Default(flag.name, (), flag.default, ""))  # the case that no rule applies
@@ -111,8 +111,9 @@ def _describe_default(flag: Flag, rules: Sequence[Default], example_flags: Mappi
     cases = default_cases(flag, rules)
     if _states_default(flag) or (not cases and flag.default == ""):
         return ""
-    if not any(when for _, when, _ in cases):
-        return _unbreakable(f"(default: {cases[0][0] if cases else _as_typed(flag.default)})")
+    if not any(when for _, when, _ in cases):  # the default has no conditions
+        only_value = cases[0][0] if cases else _as_typed(flag.default)
+        return _unbreakable(f"(default: {only_value})")
     if example_flags:
         usual = default_in(example_flags, rules, flag.name, flag.default)
         return _unbreakable(f"({_USUAL_DEFAULT}: {_as_typed(usual)})")
@@ -213,10 +214,12 @@ def _example_lines(command: str, width: int) -> list[str]:
 
 
 def _entry_lines(name: str, description: str, column: int, width: int) -> Iterator[str]:
+    """Yield the name, and the description from ``column`` on. A name that is too long gets a line of its own."""
     lines = [line for part in description.splitlines() for line in _wrap(part, width - column)] or [""]
     if len(name) + 4 > column:
         yield f"  {name}"
     else:
-        yield f"  {name.ljust(column - 2)}{lines.pop(0)}".rstrip()
+        first_line = lines.pop(0)
+        yield f"  {name.ljust(column - 2)}{first_line}".rstrip()
     for line in lines:
         yield " " * column + line

@@ -2,6 +2,9 @@
 
 These checks run before torch is imported, so mistakes are reported immediately. For the same reason, each check imports
 only the modules that it needs.
+
+``config.inputs()`` says what a command uses: its run directory, rewards, judges and discard rules. In it, ``unread``
+names the flags whose files the command does not read, and ``connects`` says whether the command contacts servers.
 """
 
 import os
@@ -32,7 +35,7 @@ def check_inputs(config: Any) -> None:
     """Raise UserError, naming the flag, if an input does not exist or the run directory cannot be used."""
     inputs = config.inputs()
     if inputs.run:
-        refuse_separate_copies()
+        refuse_separate_copies()  # tasks of srun or mpirun that would not know of each other
         _check_run_directory(inputs.run)
     if flat_settings(config).get("rollout_backend") == "vllm":
         refuse_for_vllm(flat_settings(config))
@@ -44,6 +47,11 @@ def check_inputs(config: Any) -> None:
         from raft.rewards.discard_rules import check_functions
 
         check_functions(inputs.discard)
+    _check_paths(config, inputs)
+
+
+def _check_paths(config: Any, inputs: Inputs) -> None:
+    """Check that each file, data set or model that a flag names exists."""
     for _, flag, value in flags_in(config):
         check = _CHECKS_BY_KIND.get(flag.options.reads)
         if flag.name == "model_name_or_path" and check is _check_model and hasattr(config, "training"):
@@ -59,7 +67,8 @@ def _check_rewards(config: Any, inputs: Inputs) -> None:
     from raft.rewards.kinds import check_sources_exist
 
     reward = inputs.reward
-    reward.refuse_unasked_example(config)
+    reward.refuse_unasked_example(config)  # the default example reward must not score the user's own data
+    # The servers of a resumed run have answered before, so wait for them instead of suspecting a wrong address.
     expect_servers(_resumed_config_text(inputs.run), reward.reward_retries)
     specs = [*reward.specs(), *inputs.judges]
     check_sources_exist(specs, base=reward.reward_base_model, connects=inputs.connects)

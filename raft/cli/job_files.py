@@ -119,7 +119,7 @@ class _PythonScript:
         self.call_by_name = {_called_name(call): call for call in self.calls}
         assigned = [(ast.unparse(node.targets[0]), node.value) for node in self.nodes if isinstance(node, ast.Assign)]
         names = [name for name, _ in assigned]
-        self.constants = {name: value for name, value in assigned if names.count(name) == 1}
+        self.constants = {name: value for name, value in assigned if names.count(name) == 1}  # assigned only once
         self.functions = {node.name for node in self.nodes if isinstance(node, ast.FunctionDef)}
         self.path = path
 
@@ -130,6 +130,7 @@ class _PythonScript:
             return self.value_of(inner, depth + 1)
 
         code = ast.unparse(node)
+        # Replace a constant by its definition. Beyond the depth limit, a bare name makes the result stay as code.
         node = self.constants.get(code, node) if depth < _MAX_DEPTH else ast.Name(code)
         if isinstance(node, ast.List):
             return [*map(evaluate, node.elts)]
@@ -168,6 +169,8 @@ def _read_python(path: Path) -> Launch:
             "with its settings in the script. Translate its YAML file or command, or replace the trainer by "
             f"{_API_EXAMPLE}."
         )
+
+    # Add the settings of the adapter, the trainer and the model to those of the config.
     adapter = _renamed(script.keywords_of("LoraConfig", "get_peft_model"), _ADAPTER_ARGUMENTS)
     flags |= {name: value for name, value in adapter.items() if name not in flags}
     if flags.get("gradient_checkpointing") == "unsloth":
@@ -369,10 +372,13 @@ def _parse_command(written: list[str], variables: Mapping[str, str]) -> Launch:
         text = _expand(word, variables)
         is_variable_with_flags = word.startswith("$") and text.startswith("--")
         words += text.split() if is_variable_with_flags else [text]
+
+    # Find the program. The words before it belong to the launcher, and those after it are its flags.
     start = next((i for i, word in enumerate(words) if word.endswith(".py") or word == "trl"), 0)
     program = " ".join(words[start : start + 2]) if words[start] == "trl" else Path(words[start]).name
     stage = next((stage for name, stage in _STAGE_BY_PROGRAM.items() if name in program), None)
 
+    # Count the nodes and the processes, from the launcher's flags and the environment variables.
     assignments = dict(re.findall(r"(\w+)=(\S+)", " ".join(words[:start])))
     launcher = {**variables, **assignments, **flags_of(words[:start])}
     num_nodes = next(_numbers([launcher], "nnodes", "num_nodes", "num_machines"), 0) or 1

@@ -16,7 +16,7 @@ from raft.core.internals.of_torch import watching_ranks
 
 def main() -> int:
     """Run torchrun with the arguments of this process, and return the exit code."""
-    with watching_ranks() as ranks:
+    with watching_ranks() as ranks:  # the processes that torchrun starts, by rank
         try:
             run(parse_args(sys.argv[1:]))
         except SignalException as stop:
@@ -39,16 +39,17 @@ def _exit_code(codes: Mapping[int, int | None], signal_number: int, *, was_inter
         was_interrupted: whether the launcher received the signal. If not, a rank that the signal killed counts as
             failed, unless another rank has saved.
     """
-    saved, killed = 128 + signal_number, -signal_number
-    clean_codes = [0, saved]
-    if was_interrupted or saved in codes.values():
-        clean_codes.append(killed)  # the signal kills a rank only before it begins to write, or after it has saved
+    saved_code, killed_code = 128 + signal_number, -signal_number
+    clean_codes = [0, saved_code]
+    if was_interrupted or saved_code in codes.values():
+        # The signal kills a rank only before it begins to write, or after it has saved, so nothing is lost.
+        clean_codes.append(killed_code)
     failed = [rank for rank in sorted(codes) if codes[rank] not in clean_codes]
     if not failed:
-        return saved
+        return saved_code
     # Report the cause, rather than a rank that torchrun has stopped because of it.
-    rank = next((rank for rank in failed if codes[rank] != killed), failed[0])
-    code = codes[rank] or -signal.SIGKILL
+    rank = next((rank for rank in failed if codes[rank] != killed_code), failed[0])
+    code = codes[rank] or -signal.SIGKILL  # a process that has not ended counts as killed
     if code > 0:
         return code
     print(f"rank {rank} was killed: {signal.strsignal(-code)}", file=sys.stderr)

@@ -96,7 +96,7 @@ def main(config: MigrateConfig) -> None:
         print(visible(note), file=sys.stderr)
     if translation.unmatched:
         print(f"without a counterpart: {visible(', '.join(translation.unmatched))}", file=sys.stderr)
-    try:
+    try:  # build the config only to report what the command would still refuse
         from_dict(_config_class(translation.command), translation.settings)
     except UserError as error:
         print(f"to do: {error}", file=sys.stderr)
@@ -121,7 +121,10 @@ def translated_command(command: str, arguments: Sequence[str]) -> str:
         return ""
     given, flags = flags_of(arguments), schema_of(_config_class(command)).flags
     unknown = given.keys() - flags.keys() - {"config", "local_rank"}
-    if len(unknown) < 2 or not any(rules.resolve_alias(key, flags) or key in rules.NOT_NEEDED for key in unknown):
+    is_from_other_tool = len(unknown) >= 2 and any(
+        rules.resolve_alias(key, flags) or key in rules.NOT_NEEDED for key in unknown
+    )
+    if not is_from_other_tool:
         return ""
     files = {"config": given.pop("config")} if "config" in given else {}
     translation = translate(given, Path(), command=command, num_ranks=int(os.environ.get("WORLD_SIZE", 0)) or None)
@@ -179,17 +182,25 @@ def translate(
     if tool in ("DeepSpeed-Chat", "ColossalChat") and command in ("reward", "ppo"):
         translation.settings["use_lora"] = False
     _translate_keys(translation, job, is_script)
+    _complete_settings(translation, job)
+    return translation
 
-    if translation.settings.get("save_every_minutes") == 0 and translation.settings.pop("save_steps", None):
-        translation.not_needed["save_steps"] = "save_strategy turns checkpoints off"
-    if shortest := translation.settings.get("output_max_length_from"):
-        translation.settings.setdefault("output_max_length", max(128, shortest))  # LMFlow's default
-    if tool == "LMFlow" and settings.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}:
+
+def _complete_settings(translation: Translation, job: rules.Job) -> None:
+    """Adjust the settings that depend on several keys, or on what the other tool hard-codes."""
+    settings = translation.settings
+    if settings.get("save_every_minutes") == 0:
+        save_steps = settings.pop("save_steps", None)
+        if save_steps:
+            translation.not_needed["save_steps"] = "save_strategy turns checkpoints off"
+    if shortest := settings.get("output_max_length_from"):  # the lower end of a range of length limits
+        settings.setdefault("output_max_length", max(128, shortest))  # 128 is LMFlow's default
+    has_raft_keys = job.settings.keys() & {"num_raft_iteration", "raft_batch_size", "output_reward_path"}
+    if translation.tool == "LMFlow" and has_raft_keys:
         add_lmflow_constants(translation)
-    if command == "reward" and "score_head_init" not in translation.settings:
+    if translation.command == "reward" and "score_head_init" not in settings:
         advice = "remove this line for a fitted head, which learns more from few pairs"
         translation.set("score_head_init", "transformers", advice)
-    return translation
 
 
 def _unquote_number(key: str, value: Any) -> Any:
@@ -232,7 +243,7 @@ def _translate_keys(translation: Translation, job: rules.Job, is_script: bool) -
             except UserError as error:
                 translation.unmatched[key] = str(error).removeprefix(f"{key}: ")
                 continue
-            if (flag.name, translation.settings[flag.name]) != (key, value):
+            if (flag.name, translation.settings[flag.name]) != (key, value):  # quote the original if it differs
                 translation.origins[flag.name] = f"{key}: {value}"
 
 
@@ -280,4 +291,5 @@ def lines_of(translation: Translation, path: Path) -> Iterator[str]:
 
 
 def _config_class(command: str) -> Any:
-    return COMMANDS[command].load([])[0]
+    config_class, _ = COMMANDS[command].load(arguments=[])
+    return config_class

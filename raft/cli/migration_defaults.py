@@ -128,9 +128,11 @@ def add_defaults(translation: Translation, launch: Launch) -> None:
     tool, is_offline = _actual_tool(translation, launch), translation.command != "ppo"
     if is_offline:
         _add_implied_settings(translation, launch, tool)
-    unknown = _apply_defaults(translation, launch, tool, _stage_defaults(translation, launch, tool))
+    stage_defaults = _stage_defaults(translation, launch, tool)
+    unknown = _apply_defaults(translation, launch, tool, stage_defaults)
     if is_offline and translation.settings.get("use_lora"):
-        unknown += _apply_defaults(translation, launch, *_lora_defaults(translation, launch, tool))
+        library, lora_defaults = _lora_defaults(translation, launch, tool)
+        unknown += _apply_defaults(translation, launch, library, lora_defaults)
     # Our SFT adds a KL loss by default, unless one of the optimizer flags is set. Other tools have no such loss.
     if translation.command == "sft" and translation.settings.keys().isdisjoint(_OPTIMIZER_FLAGS):
         translation.set("kl_loss_coefficient", 0.0, "plain SFT; set it to 1 to forget less")
@@ -167,14 +169,18 @@ def add_lmflow_constants(translation: Translation) -> None:
 
 def _actual_tool(translation: Translation, launch: Launch) -> str:
     """Return the tool whose defaults apply. It differs from ``translation.tool`` for one of ``_LOOKALIKES``."""
-    keys, otherwise = _LOOKALIKES.get(translation.tool, ("", translation.tool))
-    return translation.tool if launch.flags.keys() & keys.split() else otherwise
+    if translation.tool not in _LOOKALIKES:
+        return translation.tool
+    confirming_keys, fallback_tool = _LOOKALIKES[translation.tool]
+    is_confirmed = launch.flags.keys() & confirming_keys.split()
+    return translation.tool if is_confirmed else fallback_tool
 
 
 def _add_implied_settings(translation: Translation, launch: Launch, tool: str) -> None:
     """Add the settings that a key implies in the other tool but not here: ``max_steps`` overrides the epochs there."""
     settings = translation.settings
-    if (steps := settings.get("max_steps", -1)) > 0:  # an epoch has at least one step
+    if (steps := settings.get("max_steps", -1)) > 0:
+        # An epoch has at least one step, so with this many epochs, max_steps ends the run.
         translation.set("num_train_epochs", steps, "an upper bound, so that max_steps decides as it did there")
         translation.unmatched.pop("num_train_epochs", None)
         warmup = str(launch.flags.get("warmup_steps"))
@@ -207,11 +213,11 @@ def _stage_defaults(translation: Translation, launch: Launch, tool: str) -> dict
     defaults = table[command] | table.get(translation.settings.get("loss_type", ""), {})
     if command == "sft" and launch.flags.get("stage") == "pt":
         defaults |= table.get("pt", {})
-    if "TrainingArguments" in launch.calls:
+    if "TrainingArguments" in launch.calls:  # transformers' default rate may then apply instead of the tool's
         defaults["learning_rate"] = _UNKNOWN
     if "eval_dataset_path" in translation.settings:
         defaults.pop("validation_split_percentage", None)
-    if tool == "TRL" and launch.flags.get("max_length", 0) is None:
+    if tool == "TRL" and launch.flags.get("max_length", 0) is None:  # the file explicitly sets no limit
         del defaults["max_length"]
         defaults.pop("overlong", None)
         translation.notes.append("TRL had no max_length. Here it follows the data, within the context and the memory")
@@ -236,12 +242,12 @@ def _lora_defaults(translation: Translation, launch: Launch, tool: str) -> tuple
 def _apply_defaults(translation: Translation, launch: Launch, tool: str, defaults: dict[str, Any]) -> list[str]:
     """Write the defaults that the other tool certainly used. Return the names of the settings that remain unknown."""
     unknown = []
-    unread_keys = launch.unread | translation.unmatched.keys()
+    unread_keys = launch.unread | translation.unmatched.keys()  # keys that the file may set to an unknown value
     for name, value in defaults.items():
         if name in translation.settings:
             continue
         keys = f"{name} {NAMES_ELSEWHERE.get(name, '')} {_ALSO_SET_BY.get(name, '')}".split()
-        if name == "spoiled_pairs":
+        if name == "spoiled_pairs":  # our synthetic bad responses, which no other tool adds
             translation.set(name, False, "remove this line to also teach that loops and padding are bad")
         elif value is _UNKNOWN or launch.is_incomplete or unread_keys.intersection(keys):
             unknown.append(name)

@@ -6,6 +6,9 @@ A key is in one of three tables, which are consulted in this order:
 - ``RULES``: its value or its meaning differs. A *rule* is a function of the value and the ``Job``. It returns our
   settings, or a string that tells the user why there are none.
 - ``NAMES_ELSEWHERE``: only its name differs.
+
+A rule is named after the key that it converts, as ``RULES`` shows. It returns {} if the key needs no setting. "Here"
+means this toolkit.
 """
 
 import re
@@ -85,6 +88,7 @@ def _dataset(value: Any, job: Job) -> Result:
     directory = Path(str(job.settings.get("dataset_dir", "data")))
     folders = [folder for folder in (directory, job.directory / directory) if (folder / "dataset_info.json").is_file()]
     dataset_info = text_files.read_json_object(folders[0] / "dataset_info.json") if folders else {}
+    # An entry of dataset_info.json has a data set's location, its columns, and *tags*: the keys and roles of messages.
     our_names = _COLUMNS | ({"prompt": "text"} if job.settings.get("stage") == "pt" else {})
     paths, columns = [], dict[str, str]()
     names = value if isinstance(value, list) else str(value).split(",")
@@ -101,7 +105,10 @@ def _dataset(value: Any, job: Job) -> Result:
             return f"set dataset_path: {directory}/dataset_info.json has no file for {name}"
         for their_name, column in entry.get("columns", {}).items():
             our_name = our_names.get(their_name, their_name)
-            if column and columns.setdefault(our_name, column) != column:
+            if not column:
+                continue
+            columns.setdefault(our_name, column)
+            if columns[our_name] != column:
                 return f"convert {name}: it has {our_name} in another column than the other data sets"
     renamed = [f"{our_name}={column}" for our_name, column in columns.items() if our_name != column]
     return {"dataset_path": ",".join(paths)} | ({"columns": renamed} if renamed else {})
@@ -156,6 +163,7 @@ def _warmup_steps(value: Any, job: Job) -> Result:
 
 
 def _interval_unit(value: Any, job: Job) -> Result:
+    """Convert a key such as ``eval_strategy``. Intervals are always in steps here."""
     return "set the interval in steps" if value == "epoch" else {}
 
 
@@ -178,7 +186,7 @@ def _loss_type(value: Any, job: Job) -> Result:
 
 
 def _reward_funcs(value: Any, job: Job) -> Result:
-    """Map an unknown function to ``rewards.py:NAME``, for the user to write, so that no other reward is optimised."""
+    """Convert TRL's reward functions. An unknown name becomes ``rewards.py:NAME``, which the user must write."""
     names = [str(name) for name in (value if isinstance(value, list) else [value])]
     return {
         "reward": [_REWARDS.get(name, name if re.search("[:/.]", name) else f"rewards.py:{name}") for name in names]
@@ -192,6 +200,7 @@ def _reward_model(value: Any, job: Job) -> Result:
 
 
 def _other_scorer(value: Any, job: Job) -> Result:
+    """Explain how to replace a key that names another tool's reward server or reward plugin."""
     return "serve the model with raft serve-reward, or call your server in a function: reward: rewards.py:NAME"
 
 
@@ -253,6 +262,7 @@ def _note_fractions(fractions: Mapping[str, Any], job: Job) -> None:
 
 
 def _experience_batch_size(value: Any, job: Job) -> Result:
+    """Convert ColossalChat's ``experience_batch_size``. An iteration samples ``num_collect_steps`` such batches."""
     return {"raft_batch_size": job.prompts_per_iteration(value * job.settings.get("num_collect_steps", 2))}
 
 
@@ -288,6 +298,7 @@ def _total_episodes(value: Any, job: Job) -> Result:
 
 
 def _generation_batches(value: Any, job: Job) -> Result:
+    """Convert DeepSpeed-Chat's ``generation_batches``, the batches that each device samples per iteration."""
     return {
         "raft_batch_size": job.prompts_per_iteration(value * job.settings.get("per_device_generation_batch_size", 4))
     }
@@ -358,7 +369,7 @@ def _rope_scaling(value: Any, job: Job) -> Result:
 
 
 def _new_tokens(value: Any, job: Job) -> Result:
-    """Join the ordinary and the special tokens, except lists that the script computes."""
+    """Join the file's lists of new tokens, both ordinary and special. Skip other lists that the script computes."""
     if job.command != "sft":
         return _embedding_rows_reason(value, job)
     lists = (job.settings.get(key, []) for key in ("add_tokens", "add_special_tokens", "new_special_tokens"))
@@ -377,6 +388,7 @@ def _saved_modules(value: Any, job: Job) -> Result:
 
 
 def _embedding_rows_reason(value: Any, job: Job) -> Result:
+    """Explain why a key that adds tokens or trains embeddings has no counterpart in this command."""
     if job.command == "sft":
         return "of the embeddings and lm_head, only the rows of added tokens are trained here, which needs no setting"
     return "add and train new tokens with raft sft first"
@@ -440,6 +452,7 @@ RULES: dict[str, Rule] = {
     "loss_type": _loss_type,
     "mask_history": _mask_if(True, "last_response"),
     "max_samples": _max_samples,
+    # An earlier stage's model or adapter takes precedence, and its own key then sets the flag.
     "model_name_or_path": lambda value, job: (
         {}
         if "sft_model_path" in job.settings or (job.adapter and job.command != "merge")

@@ -99,6 +99,7 @@ def initial_model(config: StageConfig) -> str:
 
 
 def _merged_if_needed(config: StageConfig) -> str:
+    """Return the model that the flags name, or its merged copy if it is an adapter that the run cannot train on."""
     model = _model_of_run(config)
     if not needs_merged_copy(model, config.lora):
         if config.run.resume != "true":
@@ -116,7 +117,7 @@ def _model_of_run(config: StageConfig) -> str:
     model = model_in(name)
     if model == name or not (run := resumed_run(config.run)):
         return model
-    stored = Reference.to(initial_model_of(run))
+    stored = Reference.to(initial_model_of(run))  # if that is a merged copy, its ``adapter`` is the original choice
     folder = Path((stored.adapter or stored).path).name if stored else ""
     return str(Path(name, folder)) if folder in ("final", "best") and Path(name, folder).is_dir() else model
 
@@ -127,6 +128,7 @@ def _write_on_rank_0(config: StageConfig, write: Callable[[], str]) -> str:
     distributed.initialize(config.run.ddp_timeout / 60)
     if distributed.world_size() == 1:
         return write()
+    # The ranks meet at a barrier of a group with a long timeout: the others now, and rank 0 after it has written.
     wait_group: Any = torch.distributed.new_group(backend="gloo", timeout=_MERGE_TIMEOUT)
 
     def write_and_report() -> str:
@@ -234,23 +236,27 @@ def _new_copy(folder: Path, error_prefix: str) -> Iterator[Path]:
 def _write_extended(source: ModelConfig, tokenizer: Any, missing: Sequence[str], directory: Path) -> None:
     """Add the ``missing`` tokens to the tokenizer and the model, and save both with the model's other records."""
     name = source.model_name_or_path
-    pieces = tokenizer([*missing], add_special_tokens=False).input_ids
+    pieces = tokenizer([*missing], add_special_tokens=False).input_ids  # how the old vocabulary splits each new token
     tokenizer.add_tokens([AddedToken(text, normalized=False) for text in missing])
     model: Any = load_causal_lm(replace(source, attn_implementation="auto"), on_disk=True)
     _init_new_embeddings(model, dict(zip(tokenizer.convert_tokens_to_ids(missing), pieces, strict=True)))
-    import_silently()  # DeepSpeed, which saving a model would import with noisy messages
-    if on_disk.is_on_demand(model):
+
+    # Save the weights.
+    import_silently()  # imports DeepSpeed, which saving a model would otherwise import with noisy messages
+    if on_disk.is_on_demand(model):  # most weights are still in their files
         stored_dtype = None if is_adapter(name) else main_dtype(hub.folder_of(name))
         on_disk.save(model, directory, _DTYPES.get(stored_dtype or "", torch.float32))
     else:  # a model that was published quantised is loaded into memory
         forget_conversions(model)
         model.save_pretrained(directory)
+
+    # Add the other files, and check the result.
     complete_config(model, directory)
     copy_unloaded_tensors(model, directory)
     export_tokenizer(tokenizer, directory)
     check_export(model, tokenizer, directory)
     write_update(read_update(model), directory)
-    seen_prompts.save(seen_prompts.seen_by(name), directory)
+    seen_prompts.save(seen_prompts.seen_by(name), directory)  # the record of the prompts that it was trained on
 
 
 @torch.no_grad()
@@ -279,6 +285,8 @@ def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Pat
     name = source.model_name_or_path
     require(not is_adapter(name), f"{_ROPE_FLAG}: got the adapter {name}, expected a full model. Run raft merge first.")
     settings = load_config(name, trust_remote_code=source.trust_remote_code).to_dict()
+
+    # Return the source if it needs no copy, and refuse a model that cannot be scaled.
     kind, _, factor_text = scaling.partition(":")
     old_scaling, context = scaling_of(settings), context_in(settings)
     has_one_rope = "rope_theta" in (text_part(settings).get(ROPE) or {})
@@ -296,6 +304,8 @@ def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Pat
             f"of {context}"
         )
         return name
+
+    # Write the copy, and test that transformers accepts its config.
     folder = parent / _name_of_changed_copy(name, kind, [kind, factor])
     description = f"a copy of {name} that reads {int(factor * context):,} tokens"
     if not folder.is_dir():
@@ -319,7 +329,7 @@ def _write_scaled(name: str, rope: dict[str, Any], context: int, directory: Path
     directory.mkdir()
     source = Path(name) if Path(name).is_dir() else hub.download(name, ignored=_NOT_COPIED)
     for file in filter(Path.is_file, entries(source)):
-        with suppress(OSError):
+        with suppress(OSError):  # if the link fails, the file is copied below
             if file.suffix == ".safetensors":
                 os.link(file.resolve(), directory / file.name)
                 continue
@@ -328,7 +338,9 @@ def _write_scaled(name: str, rope: dict[str, Any], context: int, directory: Path
     settings = text_files.read_json_object(directory / "config.json")
     text_config = text_part(settings)
     text_config[LENGTH] = context
-    key = ROPE if ROPE in text_config else "rope_scaling"  # the key of older config files
-    old_rope = (text_config.pop("rope_scaling", None) or {}) | (text_config.get(ROPE) or {})
+    # Older config files have the key "rope_scaling" instead of ROPE, and "type" instead of "rope_type".
+    key = ROPE if ROPE in text_config else "rope_scaling"
+    legacy_rope = text_config.pop("rope_scaling", None) or {}
+    old_rope = legacy_rope | (text_config.get(ROPE) or {})
     text_config[key] = {name: value for name, value in old_rope.items() if name != "type"} | rope
     (directory / "config.json").write_text(json.dumps(settings, indent=2) + "\n", encoding="utf-8")

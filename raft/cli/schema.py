@@ -2,6 +2,8 @@
 
 Flags are flat (``--learning_rate``), and a mapping is flat or has the groups of the config. argparse does not split
 the command line, because it takes a value such as the one in ``--stop -END-`` for a flag.
+
+A *switch* is a boolean flag. ``prog`` is the command as the user types it, such as "raft align".
 """
 
 import os
@@ -123,9 +125,10 @@ def _split_at_flags(schema: Schema, argv: Sequence[str]) -> Iterator[tuple[str, 
     ``--seed 1 RUN`` equals ``RUN --seed 1``.
     """
     words, positional = list(argv), schema.positional
-    if positional and (leading := _pop_values(words)):
+    leading = _pop_values(words) if positional else []
+    if positional and leading:
         yield positional.name, leading
-        positional = None
+        positional = None  # it takes values only once
     while words:
         word = words.pop(0)
         if not word.startswith("--"):
@@ -135,6 +138,7 @@ def _split_at_flags(schema: Schema, argv: Sequence[str]) -> Iterator[tuple[str, 
         flag = schema.flags.get(_underscored(name))
         takes_one_value = flag and flag != positional and not flag.is_list
         if positional and values and flag and takes_one_value:
+            # The flag keeps its first value. A switch does so only if that value is a word such as true or false.
             takes_first = not flag.is_switch or values[0].lower() in TRUE_WORDS + FALSE_WORDS
             values, surplus = (values[:1], values[1:]) if takes_first else ([], values)
             if surplus:
@@ -205,7 +209,8 @@ def _check_number_of_values(flag: Flag, name: str, values: list[str], earlier: l
     if len(values) > 1:
         hint = _SEVERAL_PATHS_HINT if names_data else "Put a value with spaces in quotes."
         raise UserError(f"--{name}: got {' '.join(map(quoted, values))}, expected one value. {hint}")
-    if names_data and earlier not in ([], values):
+    is_repeated_with_other_value = earlier not in ([], values)
+    if names_data and is_repeated_with_other_value:
         raise UserError(f"--{name}: got {earlier[0]} and {values[0]}. {_SEVERAL_PATHS_HINT}")
 
 

@@ -52,10 +52,11 @@ def _evaluate(run: Path, skip: Sequence[str], *, fits_one_device: bool) -> None:
     if not fits_one_device:
         note(f"to measure its responses, on a device that holds the whole model: {command}")
         return
-    signals.forget()
+    signals.forget()  # restores the usual signal handlers, because no checkpoint is needed any more
     gc.collect()  # frees the training engine
     try:
-        report = evaluate.main(agreed_config(COMMANDS["evaluate"], lambda: _evaluation_config(run)))
+        config = agreed_config(COMMANDS["evaluate"], lambda: _evaluation_config(run))  # checked on all ranks together
+        report = evaluate.main(config)
     except (UserError, MemoryError, torch.OutOfMemoryError) as error:
         if distributed.world_size() > 1:  # the other ranks may be waiting for this one
             raise UserError(f"the model is saved, but its responses were not measured: {error}") from error
@@ -68,7 +69,8 @@ def _evaluate(run: Path, skip: Sequence[str], *, fits_one_device: bool) -> None:
 
 def _add_to_run(run: Path, report: dict[str, Any], skip: Sequence[str]) -> None:
     """Add the evaluation's result to the run's summary, model cards and page. Further training overwrites them."""
-    summary = {**read_records(run).summary, "evaluation": next(conclusions(report))}
+    main_conclusion = next(conclusions(report))
+    summary = {**read_records(run).summary, "evaluation": main_conclusion}
     comparisons = report["comparisons"]  # the first compares the trained model with the initial one
     if comparisons and is_fair_comparison(report, comparisons[0]):
         summary["verdict"] = with_task_result(summary["verdict"], comparisons[0], main_kind(report))

@@ -72,11 +72,12 @@ def save_card(text: str, directory: Path, *, replaces: Path) -> None:
     other edit, it is saved as ``README.earlier-*.md``.
     """
     is_model_of_run = replaces.name in ("final", "best") and (replaces.parent / "config.yaml").is_file()
-    if directory != replaces and is_model_of_run:
-        _copy_added_files(replaces, directory)
-    elif directory != replaces:
-        for file in replaces.glob(EARLIER_CARDS):
-            shutil.copyfile(file, directory / file.name)
+    if directory != replaces:  # the old folder will be deleted, so rescue the user's files from it
+        if is_model_of_run:
+            _copy_added_files(replaces, directory)
+        else:
+            for file in replaces.glob(EARLIER_CARDS):
+                shutil.copyfile(file, directory / file.name)
     old_card = read_card(replaces)
     if old_card and _parse(old_card).is_edited:
         backup = _backup_name(old_card)
@@ -95,7 +96,8 @@ def _copy_added_files(model: Path, directory: Path) -> None:
     converted_dir = next(folder for folder in folders if not folder.exists())
     for path in added_files(model):
         target = directory / path.name
-        if any(path.match(pattern) or any(path.rglob(pattern)) for pattern in _CONVERTED_WEIGHTS):
+        has_converted_weights = any(path.match(pattern) or any(path.rglob(pattern)) for pattern in _CONVERTED_WEIGHTS)
+        if has_converted_weights:
             target = converted_dir / path.name
             note(f"{path} has the earlier weights, so it moves to {converted_dir}")
         target.parent.mkdir(exist_ok=True)
@@ -125,7 +127,8 @@ def keep_edits(model: Path, directory: Path) -> None:
 def _link_or_copy(file: str | Path, target: str | Path) -> None:
     """Create a hard link, which needs no disk space, or a copy if the file system has no links."""
     with suppress(OSError):
-        return os.link(file, target, follow_symlinks=False)
+        os.link(file, target, follow_symlinks=False)
+        return
     with suppress(shutil.SameFileError):
         shutil.copy(file, target, follow_symlinks=False)
 

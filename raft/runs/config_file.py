@@ -11,6 +11,8 @@ that tells them apart::
 
 Each name has a checksum of its value, so a value that the user edits in a copy of the file counts as chosen. A second
 copy of the value would not do, because a search and replace would change both.
+
+A later run reads the file into a ``Given``: a dict of values by flag, in which each value also has an *origin*.
 """
 
 import json
@@ -31,7 +33,10 @@ _ORIGIN_BY_KIND: dict[str, Origin] = {"chosen": "run", "derived": "inherited", "
 """The kinds of entries in a record, and the origin that their values get in a later run."""
 _RECORD_SECTION = re.compile(rf"({'|'.join(_ORIGIN_BY_KIND)})((?:\s+\w+=\w+)+)")  # a kind, then NAME=CHECKSUM ...
 _MAX_CHOSEN_FRACTION = 0.8
-"""No user sets more flags than this. They came from an old config.yaml without a record, so origins are unknown."""
+"""If a larger fraction of all flags counts as chosen, the run writes no record.
+
+No user sets so many flags. They come from an old config.yaml without a record, so their origins are unknown.
+"""
 
 
 class _Entry(NamedTuple):
@@ -107,7 +112,7 @@ def with_recorded_origins(settings: Mapping[str, Any], defaults: Mapping[str, An
         return Given(settings, origin)
     values = Given()
     for name, value in settings.items():
-        entry = record.get(name) or _Entry("derived", _checksum(defaults[name]))
+        entry = record.get(name) or _Entry("derived", _checksum(defaults[name]))  # no entry means the declared default
         is_edited = name in START_FLAGS or _checksum(value) != entry.checksum
         values.add({name: value}, origin if is_edited else _ORIGIN_BY_KIND[entry.kind])
     deleted = [name for name, entry in record.items() if entry.kind == "chosen" and name not in settings]

@@ -103,7 +103,7 @@ def atomic_directory(directory: Path) -> Iterator[Path]:
     temporary = directory.with_name(directory.name + ".part")
     old = directory.with_name(directory.name + ".old")
     if old.exists() and not directory.exists():
-        os.replace(old, directory)  # killed between the two renames below
+        os.replace(old, directory)  # restore it: an earlier call was killed between the two renames below
     for leftover in (temporary, old):
         shutil.rmtree(leftover, ignore_errors=True)
     temporary.mkdir(parents=True)
@@ -185,7 +185,7 @@ def refuse_unwritable(path: Path, flag: str, *, is_file: bool = False) -> None:
             raise UserError(f"{flag}: {path} is a file, expected a directory.")
         if existing.is_dir() or existing.is_file():  # /dev/null is neither
             with tempfile.TemporaryFile(dir=existing if existing.is_dir() else existing.parent):
-                pass
+                pass  # creating the file is the test
     except OSError as error:
         raise UserError(f"{flag}: {path} cannot be written to ({error.strerror or error}).") from None
 
@@ -206,7 +206,8 @@ def check_output_dir(output: Path, *, overwrite: bool, inputs: Sequence[str]) ->
     refuse_unwritable(output, "--output_dir")
     for name in inputs:
         source = Path(name).resolve()
-        if output.resolve() in (source, *source.parents) and source.exists():
+        contains_input = output.resolve() in (source, *source.parents)
+        if contains_input and source.exists():
             raise UserError(f"--output_dir: {output} contains the input {name}. Choose another directory.")
     if not output.exists() or (output.is_dir() and not entries(output)):
         return

@@ -7,6 +7,8 @@ finds its completed units here. A *task* is a named list of units, which are num
 A journal is a directory with one file per rank and task, and one line per unit: a checksum, and then the JSON list
 ``[number, digest of the key, result]``. Truncated lines are ignored. A lost line only costs the time to repeat its
 unit, so lines are flushed to disk at most once a second.
+
+A run activates its journal with :func:`use_journal`, and then does its work through :func:`map_units`.
 """
 
 import errno
@@ -89,6 +91,7 @@ class Units(SharedIterator):
         self._digests: dict[int, str] = {}
 
     def _take(self, missing: Sequence[int]) -> Iterator[int]:
+        """Yield the missing units that this rank claims. ``take_chunks`` gives each position to only one rank."""
         for position in distributed.take_chunks(self.name, len(missing)):
             number = missing[position]
             self._digests[number] = _digest(self.name, self.key(number))  # now, because user code may mutate the key
@@ -122,8 +125,9 @@ def share_units(
     missing = [number for number in range(num_units) if number not in finished]
     if missing and journal and journal.complete:
         raise _incomplete_error(journal, name)
-    units, error = Units(name, missing, key, on_done), None
+    units = Units(name, missing, key, on_done)
     units.known = finished
+    error = None  # this rank's error, which ``_gather_results`` raises on all ranks
     try:
         yield units
     except UserError as raised:
@@ -139,7 +143,8 @@ def share_units(
 def _gather_results(local_results: dict[int, Any], error: UserError | None) -> dict[int, Any]:
     """Gather the results of all ranks by unit number. Raise any rank's error or stop request on every rank."""
     parts = distributed.all_gather((local_results, error, signals.requested()))
-    if stop := max(signal for _, _, signal in parts):  # first, because a signal makes a waiting request fail
+    # Check for a stop before the errors, because a signal also makes a waiting request fail.
+    if stop := max(signal for _, _, signal in parts):
         raise signals.Stopped(stop)
     for _, failure, _ in parts:
         if failure is not None:
@@ -155,7 +160,8 @@ def unit_size(name: str, num_items: int, limit: int) -> int:
     size = math.ceil(num_items / distributed.world_size())
     if journal := _active_journal.get():
         units = journal.units_of(name) if distributed.is_main() else ()
-        size = distributed.broadcast(next((len(result) for number, _, result in units if number == 0), size))
+        first_unit_sizes = (len(result) for number, _, result in units if number == 0)
+        size = distributed.broadcast(next(first_unit_sizes, size))
     return max(1, min(size, limit))
 
 
@@ -213,7 +219,8 @@ class Journal:
 
     Attributes:
         directory: where every rank writes. Units that rank 0 cannot read there are repeated.
-        complete: whether a missing unit is an error, because the model that computed it has been trained since.
+        complete: whether the journal must already have every unit. That holds after a resume in the middle of an
+            iteration: the model has been trained since, so it would compute other results.
         was_cleared: whether this process has called :meth:`clear`, so that no file of a killed process is left.
     """
 
@@ -245,9 +252,9 @@ class Journal:
         if self._file is None:
             self.directory.mkdir(parents=True, exist_ok=True)
             path = self.directory / f"{_file_name(name)}.rank{distributed.rank()}{self._suffix}.jsonl"
-            # Unbuffered: a line is one system call. After a truncated line it starts on a new one.
+            # Without a buffer, each line is written in one system call.
             self._file = open(path, "ab", buffering=0)  # noqa: SIM115
-            if self._file.tell():
+            if self._file.tell():  # a killed process may have left an unfinished line
                 self._file.write(b"\n")
         text = json.dumps([number, digest, value]).encode()
         line = xxhash.xxh3_64_hexdigest(text).encode() + b" " + text + b"\n"
@@ -304,7 +311,8 @@ class Prefetcher:
         self._name, self._work = name, work
         self._batch_size, self._num_threads = batch_size, num_threads
         self._min_batch_size = min(batch_size, _MIN_PREFETCH_BATCH)
-        self._line_digest = _digest(name, "ahead")  # every line in the journal has this digest, and results by key
+        # Each batch is journaled as unit 0 with this fixed digest. Its value is a dict of results by key.
+        self._line_digest = _digest(name, "ahead")
         self._results: dict[str, Any] = {}
         self._journal: Journal | None = None
         self._is_closed = False

@@ -55,7 +55,8 @@ def write_manifest(
     if distributed.is_main():
         paths = [path for path in entries(directory, "**/*") if path.is_file()]
         files = dict(known_entries or {})
-        for name in {os.path.relpath(path, directory) for path in [*paths, *external_files]} - files.keys():
+        all_names = {os.path.relpath(path, directory) for path in [*paths, *external_files]}
+        for name in all_names - files.keys():
             files[name] = _entry(directory / name)
         for folder in {path.parent for path in paths}:
             sync_directory(folder)
@@ -93,7 +94,10 @@ def _first_local_fault(directory: Path) -> str | None:
     if not isinstance(files, dict):
         return f"{NAME} cannot be read"
     names = sorted(files)[distributed.rank() :: distributed.world_size()]
-    return next(filter(None, (_fault(directory / name, files[name]) for name in names)), None)
+    for name in names:
+        if fault := _fault(directory / name, files[name]):
+            return fault
+    return None
 
 
 def _describe_missing(path: Path, error: OSError) -> str:

@@ -39,10 +39,12 @@ def check_nodes(run: Path, settings: Mapping[str, Any]) -> None:
     check_software()
     refuse_difference(settings, setting_mismatch_error)
     _check_shared_file_system(run)
-    distributed.barrier()
+
+    # Only warn of different clocks, because no result depends on the time.
+    distributed.barrier()  # so that all ranks read their clocks at the same moment
     clocks = distributed.all_gather((time.time(), describe_rank()))
     (min_time, earliest), (max_time, latest) = min(clocks), max(clocks)
-    if distributed.is_main() and max_time - min_time > MAX_CLOCK_DIFFERENCE:  # no result depends on the time
+    if distributed.is_main() and max_time - min_time > MAX_CLOCK_DIFFERENCE:
         print(f"warning: the clocks of {earliest} and {latest} differ by {max_time - min_time:.0f} seconds")
 
 
@@ -93,6 +95,7 @@ def _digest_of_code() -> str:
 def _check_shared_file_system(run: Path) -> None:
     """Raise UserError on all ranks if one of them does not see a file that rank 0 creates next to the run."""
     parent = nearest_existing_path(run)
+    # Every rank creates a file, but only rank 0's is in ``parent``. All ranks then look for that one.
     with tempfile.NamedTemporaryFile(prefix=TRIAL_PREFIX, dir=parent if distributed.is_main() else None) as file:
         test_file = parent / distributed.broadcast(Path(file.name).name)
         deadline = time.monotonic() + VISIBLE_WITHIN

@@ -50,7 +50,10 @@ def _as_text(value: object) -> str:
 
 
 def _is_numeric(item: object) -> bool:
-    """Whether an item has the same hash in every process. Sets of these stay unsorted, to match stored digests."""
+    """Whether an item is a number, or a tuple of numbers.
+
+    A set of these has the same order in every process. It stays unsorted, so that stored digests still match.
+    """
     return all(map(_is_numeric, item)) if isinstance(item, tuple) else isinstance(item, int | float)
 
 

@@ -31,7 +31,7 @@ def apply_recorded_settings[C](config: C, recorded: Mapping[str, Mapping[str, An
     """On resume, replace ``auto``, None and task-dependent defaults with the values saved by the original run."""
     restored: dict[str, Any] = {}
     for group, flag, value in flags_in(config) if recorded else ():
-        if flag.options.resolved_at_start and value in ("auto", None):
+        if flag.options.resolved_at_start and value in ("auto", None):  # such as --dtype auto
             restored[flag.name] = _group(recorded, group).get(flag.name, value)
         if flag.name in _TASK_DEPENDENT_FLAGS and not is_given(config, flag.name):
             stored = _group(recorded, group).get(flag.name, value)
@@ -135,13 +135,16 @@ def keep_rows_per_step(
     Raises:
         UserError: if the rows per step would change. The message suggests flag values that keep them.
     """
-    num_rows, flags = math.prod(initial.values()), batch_size_flags(training)
-    earlier_starts = (initial, _group(recorded, "training"))
+    num_rows = math.prod(initial.values())  # processes x batch size x accumulation steps
+    flags = batch_size_flags(training)
+    earlier_starts = (initial, _group(recorded, "training"))  # the first start and the latest one
     processes = "1 process" if num_processes == 1 else f"{num_processes} processes"
     if training.rows_per_step(num_processes) != num_rows:
         fitted = _fit_batch_size(num_rows, num_processes, flags[_BATCH_SIZE])
-        is_same_command = any(flags.items() <= start.items() for start in earlier_starts)
-        if not (is_same_command and fitted.get(_BATCH_SIZE) == flags[_BATCH_SIZE]):
+        # Adapt the accumulation only if the user has kept both flags, and if the batch size can stay as it is.
+        has_earlier_flags = any(flags.items() <= start.items() for start in earlier_starts)
+        keeps_batch_size = fitted.get(_BATCH_SIZE) == flags[_BATCH_SIZE]
+        if not (has_earlier_flags and keeps_batch_size):
             remedy = f"Use a number of processes that divides {num_rows}."
             if fitted:
                 remedy = f"Use {_format_flags(fitted)}, which keeps {num_rows}."
@@ -151,7 +154,8 @@ def keep_rows_per_step(
                 f"{flags[_ACCUMULATION]} x {processes}. {remedy}"
             )
         flags = fitted
-    if initial == {"processes": num_processes} | flags:
+    current = {"processes": num_processes} | flags
+    if current == initial:
         return flags[_ACCUMULATION], None
     return flags[_ACCUMULATION], (
         f"resuming on {processes} (started on {initial['processes']}) with {_format_flags(flags)}, which keeps "

@@ -174,8 +174,9 @@ class RunDirectory:
         acquire_lock(self.path)
         _open_runs.append(self)
         if resume:
-            upgrade.detach_checkpoints(self.path)
-        if self.forgets_journal:  # checkpoints inside an iteration have a dash in their name, and need the journal
+            upgrade.detach_checkpoints(self.path)  # changes only a run of an earlier version
+        if self.forgets_journal:
+            # Checkpoints from the middle of an iteration need the journal, so delete them too. Their names have a dash.
             for path in (self.path / "journal", *self.path.glob("checkpoints/*-*")):
                 shutil.rmtree(path, ignore_errors=True)
         if not resume:
@@ -278,6 +279,7 @@ class RunDirectory:
         rows = [*rows] if self.writes else []
         self.write_jsonl(f"{self.iteration(iteration)}/{name}", rows)
         if name == "samples.jsonl":
+            # Set ``samples`` through the queue, because earlier jobs may still read the previous iteration's rows.
             self.backlog.add(setattr, self, "samples", {iteration: rows})
 
     def iteration(self, iteration: int) -> str:
@@ -289,7 +291,8 @@ def check_unlocked(directory: Path) -> None:
     """Raise UserError, naming host and process, if another process uses the directory; changes nothing."""
     path = directory / LOCK_FILE
     if path.exists():
-        os.close(_lock(path))
+        descriptor = _lock(path)  # raises if another process holds the lock
+        os.close(descriptor)
 
 
 def acquire_lock(directory: Path) -> None:
@@ -321,6 +324,7 @@ def _lock(path: Path) -> int:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         holder = _holder(path)
+        # On a file system without locks, continue unless the process that the file names seems to be alive.
         if error.errno not in _NO_LOCKS or _seems_alive(holder):
             os.close(descriptor)
             hint = f" (if it is gone, remove {path})" if error.errno in _NO_LOCKS else ""
@@ -401,7 +405,8 @@ class Backlog:
         finally:
             self._pool = None
             sys.setswitchinterval(interval)
-            self._raise_job_error()  # also replaces Stopped, which would claim that everything is saved
+            # A job's error also overrides a signal's Stopped exception, which would claim that everything is saved.
+            self._raise_job_error()
 
     def _run(self, job: Callable[..., object], *arguments: Any) -> None:
         _is_inside_job.set(True)

@@ -6,6 +6,9 @@ An *input* is a file or folder that a setting names, such as a data set, a model
 input's path relative to the run directory, and a digest of its contents. To *relocate* an input, look for these
 contents at the stored path and at the relative one. That finds it after the user has moved the whole project, or has
 changed the working directory.
+
+A *merged copy* is a full model that was made from an adapter, so that a LoRA run could start from it. A *source* is
+one value of ``--reward``, ``--judge`` or ``--candidates``.
 """
 
 import os
@@ -95,13 +98,14 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
     settings = flattened(upgrade.settings(load_yaml(file)))
     if settings.get("output_dir") != settings_of(run).get("output_dir"):
         return output_dir
-    is_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
+    is_dir_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
     has_changes = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
     is_template = has_changes or _has_callers_copies(settings, run)
     action = "starting a new run in" if may_start else "looking in"
-    if has_run := _is_run(Path(output_dir)):
+    has_run = _is_run(Path(output_dir))
+    if has_run:
         action = "continuing"
-    if is_edited or has_run or (is_template and may_start):
+    if is_dir_edited or has_run or (is_template and may_start):
         warn_once(f"--resume: {action} {output_dir}, as {file} says. To continue {run}, pass it as --output_dir")
         return output_dir
     warn_once(f"--resume: {output_dir} has no run, so this continues {run}. For a new run, pass --output_dir")
@@ -178,7 +182,7 @@ def record_inputs(settings: Mapping[str, Any], run: Path) -> dict[str, Any]:
     """Record each path in a run's settings: its location relative to the run, and the identity of its contents."""
     record = {}
     for prefix, path in paths_in(settings):
-        may_be_column = prefix.endswith(",rubric=")  # so a folder of that name is a coincidence
+        may_be_column = prefix.endswith(",rubric=")  # a rubric is a file or a data column, but never a folder
         if os.path.isfile(path) or (os.path.isdir(path) and not may_be_column):
             model = Reference.to(path)
             contents = {"model": asdict(model)} if model else {"digest": _digest(path)}
@@ -257,7 +261,7 @@ def relocated(
         if not (isinstance(value, str) and INPUT_FLAG.fullmatch(name)):
             return value
         pieces = _split_paths(name, value, run)
-        pieces[1::2] = map(locate, pieces[1::2])
+        pieces[1::2] = map(locate, pieces[1::2])  # the paths are at the odd indices
         text = "".join(pieces)
         is_renamed = name in _SOURCE_FLAGS and _source_name(text) != _source_name(value)
         return f"{_source_name(value)}={text}" if is_renamed else text  # keep the name that the run's records use
@@ -300,7 +304,7 @@ def _adapter_of_initial_model(settings: Mapping[str, Any], run: Path) -> str | N
     places = [*filter(os.path.isdir, (recorded.moved_path, recorded.path))]
     if places and not any(map(recorded.is_at, places)):
         return None  # the user has edited the copy
-    copy = recorded.model
+    copy = recorded.model  # for a merged copy, this also identifies its adapter, its base model and its dtype
     if not (settings.get("use_lora") and copy and copy.adapter and copy.dtype == settings.get("dtype")):
         return None
     adapter = copy.adapter.find(run)
@@ -388,6 +392,7 @@ class _Input:
 
     def find(self, *, restores: bool, prefers: Preference) -> str | None:
         """Choose the input's current path. Warn if its contents have changed, or if another candidate differs."""
+        # Prefer a place that has the original contents. A model may also be found elsewhere, or be recreated.
         order = (self.moved_path, self.path) if self.has_identity else (self.path, self.moved_path)
         existing = [*filter(os.path.exists, order)]
         uses_stored_path = prefers == "as_written" and self.path in existing
@@ -400,6 +405,7 @@ class _Input:
         if not place:
             return None
 
+        # The rest only prints warnings.
         def differs(other: str) -> bool:
             return not self.is_at(other) if original else _digest(other) != _digest(place)
 

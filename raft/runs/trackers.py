@@ -47,7 +47,7 @@ def tracked_settings(config: Any) -> dict[str, dict[str, Any]]:
     """Select the settings that trackers may show, by group. Free text is excluded, as it may reveal private data."""
     tracked: dict[str, dict[str, Any]] = {}
     for group, flag, value in flags_in(config):
-        is_fixed_word = value in flag.choices.values()
+        is_fixed_word = value in flag.choices.values()  # one of the flag's choices, such as "bf16"
         if flag.name in PUBLIC_SETTINGS or isinstance(value, int | float) or is_fixed_word:
             tracked.setdefault(group, {})[flag.name] = value
     return tracked
@@ -139,20 +139,20 @@ class HostedTracker:
         if point is None:
             return
         axis, number, metrics = point
-        if self.name == "trackio":  # "step" is among trackio.utils.RESERVED_KEYS
-            self._attempt("log", metrics, step=number)
+        if self.name == "trackio":  # it reserves the key "step", so the number must be an argument
+            self._call_library("log", metrics, step=number)
             return
         # W&B's built-in step must rise with every call, so each metric gets our step or iteration as its x axis.
         # The keys are declared one by one, because W&B picks any of several wildcard patterns that match a key.
         for key in sorted(metrics.keys() - self._defined_keys):
-            self._attempt("define_metric", key, step_metric=axis)
+            self._call_library("define_metric", key, step_metric=axis)
         self._defined_keys |= metrics.keys()
-        self._attempt("log", {axis: number, **metrics})
+        self._call_library("log", {axis: number, **metrics})
 
     def close(self) -> None:
-        self._attempt("finish")
+        self._call_library("finish")
 
-    def _attempt(self, action: str, *arguments: Any, **options: Any) -> None:
+    def _call_library(self, action: str, *arguments: Any, **options: Any) -> None:
         """Call a function of the tracker's library. An error disables the tracker, but does not end the run."""
         if not self._is_enabled:
             return

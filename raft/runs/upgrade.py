@@ -10,7 +10,10 @@ atomic, and each file is recognised by its own contents, so a kill between them 
 
 Below, ``version`` is such a format number, and ``flat`` is a config.yaml without its groups. *Data rules* are the way
 in which a format read, split and rendered data. Up to format 11, the flag ``data_rules`` could select earlier ones.
-The layers of an adapter need no entry here, because its weights name them: see ``raft.models.adapter_settings``.
+The *record of origins* in a config.yaml says which values the user chose: see ``raft.runs.config_file``. The *journal*
+stores the completed *work units* of an iteration, such as batches of responses: see ``raft.runs.journal``.
+
+The sections below cover settings, runs, checkpoints, reward models and language models, and can be read separately.
 """
 
 import os
@@ -109,7 +112,8 @@ def _upgraded_values(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("reward") and flat.get("reward_model_or_path") == "data/reward_model":  # an unused default
         values["reward_model_or_path"] = f"{PREFIX}helpful"
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_written_by_run(flat):
-        recorded = recorded_names(flat)  # up to format 10, 0 was the default, and did not mean never
+        # Up to format 10, 0 was the default, and did not mean never. A default has no entry in the record of origins.
+        recorded = recorded_names(flat)
         was_default = "save_every_minutes" not in recorded if recorded else version <= 10
         if was_default:
             values["save_every_minutes"] = None
@@ -205,8 +209,11 @@ def environment(run: Path, flag: str = "") -> dict[str, Any]:
     if not (run / ENVIRONMENT).exists():
         return {}
     stored = text_files.read_json_object(run / ENVIRONMENT, flag)
-    if stored.keys() >= {"output_dir", "first_paths", "started_with", "exports_template"} or "raft" not in stored:
+    is_current = stored.keys() >= {"output_dir", "first_paths", "started_with", "exports_template"}
+    is_from_other_program = "raft" not in stored
+    if is_current or is_from_other_program:
         return stored
+    # Derive the missing entries from the run's settings and its command line.
     flat = flattened(settings_of_run(_config_of(run)))
     arguments = stored["arguments"] if isinstance(stored.get("arguments"), list) else []
     words = [part for word in arguments for part in str(word).split("=", 1)]  # --flag=value is --flag value
@@ -342,12 +349,13 @@ def detach_checkpoints(run: Path) -> None:
     """
     if _format_of_data(run) >= 11:
         return
-    if _format_of_run(run) <= 3:
+    if _format_of_run(run) <= 3:  # rescue the samples of the iterations after the last checkpoint
         numbers = [path.name.partition("-")[0] for path in entries(run / "checkpoints", "*[0-9]")]
         last_saved = max(map(int, filter(str.isdecimal, numbers)), default=0)
         last_started = len(entries(run / "iterations", "*[0-9]"))
         for iteration in range(last_saved + 1, last_started + 1):
             _copy_samples_to_journal(run, iteration)
+    # A manifest lists the files that its checkpoint needs. Remove those of the journal, which start with "../".
     for file in entries(run / "checkpoints", f"*-*[0-9]/{_MANIFEST}"):  # a dash means inside an iteration
         with suppress(UserError):  # loading reports a corrupt checkpoint
             if isinstance(files := text_files.read_json_object(file).get("files"), dict):
@@ -375,7 +383,8 @@ def _copy_samples_to_journal(run: Path, iteration: int) -> None:
     first_round_size = num_samples * flat["raft_batch_size"]
     if len(rows) < first_round_size or not all("prompt_id" in row for row in rows):
         return  # the file is corrupt, so the iteration samples again
-    # The first round is sorted by prompt, and may repeat an ID. Later rounds and candidates follow it in any order.
+    # Give each row the index of its prompt. The first round of sampling is sorted by prompt, and may repeat an ID.
+    # Later rounds and other models' responses follow it in any order.
     prompt_ids = [row["prompt_id"] for row in rows[:first_round_size:rows_per_prompt]]
     for number, row in enumerate(rows):
         if number < first_round_size:
@@ -396,9 +405,9 @@ def state(checkpoint: Path) -> dict[str, Any]:
         return _with_evaluations(stored)
     if "iteration" not in stored:
         return stored
-    # The keys are fields of raft.algorithms.loop.progress.Progress.
+    # An on-policy run. Add the fields of raft.algorithms.loop.progress.Progress that old formats lacked.
     values = {"seconds_told": stored.get("seconds", {}), "asked": stored["iteration"]} | stored
-    step_size = values.get("memory", {}).get("step_size", {})
+    step_size = values.get("memory", {}).get("step_size", {})  # the state of RAFT's search for a learning rate
     step_size.pop("sampling_kl", None)
     if (checkpoint / _MANIFEST).is_file() and text_files.read_json_object(checkpoint / _MANIFEST).get(_DETACHED_KEY):
         values["needs_journal"] = False

@@ -23,6 +23,7 @@ def main(config: AlignConfig, on_iteration: OnIteration | None = None) -> Path:
         The run directory.
     """
     config, directory = open_run(config, "align")
+    # With --target_step, RAFT searches for its learning rate. Print where that search starts, and later its limit.
     config = with_raft_rate(config, directory)
     with loaded_run(config, directory, algorithm_of) as run:
         print_highest_rate(cast(AlignConfig, run.config), directory)

@@ -3,6 +3,9 @@
 The reference policy is the initial model. Its log-probabilities of all responses are computed once, before the first
 step, and kept in the run directory until the run ends: training needs no second model.
 
+Besides the held-out loss, a run measures the KL to the reference policy on a few sampled responses. Its *writing check*
+compares the responses of the initial and the trained model, for the verdict.
+
     raft dpo --dataset_path pairs.jsonl --output_dir output_models/dpo
 """
 
@@ -77,28 +80,33 @@ def main(config: DPOConfig) -> Path:
         The run directory.
     """
     config, run = open_run(config, "dpo")
+
+    # Read and tokenise the pairs. ``new_tokens`` are the tokens that the user has added to the model, such as <plan>.
     tokenizer = load_tokenizer(config.model)
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, {"preference"}, run)
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
     config = new_tokens.recorded_in(config)
     tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
-    keep_tags_of_run(tokenizer, run, data.rows)
+    keep_tags_of_run(tokenizer, run, data.rows)  # a resumed run keeps its format of tool calls
     template = ConversationTemplate(tokenizer, config.model.template)
     config = with_thinking_of_data(config, data, template, resumes=run.resumes)
     if not run.resumes:
         config = with_length_of_data(config, data)
     train, held_out = encode_pairs(config, template, data)
-    adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
-    record_sampling(tokenizer, system=config.reading.system_message)  # trained responses end with the end token
 
+    # Store the chat template and the system message in the tokenizer, so that exports have them.
+    adopt_template(template, (pair.row.messages for pair in train if pair.row), run)
+    record_sampling(tokenizer, system=config.reading.system_message)
+
+    # Choose the memory flags and the learning rate, and load the policy.
     chosen_rows = (pair.chosen for pair in train)
     tokens_to_train = partial(
         new_tokens.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen_rows
     )
     config = fit_into_memory(config, run, train)
     config = with_learning_rate(config, run)
-    with as_in_checkpoint(run, "model"):
+    with as_in_checkpoint(run, "model"):  # a resumed run trains the same layers as its checkpoint
         engine = build_engine(config, train, held_out, tokens_to_train)
         measure_kl = kl_metrics(config, engine, tokenizer, held_out)
 
@@ -110,6 +118,7 @@ def main(config: DPOConfig) -> Path:
         names = ("loss", "kl") if are_all_tied else ("accuracy", "margin", "loss", "kl")
         return ", ".join(f"{name} {metrics[name]:.4f}" for name in names if name in metrics)
 
+    # Build the trainer, and claim the run directory.
     loss = preference_loss(config.loss)
     batching = preference_batching(engine, share_prompts=config.data.share_prompts)
     # ``seen`` has digests of the trained prompts, and ``overlap`` counts the held-out rows among them for the summary.
@@ -121,21 +130,27 @@ def main(config: DPOConfig) -> Path:
     )
     trainer.claim(run, config, engine, tokenizer)
     new_tokens.save(run)
+
+    # Measure the initial model before ``train`` loads any checkpoint. The journal keeps the log-probabilities on disk.
     journal = Journal(run.path / "journal")
     with use_journal(journal), add_path_to_disk_errors(journal.directory):
         trainer = _with_reference_logprobs(trainer, config, engine, run.inputs)
-    check = _start_writing_check(config, checks, template, train, held_out)  # before a checkpoint is loaded
+    writing_check = _start_writing_check(config, checks, template, train, held_out)
 
+    # Train, and save the model.
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
     write_freeing_space(run.path, partial(save, complete=write_seen))
+
+    # Write the summary and the verdict.
     if measure_kl and "kl" not in metrics:
         checks.omitted["the KL"] = "it could not be measured"
     journal.clear()
     counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
     results = {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")}
     verdict_rows = held_out_pairs(config, held_out, data, seen, starts_at_chance=uses_reference(config.loss))
-    conclude(run, config, checks, trainer.held_out_history, verdict_rows, results | counts | {"check": check.results()})
+    check_results = writing_check.results()  # measures the trained model
+    conclude(run, config, checks, trainer.held_out_history, verdict_rows, results | counts | {"check": check_results})
     print_verdict(run.path)
     return run.path
 
@@ -174,7 +189,8 @@ def encode_pairs(
     )
 
     def lengths(rows: Sequence[Row]) -> list[int]:
-        return [len(side.tokens) for pair in encode(rows)[0] for side in (pair.chosen, pair.rejected)]
+        pairs, _ = encode(rows)
+        return [len(side.tokens) for pair in pairs for side in (pair.chosen, pair.rejected)]
 
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
     return encode_split(data, encode)
@@ -207,8 +223,9 @@ def _with_reference_logprobs(
         inputs: digests of the data and the model. A resumed run finds its log-probabilities in the journal by them.
     """
     pairs, num_train = [*trainer.rows, *trainer.held_out], len(trainer.rows)
-    name, policy = f"reference/{provenance.digest(inputs.items())}", engine.generating(by_layer=True)
-    pairs = add_reference(pairs, config.loss, policy, trainer.batching, name=name)
+    journal_name = f"reference/{provenance.digest(inputs.items())}"
+    initial_policy = engine.generating(by_layer=True)
+    pairs = add_reference(pairs, config.loss, initial_policy, trainer.batching, name=journal_name)
     return replace(trainer, rows=pairs[:num_train], held_out=pairs[num_train:])
 
 
@@ -244,7 +261,7 @@ def kl_metrics(
             warn_once(f"the KL is not measured, because {TOO_LARGE}. --kl_num_responses measures it, slowly")
             return {}
         with (
-            extra("measuring the KL", is_joint=True, is_asked=is_requested),
+            extra("measuring the KL", is_joint=True, is_asked=is_requested),  # unless requested, a failure only warns
             engine.generating(by_layer=not has_full_weights) as policy,
             layer_by_layer(reference),
             failing_together(),

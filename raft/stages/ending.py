@@ -1,7 +1,9 @@
 """End a training run: write its summary, plots, model cards and page, and format its verdict.
 
 A run may take days, and a failure after its last step would waste that time. So :func:`try_ending` rehearses these
-steps before the first one.
+steps before training begins.
+
+A ``with extra(NAME)`` block is optional work: if it fails, the run prints a warning and continues after the block.
 """
 
 import importlib
@@ -44,14 +46,16 @@ def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageC
     Raises:
         UserError: on all ranks, if one of the steps fails.
     """
-    if getattr(engine.module, "generation_config", None) is not None:
+    is_language_model = getattr(engine.module, "generation_config", None) is not None
+    if is_language_model:
         settings = flattened({name: vars(group) for name, group in vars(config).items()})
         record_task(tokenizer, settings, run.shared_by_prompts)
     problem: str | None = None
     if distributed.is_main():
         try:
             _check_disk_space(run, sum(disk.values()))
-            for remark in _try_writing(run, engine, tokenizer, config):
+            remarks = _try_writing(run, engine, tokenizer, config)
+            for remark in remarks:
                 print(remark)
         except UserError as error:
             problem = str(error)
@@ -88,7 +92,7 @@ def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: Stag
 
 
 def _try_reporting(directory: Path) -> None:
-    """Draw a tiny plot, and render an empty report."""
+    """Import the plotting modules, draw a tiny plot, and render an empty report."""
     from matplotlib.figure import Figure
 
     from raft.evaluation import curves, plots  # noqa: F401
@@ -141,16 +145,17 @@ def write_reports(
                 from raft.evaluation.model_card import write_card
 
                 write_card(run, name)
-    reason = "--skip report"
+    why_no_page = "--skip report"
     if "report" not in skip:
         with extra("report.html") as attempt:
             from raft.evaluation.page.page import write_page
 
-            return str(write_page([run]))
-        reason = attempt.cause
-    (run / "report.html").unlink(missing_ok=True)  # left from an earlier end of this run
-    _write_summary(run, {**summary, "no_report": reason})
-    return f"none ({reason})"
+            page = write_page([run])
+            return str(page)
+        why_no_page = attempt.cause  # this line runs only if the block has failed
+    (run / "report.html").unlink(missing_ok=True)  # a resumed run may have an outdated page
+    _write_summary(run, {**summary, "no_report": why_no_page})
+    return f"none ({why_no_page})"
 
 
 def _with_export_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -163,6 +168,7 @@ def _with_export_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, A
 
 
 def _write_summary(run: Path, summary: Mapping[str, Any]) -> None:
+    """Write summary.json on this rank only. If the disk is full, ``after_final`` deletes checkpoints and retries."""
     with distributed.alone():
         after_final(run, partial(write_json, run / "summary.json", summary), "summary.json")
 

@@ -7,6 +7,9 @@ fit. A flag that the user has set stays as it is. If nothing fits on a GPU, the 
 Only training counts, because sampling and scoring halve their batches after an OOM.
 
 :func:`with_length_of_data` raises the default ``--max_length`` to the longest rows, and checks that those fit too.
+
+``data: Any`` is the training data as ``describe_run`` takes it: rows, pairs or prompts, or None to read them.
+``TIGHT`` is the fraction of the free memory that a run should stay below, because the estimate may be too low.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -112,6 +115,7 @@ def fit_into_memory[C: StageConfig](config: C, run: RunDirectory, data: Any) -> 
 
 
 def _fit_on_gpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine, data: Any) -> C:
+    """Choose the flags on rank 0, for the rank with the least free memory. Then report and apply them on all ranks."""
     machines = distributed.all_gather(machine)
     machine = min(machines, key=lambda rank_machine: rank_machine.free)
     machine = replace(machine, host_memory=min(rank_machine.host_memory for rank_machine in machines))
@@ -126,6 +130,17 @@ def _fit_on_gpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine,
     if choice is None:
         return config
 
+    _report_gpu_choice(config, choice, machine)
+    run.chosen = dict(choice.flags)
+    if KL_FLAG in run.chosen:  # unlike the other flags, this one goes into config.yaml, and so holds on resume
+        kl_num_responses = run.chosen.pop(KL_FLAG)
+        config = with_derived(config, kl_num_responses=kl_num_responses)
+        warn_once("memory: the run does not measure entropy and KL, because that does not fit")
+    return with_flags(config, run.chosen)
+
+
+def _report_gpu_choice(config: StageConfig, choice: Choice, machine: Machine) -> None:
+    """Print the choice. Refuse the run or warn if it lacks GPU memory or host memory."""
     needs_text = f"per GPU, the run needs about {format_bytes(choice.needed)} of {machine.describe_free()}"
     if choice.needed > machine.free:
         advice = ["--rollout_backend native"] if choice.is_for_vllm else remedies_on_gpus(config)
@@ -138,19 +153,15 @@ def _fit_on_gpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine,
             f"{format_bytes(machine.host_memory)} are free. Close other programs, or choose a smaller model."
         )
         _refuse_or_warn(config, problem, choice.host_peak, machine.host_memory)
-    run.chosen = dict(choice.flags)
-    if KL_FLAG in run.chosen:  # unlike the other flags, this one goes into config.yaml, and so holds on resume
-        config = with_derived(config, kl_num_responses=run.chosen.pop(KL_FLAG))
-        warn_once("memory: the run does not measure entropy and KL, because that does not fit")
-    return with_flags(config, run.chosen)
 
 
 def _fit_on_cpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine, data: Any) -> C:
+    """Choose the flags on rank 0, starting from a resumed run's earlier choice. Then report and apply them."""
     flags = _default_cpu_flags(config, data)
     needed = 0  # stays 0 if training fits
     if distributed.is_main():
         earlier = _flags_of_last_start(config, run)
-        # Skip equal values, so that a SoftLimit is not replaced by a plain int.
+        # Take only the earlier values that differ: the stored file has a plain int where the default is a SoftLimit.
         flags |= {name: value for name, value in earlier.items() if value != flags.get(name)}
         try:
             flags, needed = choose_for_cpus(config, machine, data, first=flags)
@@ -245,7 +256,8 @@ def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
         if choice.needed <= budget:
             break
     leanest = min(tried, key=lambda choice: choice.needed)
-    if not leanest.flags.get("deepspeed", "").endswith(("zero3", "offload")):
+    is_slow = leanest.flags.get("deepspeed", "").endswith(("zero3", "offload"))
+    if not is_slow:
         return leanest
     # Prefer a faster choice that needs only slightly more memory, as long as it fits.
     slightly_more = min(leanest.needed + _MIN_SAVING_FRACTION * machine.free, machine.free)
@@ -267,7 +279,7 @@ def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, A
 
 
 def _zero_tiers(config: StageConfig, machine: Machine) -> list[list[str]]:
-    """List the usable ZeRO presets in tiers. A tier is slower than the one before, even with checkpointing there."""
+    """Group the usable ZeRO presets in tiers, fastest first. Checkpointing costs less speed than the next tier."""
     if machine.num_processes == 1:  # there is nothing to shard
         return [["zero0"], ["zero2_offload"]]
     if allows_zero3(config):
@@ -293,10 +305,11 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
         return _plan_choice(config, machine, data, {"micro_batch_tokens": num_tokens} | flags)
 
     budget = TIGHT * machine.free
-    unlimited = limited_to(0)
+    unlimited = limited_to(0)  # 0 means no limit
     if unlimited.needed <= budget:
         return unlimited
 
+    # Find the lowest sensible limit. A limit of 1 gives micro-batches of one row, because a row is never split.
     single_row = with_flags(config, flags | {"micro_batch_tokens": 1})
     min_tokens = _max_micro_batch_tokens(describe_run(single_row, machine, data, only_training=True))
     if flags.get("gradient_checkpointing") is False:
@@ -307,6 +320,7 @@ def _with_largest_micro_batches(config: StageConfig, machine: Machine, data: Any
     if smallest.needed > budget:  # smaller micro-batches can even need more memory, for fp32 gradient sums
         return min(unlimited, smallest, key=lambda choice: choice.needed)
 
+    # Halve the limit until the run fits.
     num_tokens = unlimited.num_tokens // 2
     while num_tokens > min_tokens:
         if (choice := limited_to(num_tokens)).needed <= budget:
@@ -407,7 +421,7 @@ def _default_cpu_flags(config: Any, data: Any = None) -> dict[str, Any]:
     longest = _longest_row(config, data) if data else config.data.max_length
     if config.training.per_device_train_batch_size * longest <= 2 * limit:  # more passes would cost more than they save
         return {}
-    return {"micro_batch_tokens": SoftLimit(limit)}
+    return {"micro_batch_tokens": SoftLimit(limit)}  # a long prefix that all rows share does not count towards it
 
 
 def _rough_bytes(config: Any, data: Any) -> int:
@@ -419,6 +433,7 @@ def _rough_bytes(config: Any, data: Any) -> int:
 
 
 def _longest_row(config: Any, data: Any) -> int:
+    """Count the tokens of the longest row or pair. An on-policy run may pass only its longest prompt's length."""
     if isinstance(config, OnPolicyConfig):
         length = data if isinstance(data, int) else max(len(prompt.tokens) for prompt in data)
         return length + config.sampling.output_max_length
@@ -483,14 +498,14 @@ def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine)
         needed = max(default_length, needed_length(row_lengths, context))
     except UserError:  # the error is reported later, when all rows are tokenised
         return default_length, default_length
+    if not config.data.check_memory or needed <= default_length:
+        return needed, needed
     length = needed
-    while config.data.check_memory and needed > default_length:
-        if _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
-            return needed, length
+    while not _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
         if length == default_length:  # the row length is not the cause; fit_into_memory suggests other remedies
-            break
+            return needed, needed
         length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))  # two thirds, in whole units
-    return needed, needed
+    return needed, length
 
 
 def _encoder(config: Any) -> tuple[_Encoder, int]:
@@ -511,10 +526,12 @@ def _encoder(config: Any) -> tuple[_Encoder, int]:
 
 
 def _fits(config: Any, rows: Sequence[Row], encode: _Encoder, machine: Machine) -> bool:
+    """Whether training on these rows fits with some choice of the memory flags. True if that cannot be estimated."""
     try:
         data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
         if not machine.on_gpu:
-            return not choose_for_cpus(config, machine, data)[1]
+            _, needed_if_too_large = choose_for_cpus(config, machine, data)
+            return not needed_if_too_large
         with caching_plans():
             return choose_for_gpus(config, machine, data).needed <= machine.free
     except Exception:  # no long row is left, or the model cannot be planned

@@ -1,6 +1,13 @@
 """The flags of ``raft reward`` and ``raft dpo``, and the groups of flags that they share with ``raft sft``.
 
 These three commands are *offline*: they train on a fixed data set, and not on responses that the model samples.
+
+A flag's ``on_resume`` says whether it may change when a run is resumed: "free" flags may, "next_iteration" flags take
+effect after the last checkpoint, and by default a flag is fixed. A *spoiled* response is a copy of the chosen one with
+a defect, such as a loop.
+
+In a command's config, ``defaults`` has the rules for defaults that depend on other flags or on the data, ``common``
+lists the flags of the short ``--help``, and ``inputs`` names what to check before the command starts.
 """
 
 from collections.abc import Mapping
@@ -50,6 +57,7 @@ class DataConfig(Group):
     check_memory: bool = check_memory_argument()
 
 
+# The data flags that ``raft reward`` and ``raft dpo`` share.
 class PairsConfig(DataConfig):
     """Preference data"""
 
@@ -101,6 +109,7 @@ class OfflineStoppingConfig(Group):
     )
 
 
+# The data flags of ``raft reward``, with those of its loss and its score head.
 class PreferenceConfig(PairsConfig):
     """Preference data"""
 
@@ -176,6 +185,7 @@ class RewardModelingConfig(CommandConfig):
     )
 
 
+# The data flags of ``raft dpo``.
 class PreferenceDataConfig(PairsConfig):
     """Preference data"""
 

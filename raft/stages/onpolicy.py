@@ -1,7 +1,10 @@
 """Start an on-policy run and report on it, for `raft align` and `raft ppo`.
 
 The loop itself is in ``raft.algorithms.loop.run``. This module connects it to the layers above it, which it cannot
-import: the estimates of memory and disk space, drift detection, and the reports.
+import: the estimates of memory and disk space, drift detection, and the reports. *Drift* is a pattern
+that spreads among the responses during training, such as a phrase that exploits the reward.
+
+A ``with extra(NAME)`` block is optional work: if it fails, the run prints a warning and continues after the block.
 """
 
 import time
@@ -94,6 +97,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
 
     A UserError inside the ``with`` block, as from a reward source that stops working, gets advice on how to continue.
     """
+    # Estimate the disk space, and rehearse saving the model and the reports.
     directory = run.directory
     modules = [engine.module for engine in run.engines.values()]
     num_rows = max(phase.algorithm.num_rows for phase in run.phases.all)
@@ -101,11 +105,16 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     disk_space = on_policy_disk(run.config, *modules, num_held_out=num_held_out, num_rows=num_rows, with_extras=False)
     run.checkpoints.sample_bytes = disk_space["samples"]
     try_ending(directory, run.engine, run.template.tokenizer, run.config, disk_space)
+
+    # Record which rewards and judges are learned models, and the digests of the data and the models.
     directory.learned = learned_sources(vars(run.config.reward) | vars(run.config.held_out))
     claim_run_directory(directory, run.config, run.made_from)
+
+    # Compare each held-out evaluation with the first: warn of a fall, and keep a worse model out of best/.
     warn = partial(_warn_of_held_out_fall, directory.path, run.config.raft.num_raft_iteration)
     run.evaluator.on_recorded = partial(_try_comparing, warn)
     run.evaluator.why_worse = partial(_try_comparing, WhyWorse(directory.path))
+
     with use_journal(run.checkpoints.journal), add_path_to_disk_errors(directory.path):
         try:
             yield run
@@ -145,8 +154,8 @@ class RunReporter:
         self.directory = directory
         self.config = config
         self.drift_watch = RunDriftDetector(directory, config.drift)
-        self.next_plot_time = 0.0  # like the next one, a value of time.monotonic()
-        self.all_plots_from = time.monotonic() + ONLY_REWARD_SECONDS
+        self.next_plot_time = 0.0  # the time.monotonic() at which plots are due again
+        self.all_plots_from = time.monotonic() + ONLY_REWARD_SECONDS  # until then, only the reward is plotted
         self.plotted_log_length: int | None = None  # the size of metrics.jsonl when all plots were last drawn
         self._history: dict[int, Mapping[str, Any]] | None = None  # the metrics of the iterations so far
         self._quiet_until = 0  # the first iteration that may warn again of a falling reward
@@ -166,15 +175,18 @@ class RunReporter:
         if iteration > 1:  # the page reads the first and the last evaluation in full anyway
             write_index(self.directory.path / f"held_out/{iteration - 1:04d}.jsonl")
 
+        # Compute the metrics per prompt. A run that switches algorithms has one *phase* for each of them.
         samples = self._samples(iteration)
         phase_index = metrics.get(_PHASE_METRIC, 0)
-        selects_samples = self.config.needs_of_phases[phase_index].selects
+        selects_samples = self.config.needs_of_phases[phase_index].selects  # trains only on its best, as RAFT does
         # PPO applies its KL penalty in the update, so the rewards of its samples have none.
         kl_coefficient = 0.0 if isinstance(self.config, PpoRunConfig) else self.config.raft.kl_coefficient
         per_prompt = prompt_metrics(samples, kl_coefficient)
         if selects_samples:
-            per_prompt |= stall_metrics(samples, self.config)
+            per_prompt |= stall_metrics(samples, self.config)  # counts prompts too easy or too hard to teach anything
         history = self._add_to_history(iteration, {**metrics, **per_prompt})
+
+        # Format the iteration's line and its warnings.
         earlier_metrics = (
             row for number, row in history.items() if number < iteration and row.get(_PHASE_METRIC, 0) == phase_index
         )
@@ -242,17 +254,20 @@ class RunReporter:
         seconds = dict(progress["seconds"])
         seconds["plots"] = seconds.get("plots", 0.0) + time.monotonic() - start
 
-        group_column = self.config.held_out.group_by or "harmful"
+        group_column = self.config.held_out.group_by or "harmful"  # the data column by which results are broken down
+        # This minimal summary remains if ``summarize`` fails.
         summary = {"num_iterations": progress["iteration"], "best_iteration": progress["best_iteration"]}
         with extra("the verdict"):
             final_state = {"seconds": seconds, "lacks_best": not (path / "best").is_dir()}
             summary = summarize(path, {**progress, **final_state}, group_column)
         with extra("unsolved.jsonl"):
-            if (num_unsolved := write_unsolved(path)) is not None:
+            num_unsolved = write_unsolved(path)
+            if num_unsolved is not None:
                 summary["num_unsolved"] = num_unsolved
             if line := describe_unsolved(path, num_unsolved):
                 print(line)
         with extra("before_after.md"):
             write_before_after(path, summary)
-        print(f"report: {write_reports(path, summary, self.config.run.skip)}")
+        page = write_reports(path, summary, self.config.run.skip)
+        print(f"report: {page}")
         print(f"\n{last_lines(path, summary)}")

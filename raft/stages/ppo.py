@@ -23,7 +23,8 @@ def main(config: PpoRunConfig, on_iteration: OnIteration | None = None) -> Path:
     """
     config, directory = open_run(config, "ppo")
     config = with_learning_rate(config, directory)
-    with loaded_run(config.with_learning_rates(), directory, Ppo) as run:
+    config = config.with_learning_rates()  # fills in the remaining default rates, such as the critic's
+    with loaded_run(config, directory, Ppo) as run:
         run.on_iteration = on_iteration
         run.run()
     return directory.path

@@ -3,6 +3,9 @@
 A few hundred pairs give Adam too few steps to find a good head, and at a higher learning rate the model learns their
 noise. The fit needs no extra forward pass. Only evaluations and exports use the fitted head. Training never sees it, so
 neither an evaluation nor an interruption changes the training steps.
+
+The trainer calls :class:`FittedHead` in this order: ``numbering`` and ``recording`` wrap its batching and its loss to
+capture the hidden states, ``end_step`` collects them after each step, and ``applied`` fits the head and installs it.
 """
 
 import zlib
@@ -88,7 +91,7 @@ class FittedHead:
         for indices, batch_states in chain.from_iterable(distributed.all_gather(local_batches)):
             states.update(zip(indices, batch_states, strict=True))
         for index in sorted(states):
-            self._pending_states.pop(index, None)
+            self._pending_states.pop(index, None)  # so that the pair moves to the end, as the newest
             self._pending_states[index] = states[index]
         while len(self._pending_states) > NUM_PAIRS:
             del self._pending_states[next(iter(self._pending_states))]
@@ -118,15 +121,17 @@ class FittedHead:
         """Give the model the fitted head inside the ``with`` block; on all ranks together."""
         with full_weights([self.layer.weight]):
             trained = self.layer.weight.detach().to("cpu", copy=True)
-        if self._fitted is None or self._fitted[0] != self.engine.num_steps:
+        if self._fitted is None or self._fitted[0] != self.engine.num_steps:  # fit at most once per step
             self.update_snapshot()
             weight = fitted_weight(trained, self.engine.snapshot, self.config) if distributed.is_main() else trained
             self._fitted = self.engine.num_steps, distributed.broadcast(weight)
-        self._set_weight(self._fitted[1])
+        _, fitted = self._fitted
+        self._set_weight(fitted)
         try:
             yield
         except Exception as error:
-            if is_known_to_all(error):  # all ranks continue together; any other error ends the run
+            # Restoring the weight needs all ranks. An error on only some of them ends the run anyway.
+            if is_known_to_all(error):
                 self._set_weight(trained)
             raise
         self._set_weight(trained)
@@ -140,7 +145,8 @@ class FittedHead:
 
 def is_fitted(classifier: Any, config: RewardModelingConfig) -> bool:
     """Whether the run fits its score head. A pretrained head is only trained, so that it keeps what it has learned."""
-    is_new = not (hasattr(classifier, "raft_value_head") or has_saved_score_head(config.model))
+    has_imported_head = hasattr(classifier, "raft_value_head")  # from another tool, such as TRL
+    is_new = not (has_imported_head or has_saved_score_head(config.model))
     return is_new and config.data.score_head_init == "fitted"
 
 
@@ -154,7 +160,7 @@ def fitted_weight(weight: torch.Tensor, records: Records, config: PreferenceConf
     if not records:
         return weight
     states = records["states"]
-    is_usable = states.isfinite().all(-1)  # (P, 3); a skipped step has NaN too
+    is_usable = states.isfinite().all(-1)  # (P, 3); false for a missing spoiled response, or after a non-finite step
     # Of the spoiled responses, use only loops. The other kinds do more harm than good: see benchmarks/trainers.md.
     is_usable[:, 2] &= torch.isin(records["damage"], _checksums([LOOP]))
     # Compare each chosen response with the rejected one (slot 0) and with the spoiled one (slot 1).
@@ -176,7 +182,8 @@ def _checksums(values: Iterable[object]) -> torch.Tensor:
 
 def _states_by_pair(inputs: torch.Tensor, batch: Batch) -> torch.Tensor:
     """Arrange the head's inputs like the column ``states`` of :data:`Records`."""
-    rows, num_pairs = batch.ends[0], len(batch.pair_values["pair"])
+    rows = batch.ends[0]  # the batch row in which each response ends: all chosen, all rejected, then the spoiled ones
+    num_pairs = len(batch.pair_values["pair"])
     if inputs.ndim == 2:  # an encoder has one state per row
         row_states = inputs[rows]
     else:  # a decoder has one at the end of each response

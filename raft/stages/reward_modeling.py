@@ -11,6 +11,8 @@ on the held-out pairs end the run:
 
 - :func:`find_weaknesses` tries *probes*: edits of a good response that should not raise its score, such as padding.
 - :func:`worst_pairs` lists the pairs that the model gets most wrong, because those often have a wrong label.
+
+Some training pairs get a third, *spoiled* response: a copy of the chosen one with a defect, which must score lower.
 """
 
 from collections import Counter
@@ -89,6 +91,9 @@ def main(config: RewardModelingConfig) -> Path:
         The run directory.
     """
     config, run = open_run(config, "reward")
+
+    # Read the pairs. The reader formats and tokenises them, and its ``saved`` describes an existing reward model.
+    # ``run.kept`` is the behaviour that a resumed run keeps from an earlier version of the toolkit.
     reader = pair_reader(config, kept=run.kept)
     tokenizer, has_new_head = reader.tokenizer, reader.saved is None
     if not has_new_head and not run.resumes:
@@ -96,11 +101,14 @@ def main(config: RewardModelingConfig) -> Path:
     config = with_saved_max_length(config, reader)
     data = load_data_set(config, {"preference"}, run)
     check_margins(config.data, data)
+    # ``seen`` has digests of the trained prompts, and ``overlap`` counts the held-out rows among them for the summary.
     seen, overlap = seen_in_run(config, run, data)
+
+    # Resolve the remaining defaults, load the model, and tokenise the pairs.
     if not run.resumes:
         config = decided(with_length_of_data(config, data), is_new_run=True)
     config = fit_into_memory(config, run, data.rows)
-    with as_in_checkpoint(run, "model"):
+    with as_in_checkpoint(run, "model"):  # a resumed run trains the same layers as its checkpoint
         classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
     config = within_context_of(classifier, config)
     train, held_out, spoiled_counts = encode_pairs(config, data, reader)
@@ -113,6 +121,8 @@ def main(config: RewardModelingConfig) -> Path:
     separator = pair_separator_id(contract, classifier, tokenizer, where=MODEL_FLAG)
     if not run.kept.reads_by_flags:
         _announce_input_format(reader, contract, config.model)
+
+    # Build the engine, the loss and the batching.
     total_steps = count_steps(len(train), config.training)
     config = with_learning_rate(config, run, num_pairs=len(train))
     with as_in_checkpoint(run, "model"):
@@ -122,6 +132,7 @@ def main(config: RewardModelingConfig) -> Path:
     loss_fn = preference_loss(config.data, sign=contract.sign)
     batching = pair_batching(config, train, reader, classifier, sharing=shares_prompts)
 
+    # Build the exporter and the trainer, and claim the run directory.
     checks, history = Checks(engine, config.run.skip), HeldOutHistory()
     verdict_rows = held_out_pairs(config, held_out, data, seen, starts_at_chance=has_new_head)
     exporter = RewardExport(
@@ -157,10 +168,13 @@ def main(config: RewardModelingConfig) -> Path:
     if spoiled_counts:
         run.write_json(reward_pairs.SPOILED_FILE, dict(spoiled_counts))
 
+    # Train. Then save and check the model, with its fitted head if it has one.
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     with trainer.as_finished():
         contract = write_freeing_space(run.path, partial(exporter.save, run.path / "final", metrics))
         check_results = _run_checks(checks, trainer, tokenizer, contract)
+
+    # Write the summary and the verdict.
     summary: dict[str, Any] = {"accuracy": contract.accuracy, "loss": metrics.get("loss")}
     summary |= {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)}
     summary |= {"num_trained_parameters": sum(map(numel, engine.trained)), "num_spoiled": spoiled_counts.total()}
@@ -180,24 +194,24 @@ def _run_checks(checks: Checks, trainer: SupervisedTrainer, tokenizer: Any, cont
     def scorer(model: Any) -> RewardModel:
         return RewardModel(model, tokenizer, contract, batch_size=engine.training.per_device_train_batch_size)
 
-    def probe(model: Any) -> None:
+    def list_weaknesses(model: Any) -> None:
         weaknesses = find_weaknesses(scorer(model), [pair.row for pair in trainer.held_out if pair.row])
         results["weaknesses"] = None if weaknesses is None else [asdict(weakness) for weakness in weaknesses]
         print(describe_weaknesses(weaknesses))
 
     def list_worst_pairs(model: Any) -> None:
-        margins = trainer.held_out_history.by_row[engine.num_steps]["margin"]
+        margins = trainer.held_out_history.by_row[engine.num_steps]["margin"]  # chosen minus rejected score
         results["worst_pairs"] = worst_pairs(scorer(model), trainer.held_out, margins)
 
     if trainer.held_out:
-        checks.run("the search for weaknesses", probe, needs_whole=True)
+        checks.run("the search for weaknesses", list_weaknesses, needs_whole=True)
         checks.run("the list of the worst pairs", list_worst_pairs)
     return results
 
 
 def _is_unproven(rows: HeldOutRows, history: HeldOutHistory, engine: Engine, overlap: dict[str, Any]) -> bool:
     """Whether held-out accuracy is not significantly above chance, or unknown because the pairs were trained on."""
-    if engine.num_steps not in history.by_row:
+    if engine.num_steps not in history.by_row:  # the current model was not evaluated
         return False
     outcome = replace(rows, by_step=history.by_row).outcome_against_chance(engine.num_steps)
     if outcome == UNKNOWN:
@@ -210,6 +224,7 @@ def _format_metrics(metrics: Sums) -> str:
 
 
 def _with_fitted_head(trainer: SupervisedTrainer, config: RewardModelingConfig, engine: Engine) -> SupervisedTrainer:
+    """Make the trainer record hidden states, and use a score head fitted to them for evaluations and exports."""
     if distributed.is_main():
         print("evaluations and exports fit the score head to the training pairs, so the steps can show a higher loss")
     head = FittedHead(engine, trainer.rows, config.data)
@@ -278,11 +293,12 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
         )
 
     def loss_fn(model: Any, batch: Batch) -> LossSums:
-        scores, margins = row_scores(model, batch), batch.pair_values["margin"]
+        scores = row_scores(model, batch)
+        data_margins = batch.pair_values["margin"]  # the data's margin column, with one value per pair
         # A batch has all chosen rows, then all rejected rows, and then the spoiled rows of some pairs.
-        scores, spoiled = (sign * scores).tensor_split([2 * len(margins)])
+        scores, spoiled = (sign * scores).tensor_split([2 * len(data_margins)])
         chosen, rejected = scores.chunk(2)
-        loss = pair_loss(chosen, rejected, margins)
+        loss = pair_loss(chosen, rejected, data_margins)
         sums = {
             "accuracy": (chosen > rejected).sum(),  # ties are wrong
             "margin": (chosen - rejected).sum(),
@@ -294,7 +310,8 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
             loss = loss + bradley_terry_loss(chosen[batch.pair_values["spoiled"]], spoiled)
 
         def terms() -> dict[str, torch.Tensor]:
-            losses = torch.stack([*map(pair_loss, chosen, rejected, margins, strict=True)])
+            """Compute the results per pair, which held-out evaluations record."""
+            losses = torch.stack([*map(pair_loss, chosen, rejected, data_margins, strict=True)])
             return {"loss": losses, "weight": torch.ones_like(losses), "margin": chosen - rejected}
 
         return ItemisedSums(loss, sums, terms=terms)
@@ -322,6 +339,8 @@ def find_weaknesses(model: RewardModel, held_out: Sequence[Row]) -> list[Weaknes
     indices = tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main())
     # The next row's chosen response serves as an answer to another prompt.
     results = [_probe_score_changes(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "") for i in indices]
+
+    # Count for each probe the rows that it applies to, and those whose score it raises by a relevant amount.
     min_gain = smallest_relevant_gain([score for score, _ in results])
     cases = Counter(probe for _, gains in results for probe in gains)
     raised = Counter(probe for _, gains in results for probe, gain in gains.items() if gain > min_gain)
@@ -349,7 +368,7 @@ def _probe_score_changes(
     model: RewardModel, probes: Sequence[Probe], row: Row, other_answer: str
 ) -> tuple[float, dict[Probe, float]]:
     """Return the chosen response's score, and the score change under each probe that alters its tokens."""
-    messages, text = row.sides()[0]
+    messages, text = row.sides()[0]  # the conversation and the text of the chosen response
     original_tokens = model.reader.encode(messages, text)
     tokens_by_probe = {}
     for probe in probes:

@@ -52,7 +52,8 @@ def encode_pairs(
 
     def encode(rows: Sequence[Row]) -> tuple[list[PreferencePair], Tally]:
         pairs, counts = reader.encode(rows, max_length=flags.max_length, overlong=flags.overlong, compact=True)
-        if rows is data.rows and not reader.pools:  # held-out pairs are measured as scoring would read them
+        # Skip the training pairs whose prompt was truncated away. Held-out pairs stay as scoring would read them.
+        if rows is data.rows and not reader.pools:
             pairs = without_lost_prompts(pairs, counts, flags.max_length)
         return pairs, counts
 
@@ -103,7 +104,7 @@ def padding_fraction(pairs: Sequence[PreferencePair], training: TrainingConfig, 
 
 
 def spoils_pairs(config: PreferenceConfig, reader: PairReader) -> bool:
-    """Resolve ``--spoiled_pairs``. ``auto`` skips encoders: one of two got worse in benchmarks/trainers.md."""
+    """Resolve ``--spoiled_pairs``. ``auto`` skips encoders, which can get worse: see benchmarks/trainers.md."""
     return not reader.pools if config.spoiled_pairs == "auto" else config.spoiled_pairs == "true"
 
 
@@ -117,6 +118,8 @@ def with_spoiled(
     pairs, counts = list(pairs), Counter[str]()
     if not spoils_pairs(config, reader):
         return pairs, counts
+
+    # Give the pairs the kinds of defect in turn, and write each spoiled response as the rejected one of a new row.
     random = Random(seed)
     rows = {i: pair.row for i, pair in enumerate(pairs) if pair.row}
     answer_pool = _rows_with_unrelated_answers([*rows.values()])
@@ -128,6 +131,7 @@ def with_spoiled(
         if row := _spoiled_row(rows[i], kind, answer_pool, random):
             spoiled_rows.append(replace(row, number=i))  # encoding drops some rows, so each carries its pair's index
 
+    # Tokenise these rows, and attach their spoiled responses to the original pairs until the token budget is spent.
     cost = _total_tokens if reader.pools else batching_for_pairs(PACKED).length  # a decoder shares the prefix
     tokens_left = MAX_SPOILED_FRACTION * sum(map(cost, pairs))
     for pair in _encode_valid(spoiled_rows, reader, config.max_length):
@@ -152,7 +156,10 @@ def describe_spoiled(counts: Counter[str], pairs: Sequence[PreferencePair], conf
 
 
 def with_trained_probes(contract: RewardContract, counts: Mapping[str, int]) -> RewardContract:
-    """Add the probes that resemble the spoiled responses to the contract's ``trained_probes``."""
+    """Record in the contract (reward_model.json) which probes resemble the spoiled responses.
+
+    A *probe* is an edit of a response, with which ``raft evaluate-reward`` tests whether a reward model can be fooled.
+    """
     probe_names = {
         name for kind, names in SIMILAR_PROBES.items() if counts.get(kind, 0) >= MIN_TRAINED for name in names
     }
@@ -188,7 +195,8 @@ def _rows_with_unrelated_answers(rows: Sequence[Row]) -> list[Row]:
     for row in rows:
         for response in (row.chosen, row.rejected):
             _, answer = _reasoning_and_answer(response)
-            if first_row_by_answer.setdefault(answer, row).messages != row.messages:
+            first_row = first_row_by_answer.setdefault(answer, row)
+            if first_row.messages != row.messages:
                 shared_answers.add(answer)
     return [row for row in rows if _reasoning_and_answer(row.rejected)[1] not in shared_answers]
 
@@ -203,7 +211,8 @@ def _spoiled_row(row: Row, kind: str, answer_pool: Sequence[Row], random: Random
         return None
     other_answer = min(other_answers, key=lambda text: abs(len(text) - len(answer)), default="")
     spoiled = reasoning + KINDS[kind](answer, other_answer, random)
-    chosen_turns = row.branches[0]  # the turns between the prompt and the chosen response, such as tool calls
+    # ``branches`` has the turns before the chosen and the rejected response, such as tool calls. Both now get the same.
+    chosen_turns = row.branches[0]
     return replace(row, rejected=spoiled, branches=(chosen_turns, chosen_turns))
 
 

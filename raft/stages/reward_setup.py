@@ -1,6 +1,7 @@
 """Build and save a reward model for `raft reward` and `raft export`: classifier, adapters, contract and card.
 
-The *contract* (reward_model.json) records how to format and score the model's inputs.
+The *contract* (reward_model.json) records how to format and score the model's inputs. The *reader* formats and
+tokenises pairs in that way. ``reader.pools`` is true for an encoder such as BERT, and false for a decoder.
 """
 
 import math
@@ -84,12 +85,13 @@ def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int 
     loads_in_bf16 = can_load_in_bf16(config.model, config.lora)
     with loading_for(config.training, config.model):
         classifier: Any = load_classifier(config.model, on_disk=loads_in_bf16, **head_options)
-    if is_on_demand(classifier):
+    if is_on_demand(classifier):  # the weights are still on disk, so load them into bf16 one at a time
         cast_body(classifier, torch.bfloat16)
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
     _, head_layer = output_layer(classifier)
     # A decoder must have the usual layer ``score``, and an encoder must not.
-    if has_score_head(classifier) == is_encoder(config.model) or head_layer is None:
+    has_expected_head = has_score_head(classifier) != is_encoder(config.model)
+    if not has_expected_head or head_layer is None:
         raise UserError(
             f"{where}: got {type(classifier).__name__}, which has a head of its own kind, expected a decoder or an "
             "encoder such as BERT."
@@ -154,7 +156,7 @@ def with_metrics(contract: RewardContract, metrics: Sums, num_pairs: int) -> Rew
 
 def save_contract(contract: RewardContract, folder: Path) -> None:
     """Save the contract in an export, or in its subfolder ``exact/``, which has the unrounded weights."""
-    if folder.name == EXACT:  # the contract's example scores come from the rounded weights
+    if folder.name == EXACT:  # the stored example scores come from the rounded weights, so score in bf16 here too
         contract = replace(contract, body_dtype="bf16")
     contract.save(folder)
 
@@ -200,6 +202,7 @@ class RewardExport:
     """The exporter of one run's reward models, each with its contract and its model card.
 
     Attributes:
+        base_fingerprint: a hash that identifies the base weights of an adapter.
         seen: digests of the prompts that the model was trained on.
         caveat: what the card must say about the held-out pairs.
         is_unproven: returns whether the held-out pairs fail to show that the current model beats chance.
@@ -232,7 +235,7 @@ class RewardExport:
         contract = self._measured_contract(metrics)
         if not contract.chance_warning() and self.is_unproven():
             contract = replace(contract, is_unproven=True)
-        measured = replace(self, contract=contract)
+        measured = replace(self, contract=contract)  # an exporter that writes this contract and its card
         export(engine, tokenizer, folder, base_model=name, card=measured.card_for(folder), complete=measured.complete)
         return contract
 
@@ -258,5 +261,5 @@ class RewardExport:
                 )
                 contract = replace(contract, examples=examples)
             with measure_head(scorer.model) as head:
-                scorer.score_rows([scorer.reader.encode(*HELLO)])
+                scorer.score_rows([scorer.reader.encode(*HELLO)])  # the weights can be read only in a forward pass
         return replace(contract, head_weights=head.weights)

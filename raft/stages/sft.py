@@ -4,6 +4,9 @@
 
 :func:`train_sft` has the steps: tokenise the rows, load the model, train, and save. A large data set's token rows are
 cached in the run directory, so that a resumed run starts quickly.
+
+The *writing check* compares the responses of the initial and the trained model, for the verdict. The *anchor* is a KL
+loss towards the initial model, which limits forgetting. A *task* is a ``raft align`` config whose data SFT uses.
 """
 
 import json
@@ -108,6 +111,7 @@ class _Data:
         train_sample: a sample of the training rows, before conversations are packed.
         raw_rows: the held-out rows before tokenisation, or the training rows if none are held out.
         is_chat_model: whether the initial model has a chat template.
+        new_tokens: the run's decisions about tokens that the user has added to the model, such as ``<plan>``.
         seen: digests of the prompts that the model is or was trained on.
         overlap: the summary.json entries about held-out rows whose prompts are among those.
     """
@@ -139,7 +143,7 @@ def train_sft(config: SFTConfig) -> _FinishedRun:
     """Do all that :func:`main` does, except for printing the verdict."""
     config, run = open_run(config, "sft")
     config, data = _prepare_data(config, run)
-    config = _with_step_settings(config, run, data)
+    config = _with_step_settings(config, run, data)  # may pack ``data.train``
     engine, tokenizer = _build_engine(config, run, data), data.template.tokenizer
     checks = Checks(engine, config.run.skip)
     trainer = _trainer(config, run, checks, data)
@@ -158,9 +162,12 @@ def train_sft(config: SFTConfig) -> _FinishedRun:
         anchor = SftAnchor(config, engine, template, batching)
         trainer = replace(trainer, second_loss=anchor, after_step=anchor.after_step)
 
+    # Train, and save the model.
     metrics = trainer.train(run, config, engine, tokenizer, save_steps=config.data.save_steps)
     save = partial(export, engine, tokenizer, run.path / "final", base_model=config.model.model_name_or_path)
     write_freeing_space(run.path, partial(save, complete=trainer.complete_export))
+
+    # Check the trained model, and write the summary and the verdict.
     summary: dict[str, Any] = {"loss": metrics.get("loss"), "perplexity": metrics.get("perplexity")}
     summary |= {"num_train_rows": len(data.train), "num_held_out_rows": len(data.held_out)} | data.overlap
     is_chat_on_free_text = data.is_chat_model and is_free_text(data.train_sample)
@@ -178,8 +185,8 @@ def _prepare_data(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Dat
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
     config = new_tokens.recorded_in(config)
     tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
-    keep_tags_of_run(tokenizer, run, data.rows)
-    record_sampling(tokenizer, system=config.reading.system_message)  # trained responses end with the end token
+    keep_tags_of_run(tokenizer, run, data.rows)  # a resumed run keeps its format of tool calls
+    record_sampling(tokenizer, system=config.reading.system_message)  # exports keep the system message
     is_chat_model = bool(tokenizer.chat_template)  # before the run gives it a template
     template = ConversationTemplate(tokenizer, config.model.template)
     config = with_thinking_of_data(config, data, template, resumes=run.resumes)
@@ -221,7 +228,8 @@ def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SF
         )
         run.started_with |= batch_size_flags(config.training)  # a resumed run keeps these flags
     config = fit_into_memory(config, run, data.train)
-    # Count the texts, each of which starts at position 0. The model may turn out not to support packing.
+    # The default rate depends on the steps without packing, because the model may turn out not to support it. In a
+    # packed row, each text starts at position 0.
     num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)
     return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
 
@@ -229,7 +237,8 @@ def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SF
 def _build_engine(config: SFTConfig, run: RunDirectory, data: _Data) -> Engine:
     """Load the model, and unpack the rows if it cannot read packed ones."""
 
-    def total_steps(module: Any) -> int:
+    def adapt_rows_and_count_steps(module: Any) -> int:
+        """Check and unpack the rows for the loaded model. ``build_policy`` calls this before it builds the schedule."""
         refuse_unknown_ids([*data.train, *data.held_out], num_embeddings(module), name=config.model.model_name_or_path)
         data.train, data.held_out = _unpack_if_unsupported(config, module, data.train, data.held_out)
         return count_steps(len(data.train), config.training)
@@ -240,13 +249,13 @@ def _build_engine(config: SFTConfig, run: RunDirectory, data: _Data) -> Engine:
             model, config.lora, data.template, has_turns=has_turns, rows=data.train, named=added_tokens
         )
 
-    with as_in_checkpoint(run, "model"):
+    with as_in_checkpoint(run, "model"):  # a resumed run trains the same layers as its checkpoint
         return build_policy(
             config.model,
             config.lora,
             config.training,
             seed=config.run.seed,
-            total_steps=total_steps,
+            total_steps=adapt_rows_and_count_steps,
             tokens=tokens_to_train,
         )
 
@@ -256,7 +265,7 @@ def _trainer(config: SFTConfig, run: RunDirectory, checks: Checks, data: _Data) 
     batching = text_batching([engine], data.template.tokenizer)
     longest = max(map(batching.length, [*data.train, *data.held_out]))
     check_context_length(engine.module.config, longest, flags="--max_length")
-    if config.data.task:  # exports keep the decoding settings of their evaluation
+    if config.data.task:  # record the task's decoding settings, so that exports are evaluated with them
         limit = _response_limit(data.train_sample, data.held_out, max_context_length(engine.module.config))
         run.shared_by_prompts |= task_decoding_settings(config.data.task, limit)
     return SupervisedTrainer(
@@ -321,6 +330,7 @@ def _with_sampling_settings(
     The loss of such a row then uses the distribution that the row was sampled from, as in RAFT. Rows that another model
     has sampled, or that someone has edited, keep the plain next-token loss.
     """
+    # Collect the settings of all unedited samples, and then keep those that come from ``model``.
     settings_by_source: dict[str, SampledWith] = {}  # a source is a file location, FILE:LINE
     for row in rows:
         if "sample_id" in row.extra:
@@ -333,6 +343,8 @@ def _with_sampling_settings(
         for source, settings in settings_by_source.items()
         if is_from_model(settings, source.rpartition(":")[0])
     }
+
+    # Print how many rows each model has sampled.
     sources = [row.source for row in encoded if row.source in settings_by_source]
     counts = Counter((settings_by_source[source].model, source in model_settings) for source in sources)
     for (sampler, is_trained_model), count in counts.items():
@@ -417,8 +429,9 @@ class TokenCache:
             with suppress(OSError, ValueError, KeyError, TypeError):  # a cache may be missing or corrupt
                 if cached := self._read(key):
                     return cached
-        self._unsaved = key, encode()
-        return self._unsaved[1]
+        encoding = encode()
+        self._unsaved = key, encoding
+        return encoding
 
     def save(self) -> None:
         """Write the file with the first checkpoint, because only then can the run be resumed."""

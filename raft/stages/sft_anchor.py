@@ -3,6 +3,8 @@
 The initial model generates short texts. Once perplexity on general text rises, every second step adds the *anchor*: the
 KL to the initial model's predictions on a few of these texts, as in RAFT. The texts have no chat format, so the anchor
 does not constrain the responses.
+
+The texts and the predictions are kept in the engine's *snapshot*, a dict of tensors that checkpoints save.
 """
 
 import math
@@ -42,8 +44,8 @@ TEXT_TOKENS, MIN_TEXTS, MAX_TEXTS = 32, 8, 256  # tokens per generated text, and
 STEPS_PER_TEXT, ROWS_PER_TEXT, USES_PER_TEXT = 2, 8, 2
 FIRST_CHECK_STEP = 4  # the step after which a run first measures its forgetting
 _SAMPLING_BATCH_SIZE, _FORWARD_BATCH_SIZE = 64, 8
-# Keys in the engine's *snapshot*, a dict of tensors that checkpoints save.
-# A *sketch* is a compressed next-token distribution of the initial model.
+# Keys in the snapshot: the texts, their *sketches* (the initial model's compressed next-token distributions), and the
+# step after which the anchor became active.
 _TOKENS, _SKETCHES, _START = "anchor/tokens", "anchor/sketches", "anchor/start"
 
 
@@ -58,7 +60,7 @@ class _AnchorMetrics:
 
 
 class SftAnchor:
-    """The anchor, as a ``SecondLoss`` of the training loop. Its state is in the engine's snapshot.
+    """The anchor, as a ``SecondLoss``: the training loop calls :meth:`backward` to add its gradient to a step.
 
     Build it before a resumed run loads its checkpoint. All ranks call its methods together.
     """
@@ -70,12 +72,16 @@ class SftAnchor:
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
         self.texts_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
         self.is_requested = is_choice(config, "kl_loss_coefficient")  # by the user, and not by default
+
+        # Measure the initial perplexity on general text.
         self.forgetting: Forgetting | None = None  # None if measuring has failed
         with self._attempt():
             self.forgetting = Forgetting(engine.module, template, self._evaluate)
         if self.forgetting is None:
             return
-        has_full_weights = fits_whole(engine)
+
+        # Generate the texts on rank 0, and give them to all ranks.
+        has_full_weights = fits_whole(engine)  # whether one device has the memory for the unsharded model
         if not (has_full_weights or self.is_requested):
             remedy = f"--kl_loss_coefficient {self.coefficient:g} writes its texts layer by layer, which is slow"
             warn_once(f"this run has no anchor, because {TOO_LARGE}. {remedy}")
@@ -110,7 +116,7 @@ class SftAnchor:
             tqdm.write(f"step {step}: the perplexity of general text is {ratio:.3g} times as high; the anchor starts")
 
     def choose(self, engine: Engine, *, num_rows: int) -> list[int]:
-        """Return the indices of the texts in the next step."""
+        """Return the indices of the texts in the next step. ``num_rows`` is unused, but part of the interface."""
         if self.start is None or engine.num_steps % STEPS_PER_TEXT:
             return []
         first = engine.num_steps // STEPS_PER_TEXT * self.texts_per_step

@@ -1,4 +1,12 @@
-"""The flags of ``raft sft``."""
+"""The flags of ``raft sft``.
+
+A *task* is a config file of ``raft align``. With it, SFT trains on that file's answers and holds out the same rows. The
+*anchor* is a KL loss towards the initial model, which limits forgetting: see ``raft.stages.sft_anchor``.
+
+The docstring of a group is its heading in ``--help``. In :class:`SFTConfig`, ``defaults`` has the rules for defaults
+that depend on other flags or on the data, and ``common`` lists the flags of the short ``--help``. The parser calls the
+class methods while it merges flags and files: see ``raft.core.settings.CommandConfig``.
+"""
 
 import re
 from collections.abc import Mapping, Sequence

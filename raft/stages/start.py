@@ -8,6 +8,9 @@ A command calls these functions in order, on all ranks:
 
 A resumed run must match its first start. ``recorded`` is what that start has stored: either its settings, by group as
 in config.yaml, or the digests of its data and models, by flag.
+
+A flag is *open* if no one has set it, so that the run may choose its value. The *anchor* is RAFT's KL loss towards the
+reference policy.
 """
 
 import os
@@ -78,7 +81,7 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
     """
     silence_libraries()
     distributed.initialize(config.run.ddp_timeout / 60)
-    check_processes(command, config)  # for a script that calls a stage's main itself
+    check_processes(command, config)  # the ranks must agree, also if a script calls a stage's main directly
     flags = config.run
     check_trackers_installed(flags.report_to)
     check_not_adapter(config.model, config.lora)
@@ -93,7 +96,7 @@ def open_run[C: StageConfig](config: C, command: str) -> tuple[C, RunDirectory]:
     _resolve_time(run)
     if run.resumes:
         _refuse_other_command(run.path, command)
-        run.kept = from_rank_0(lambda: upgrade.legacy_behaviour(run.path))
+        run.kept = from_rank_0(lambda: upgrade.legacy_behaviour(run.path))  # of a run that an earlier version began
     elif flags.overwrite_output_dir:
         check_inputs_outside_output_dir(config, run.path)
     run.command = command
@@ -127,13 +130,15 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     elif "learning_rate" not in config.training.model_fields_set:
         # A script has passed a config object to main(), and expects the rate that this object shows.
         config = with_given(config, Given({"learning_rate": config.training.learning_rate}, "inherited"))
+
+    # Fill in the defaults, the recorded values and the dtypes.
     config = with_defaults(config, flattened(recorded), references=all_reference_columns(flat_settings(config)))
     config = resume_policy.apply_recorded_settings(config, recorded)
     dtype = distributed.broadcast(resolve_dtype(config.model.dtype))
     config = with_derived(config, dtype=dtype)
     config = resolve_reward_dtype(config, recorded)
 
-    # config.yaml has the paths of rank 0, and other nodes may have their own.
+    # Compare the settings with the recorded ones. Only rank 0 does so, because other nodes may have other paths.
     recorded, run.moved_inputs = from_rank_0(lambda: _follow_moved_models(config, recorded))
     changed = from_rank_0(lambda: resume_policy.check_settings_unchanged(config, recorded))
     run.forgets_journal = bool(changed)  # the journal's results were computed with the old settings
@@ -219,7 +224,7 @@ def unused_flags(config: Any) -> Iterator[str]:
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if is_like_raft(config.algorithm.algorithm):  # the *anchor* is RAFT's KL loss towards the reference policy
+        if is_like_raft(config.algorithm.algorithm):
             if anchor := describe_anchor(flat_settings(config), is_default=is_open(config, "kl_loss_coefficient")):
                 yield anchor
             elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
@@ -236,7 +241,7 @@ def unused_flags(config: Any) -> Iterator[str]:
             algorithm = config.algorithm.algorithm
             yield f"--gradient_accumulation_steps has no effect with {algorithm}: see --updates_per_iteration"
 
-    if isinstance(config, OnPolicyConfig) and not config.needs.pool:
+    if isinstance(config, OnPolicyConfig) and not config.needs.pool:  # only RAFT trains on a pool of samples
         is_model_distribution = config.raft.loss_distribution == "model"
         if is_model_distribution and origin_of(config, "loss_distribution") == "user":
             yield "--loss_distribution model has no effect: it applies only to --algorithm raft"
@@ -292,6 +297,7 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping
         UserError: if the directory is in use, if the nodes have different inputs, or if the inputs of a resumed run
             have changed without ``--changed_inputs accept``.
     """
+    # Compare the inputs between the ranks, and with those of a resumed run's earlier start.
     digests = _digests_of_rank_0(config, digests)
     recorded = {}
     if run.resumes:
@@ -307,7 +313,7 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping
     run.paths = stored_run.record_inputs(to_dict(config), run.path) if run.writes else {}
 
     # config.yaml leaves the automatic memory flags unset, so that a resumed run can choose them for its own hardware.
-    as_given = with_flags(config, dict.fromkeys(run.chosen))
+    as_given = with_flags(config, dict.fromkeys(run.chosen, None))
     run.start(to_yaml(as_given), resume=run.resumes, overwrite=config.run.overwrite_output_dir)
     if run.writes:
         run.trackers = open_trackers(run.path, config.run.report_to, tracked_settings(config))
@@ -328,12 +334,13 @@ def _renewed_digests(
     renewed, unchecked = dict[str, str](), list[str]()
     for old_flag in upgrade.stale_digests(run.path):
         flag = run.moved_inputs.get(old_flag, old_flag)
-        if current.get(flag) in (None, recorded[flag]):
+        if current.get(flag) in (None, recorded[flag]):  # the flag is no longer used, or its digest still matches
             continue
-        name, _, source = flag.removeprefix("--").partition(" ")  # such as "--reward model:PATH"
+        name, _, reward_spec = flag.removeprefix("--").partition(" ")  # a key may be "--reward model:PATH"
         old_value, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
-        if source:  # one of several rewards
-            old_value, value = [old_flag.partition(" ")[2]], [source]
+        if reward_spec:  # the digest covers only one of the flag's rewards
+            _, _, old_reward_spec = old_flag.partition(" ")
+            old_value, value = [old_reward_spec], [reward_spec]
         if stored_run.names_same_inputs(name, old_value, value, run.path):
             renewed[flag] = current[flag]
         elif _is_known_to_differ(run, name, old_value, value) or run.accepts_changed_inputs:
@@ -361,14 +368,15 @@ def _is_known_to_differ(run: RunDirectory, name: str, old_value: Any, value: Any
 def _digests_of_rank_0(config: StageConfig, digests: Mapping[str, str]) -> dict[str, str]:
     """Return rank 0's digests, after checking that all ranks loaded the same Hub data and remote scorers.
 
-    Some digests include a path, so a flag whose value differs between ranks is left to ``check_processes``.
+    Only flags with the same value on both ranks are compared, because some digests include a path. ``check_processes``
+    checks the other flags.
     """
     flags = {f"--{name}": value for name, value in flat_settings(config).items()}
     rank_0_flags, rank_0_digests = distributed.broadcast((flags, dict(digests)))
     comparable = {
         key: digests[key] for key in rank_0_digests.keys() & digests if flags.get(key) == rank_0_flags.get(key)
     }
-    refuse_difference(rank_0_digests | comparable, input_mismatch_error)
+    refuse_difference(rank_0_digests | comparable, input_mismatch_error)  # rank 0's digests fill in the other keys
     return rank_0_digests
 
 
@@ -391,7 +399,8 @@ def _follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict
             old_value = recorded.get(group, {}).get(name)
             if not value or value == old_value:
                 continue
-            # A reward adapter names its own base model, so this flag may be needed only after that model has moved.
+            # A flag that was unset has not moved. The exception is --reward_base_model: an adapter names its own base
+            # model, so the user first needs that flag after the base model has moved.
             adds_base_model = name == "reward_base_model" and group in recorded
             if not old_value and not adds_base_model:
                 continue
@@ -464,8 +473,9 @@ def print_highest_rate(config: AlignConfig, run: RunDirectory) -> None:
 
 def usual_rate(config: Any) -> float:
     """Return the rate of SFT, reward modelling, DPO or PPO before it is scaled to the magnitude of the weights."""
-    rows = [row for row in config.defaults if row.flag == _RATE]
-    return float((unconditional_defaults(rows) | derive(rows, vars(config.lora)))[_RATE])
+    rules = [rule for rule in config.defaults if rule.flag == _RATE]
+    defaults = unconditional_defaults(rules) | derive(rules, vars(config.lora))  # some rules depend on the LoRA flags
+    return float(defaults[_RATE])
 
 
 def _default_rate(config: StageConfig, base_rate: float, measured: dict[str, int]) -> Decision:

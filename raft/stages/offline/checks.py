@@ -5,6 +5,9 @@ reads the results from the entry ``check`` of summary.json.
 
 Greedy decoding produces exactly the target response if each target token is the likeliest after the preceding tokens.
 One forward pass shows that, so only a few responses are actually decoded.
+
+*Labels* are short responses that many rows share, such as "positive". All other responses are *free text*. *Forgetting*
+is the factor by which the perplexity on a few general texts rises. ``spread(rows, N)`` takes up to N scattered rows.
 """
 
 import math
@@ -112,10 +115,16 @@ class Checks:
         return "checks" not in self.skip
 
     def run(self, name: str, check: Callable[[Any], object], *, needs_whole: bool = False) -> None:
-        """Call ``check`` with the model as it would be exported, unless it was omitted before. Call on all ranks."""
+        """Call ``check`` with the model as it would be exported, unless it was omitted before. Call on all ranks.
+
+        A failure only prints a warning, and adds the check to ``omitted``.
+
+        Args:
+            needs_whole: omit the check if the full weights do not fit on one device.
+        """
         if name in self.omitted:
             return
-        if obstacle := self._obstacle(needs_whole):
+        if obstacle := self._check_obstacles(needs_whole):
             self.omitted[name] = obstacle
             return
         engine, start = self.engine, time.monotonic()
@@ -131,7 +140,8 @@ class Checks:
         if attempt.cause:
             self.omitted[name] = f"it failed with {attempt.cause}"
 
-    def _obstacle(self, needs_whole: bool) -> str:
+    def _check_obstacles(self, needs_whole: bool) -> str:
+        """Update ``has_full_weights``, and return why a check cannot run now; "" if it can."""
         if not self.are_on:
             return "--skip checks"
         if not self.has_time():
@@ -177,13 +187,17 @@ class _WritingComparison:
         max_tokens: the most tokens of a decoded response.
 
     Attributes:
+        trained: some training rows, each truncated after its last response, which is its only target.
+        rows: the rows to check, in the same form: held-out rows, or ``trained`` if none are held out.
         split: the origin of ``rows``: "held-out" or "training".
+        examples: the few rows whose responses the verdict shows.
         end_ids: the IDs of the tokens that end a response.
         added_ids: the IDs of the tokens that the user has added to the vocabulary.
         questions: the user messages of each example, by the row's location in the data.
         decoded: the rows whose prompts are decoded, the examples first.
         labels: the rows to check for exactly correct labels after DPO.
         before: the initial model's responses to the ``decoded`` rows.
+        chosen_before: the result of :meth:`_measure_chosen` for the initial model; {} in SFT.
     """
 
     def __init__(
@@ -207,12 +221,13 @@ class _WritingComparison:
         added_ids = {*task_tokens(self.tokenizer).values(), *self.tokenizer.convert_tokens_to_ids([*named])}
         self.added_ids = added_ids - {*self.end_ids}
 
+        # Choose the rows to check, to show and to decode.
         self.trained = _last_responses(trained)
         self.split = "held-out" if held_out else "training"
         self.rows = _last_responses(held_out) if held_out else self.trained
         self.examples = _shortest_distinct(self.rows)
-        sources = {row.source for row in self.examples}
-        self.questions = {row.source: _user_messages(row) for row in rows if row.source in sources}
+        locations = {row.source for row in self.examples}
+        self.questions = {row.source: _user_messages(row) for row in rows if row.source in locations}
         has_labels = are_labels(self.trained)
         self.labels = spread(self.trained, _NUM_LABELS) if are_chosen and has_labels else []
         self.decoded = [*self.examples]
@@ -220,6 +235,7 @@ class _WritingComparison:
             self.decoded += self._more_prompts()
         self.max_new_tokens = self._decoding_limit(max_tokens)
 
+        # Measure the initial model.
         self.forgetting = Forgetting(model, template, self._evaluate)
         if checks.has_full_weights:
             self.before = self._greedy_responses()
@@ -257,7 +273,8 @@ class _WritingComparison:
         def end_in_prompt(question: str) -> int:
             return prompt.rfind(question) + len(question) if question in prompt else 0
 
-        return max(reversed(self.questions.get(row.source or "") or [""]), key=end_in_prompt)
+        questions = self.questions.get(row.source or "") or [""]
+        return max(reversed(questions), key=end_in_prompt)  # the one that ends last in the prompt
 
     def _more_prompts(self) -> list[TokenRow]:
         """Choose further short prompts to decode. Training rows qualify too, since they also reveal repetition."""
@@ -287,6 +304,7 @@ class _WritingComparison:
         return flags
 
     def _is_endless(self, row: TokenRow, response: dict[str, Any]) -> bool:
+        """Whether a response has not stopped, although it could grow to twice the length of its target."""
         return not response["stops"] and 2 * row.num_targets <= self.max_new_tokens
 
     def _repeats(self, row: TokenRow, response: dict[str, Any]) -> bool:
@@ -307,6 +325,7 @@ class _WritingComparison:
         return {**counts, **labels, "chosen_loss": [before["loss"], after["loss"]]}
 
     def _evaluate(self, rows: Sequence[TokenRow], loss_fn: LossFn) -> Sums:
+        """Run the rows through the model on this rank only, and return the means of the loss and the metrics."""
         with distributed.alone():
             batches = evaluation_batches(rows, self.batching, **self.engine.batch_limits)
         totals = Totals()
@@ -321,11 +340,9 @@ class _WritingComparison:
         if not self.rows:
             return {}
         num_wanted = math.ceil(_CHECKED_FRACTION * self.engine.num_steps * rows_per_step(self.engine.training))
-        is_short = sum(row.num_targets <= _MAX_LABEL_TOKENS for row in self.rows) >= _MIN_SHORT_FRACTION * len(
-            self.rows
-        )
+        short = [row for row in self.rows if row.num_targets <= _MAX_LABEL_TOKENS]
+        is_short = len(short) >= _MIN_SHORT_FRACTION * len(self.rows)
         if is_short:
-            short = [row for row in self.rows if row.num_targets <= _MAX_LABEL_TOKENS]
             rows = spread(short, min(max(num_wanted, _MIN_SHORT_RESPONSES), _MAX_SHORT_RESPONSES))
         else:
             rows = [self._target_end_and_added(row) for row in spread(self.rows, min(num_wanted, _MAX_LONG_RESPONSES))]
@@ -334,7 +351,7 @@ class _WritingComparison:
         means = self._evaluate(rows, self._count_matches)
         count_names = ("ends", "stops", "added", "added_written") if means["added"] else ("ends", "stops")
         results: dict[str, Any] = {f"num_{name}": round(means[name] * len(rows)) for name in count_names}
-        if is_short and self.trained:
+        if is_short and self.trained:  # compare with a baseline that always gives the commonest training response
             commonest = Counter(map(_response_tokens, self.trained)).most_common(1)[0][0]
             results |= {"num_rows": len(rows), "exact": means["exact"], "has_labels": are_labels(self.trained)}
             results["most_common"] = sum(_response_tokens(row) == commonest for row in rows) / len(rows)
@@ -359,7 +376,7 @@ class _WritingComparison:
         return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()} | counts)
 
     def _greedy_responses(self) -> list[dict[str, Any]]:
-        """Decode the examples. A failure only skips this check: a trainable model may be unable to sample."""
+        """Answer the prompts of ``decoded``. A failure only skips this check: some trainable models cannot sample."""
         if not self.decoded:
             return []
         with Extra(_RESPONSE_CHECK, expected=(UserError,)).attempt() as attempt:  # a ruined model has no finite logits
@@ -369,10 +386,8 @@ class _WritingComparison:
 
     def _decode(self, indices: range) -> list[dict[str, Any]]:
         prompts = [[*_prompt_tokens(self.decoded[i])] for i in indices]
-        greedy, uniforms = (
-            SamplingParams(temperature=0.0, max_tokens=self.max_new_tokens),
-            torch.zeros(len(prompts), self.max_new_tokens),
-        )
+        greedy = SamplingParams(temperature=0.0, max_tokens=self.max_new_tokens)
+        uniforms = torch.zeros(len(prompts), self.max_new_tokens)  # greedy decoding needs no random numbers
         responses = generate(self.engine.module, prompts, range(len(prompts)), uniforms, greedy, self.tokenizer)
         return [
             {"text": self._text(response.tokens), "stops": response.finish_reason != "length"} for response in responses
@@ -428,7 +443,7 @@ class Forgetting:
         self, model: Any, template: ConversationTemplate, evaluate: Callable[[Sequence[TokenRow], LossFn], Sums]
     ) -> None:
         context, vocabulary_size = max_context_length(model.config), num_embeddings(model)
-        texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)
+        texts = (template.encode_document(text)[:-1][:context] for text in GENERAL_TEXTS)  # without EOS
         self.rows = [TokenRow(ids, [True] * len(ids)) for ids in texts if len(ids) > 1 and max(ids) < vocabulary_size]
         self.evaluate = evaluate
         self.initial_loss = self._loss() if self.rows else math.nan
@@ -445,9 +460,10 @@ class Forgetting:
 
 def with_checks(parts: RunParts, machine: Machine, *, decodes: bool) -> RunParts:
     """Add the checks' gathered ZeRO-3 weights and KV cache to a plan. Their other passes need less than training."""
-    model, engines = parts.models[0], [model.memory(machine) for model in parts.models]
-    used_bytes = machine.libraries + sum(engine.weights + engine.optimizer for engine in engines)
-    has_full_weights = model.zero_stage < 3 or can_gather_weights(used_bytes, engines[0].gathered, machine.memory)
+    model = parts.models[0]
+    model_bytes = [part.memory(machine) for part in parts.models]
+    used_bytes = machine.libraries + sum(sizes.weights + sizes.optimizer for sizes in model_bytes)
+    has_full_weights = model.zero_stage < 3 or can_gather_weights(used_bytes, model_bytes[0].gathered, machine.memory)
     batch = parts.passes[0].batch
     width = min(_PLANNED_PROMPT_TOKENS, batch.input_ids.shape[1]) + _EXAMPLE_TOKENS
 

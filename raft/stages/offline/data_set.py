@@ -41,7 +41,8 @@ def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None 
     """Load the training and held-out rows, which must be of these ``kinds``. A ``run`` keeps its split on resume."""
     task = Task.of(config)
     data = task.split(kinds)
-    require(not data.ambiguity or bool(run and run.resumes), data.ambiguity)
+    resumes = bool(run and run.resumes)
+    require(not data.ambiguity or resumes, data.ambiguity)  # a new run refuses data that it could misread
     if run:
         data = with_stable_split(data, run)
     return _without_trained_prompts(data, task, config.model.model_name_or_path, run)
@@ -110,8 +111,9 @@ def _warn_of_truncation(name: str, counts: Tally, encoded: Sequence[Any], num_ro
     if encoded and _has_token_loss(encoded[0]):
         lost_parts[TRUNCATED] = "the end of their answer, where a model learns to stop"
     for reason, lost_part in lost_parts.items():
+        # An SFT row that has lost its whole answer also counts as TRUNCATED. Do not report it twice.
         num_reported = 0
-        if reason == TRUNCATED and isinstance(encoded[0], TokenRow):  # unlike a pair, a row can have two reasons
+        if reason == TRUNCATED and isinstance(encoded[0], TokenRow):
             num_reported = counts[NO_RESPONSE] + counts[ONLY_PROMPT]
         count = counts[reason] - num_reported
         if count > 0:
@@ -125,7 +127,10 @@ def _has_token_loss(row: TokenRow | PreferencePair) -> bool:
 
 
 def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDirectory | None) -> Dataset:
-    """Remove the held-out rows whose prompt the model has seen, or will see in this run. All ranks must call this."""
+    """Remove the held-out rows whose prompt the model has seen, or will see in this run. All ranks must call this.
+
+    The result's ``num_trained`` counts the removed rows. If every held-out prompt was seen, the run trains on all rows.
+    """
     if not data.held_out:
         return data
     template, run_digests = task.reading.template, seen_prompts.NO_DIGESTS
@@ -141,7 +146,7 @@ def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDire
         return replace(digested, held_out=[*compress(data.held_out, are_new)], num_trained=are_new.count(False))
 
     # The model has seen every held-out prompt.
-    if task.measures_training_rows:
+    if task.measures_training_rows:  # the user has passed the training data as --eval_dataset_path
         return digested
     if task.eval_dataset_path:
         refuse_all_seen(len(are_new), task)
@@ -165,8 +170,9 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
         return seen_prompts.NO_DIGESTS, {}
     name, template = config.model.model_name_or_path, config.reading.template
     run_digests = seen_prompts.digests_of_training(data.rows, template) if data.digests is None else data.digests
-    earlier_digests = seen_by_model(name)
+    earlier_digests = seen_by_model(name)  # from the runs that produced the initial model
     prompts = [*map(conversation_of, data.held_out)]
+    # ``data.num_trained`` counts the held-out rows that were removed because their prompts were seen.
     summary: dict[str, Any] = {"num_held_out_skipped": data.num_trained} if data.num_trained else {}
     if prompts and (warning := unknown_training("the initial model", earlier_digests, Task.of(config))):
         note(warning)
@@ -175,6 +181,8 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
         only_before_resume = np.setdiff1d(seen_prompts.recorded_in(run.path), run_digests)
         earlier_digests = seen_prompts.union(earlier_digests, only_before_resume)
     seen = seen_prompts.union(earlier_digests, run_digests)
+
+    # Count the remaining held-out rows whose prompts were seen: before this start, and in total.
     num_seen_earlier = sum(seen_prompts.were_seen(prompts, template, earlier_digests))
     num_seen = sum(seen_prompts.were_seen(prompts, template, seen))
     if num_seen_earlier:
@@ -191,8 +199,8 @@ def held_out_pairs(
     rows = [pair.row for pair in pairs if pair.row]
     run_digests = seen_prompts.NO_DIGESTS if data.digests is None else data.digests
     are_seen = seen_prompts.were_trained(rows, config.reading.template, seen, run_digests)
-    extra_lengths = [len(row.chosen or "") - len(row.rejected or "") for row in rows]
-    return HeldOutRows(_unseen_prompt_keys(rows, are_seen), {}, extra_lengths, starts_at_chance)
+    length_differences = [len(row.chosen or "") - len(row.rejected or "") for row in rows]
+    return HeldOutRows(_unseen_prompt_keys(rows, are_seen), {}, length_differences, starts_at_chance)
 
 
 def held_out_texts(
@@ -207,7 +215,8 @@ def held_out_texts(
     Args:
         rows: the rows before tokenisation.
     """
-    # A conversation keeps its file location. A plain text loses it, and is split into pieces of ``max_length`` tokens.
+    # Find the raw row of each token row. A conversation keeps its ``source``, its location in the file. A plain text
+    # loses it and is split into pieces of ``max_length`` tokens, so its pieces are matched by their tokens.
     index_by_source = {row.source: i for i, row in enumerate(rows)}
     index_by_piece, max_length = {}, config.data.max_length
     for i, row in enumerate(rows):

@@ -4,6 +4,9 @@ Such a token needs two things:
 
 - It must be an ordinary token, because decoding removes special ones from a response.
 - Its embedding must be trained. LoRA freezes the embeddings, so the run unfreezes those of the added tokens.
+
+*Named* tokens are those that the user lists in ``--add_tokens``. The run detects other added tokens in the data, unless
+``--skip embeddings`` is set. The *end token* closes a response. LoRA trains its embedding too if the model needs that.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -93,7 +96,7 @@ class NewTokens:
         rows: Iterable[TokenRow] = (),
         named: Collection[str] | None = None,
     ) -> list[int]:
-        """List the tokens whose embeddings LoRA trains too.
+        """List the tokens whose embeddings LoRA trains too. A new run chooses them here, and sets ``trained``.
 
         Args:
             has_turns: whether responses end with the chat template's end token, and not with EOS.
@@ -107,14 +110,18 @@ class NewTokens:
             warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
         if not (lora.use_lora and is_frozen(model, head, lora)):
             return []
+
+        # Decide on the end token.
         end_token = (template.end if has_turns else template.eos).strip()
         end_id = tokenizer.convert_tokens_to_ids(end_token)
-        # An adapter in a checkpoint cannot gain trained embeddings.
+        # A resumed run cannot start to train embeddings if its checkpoint has none (peft's ``trainable_tokens``).
         is_end_frozen = self.only_named or stored_weights_lack("trainable_tokens")
         end_ids = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
         if is_end_frozen and end_token not in (named or ()) and untrained_tokens(head, [end_id]):
             remedy = "A new run without --skip embeddings trains its embedding."
             warn_once(f"{UNTRAINED_END_TOKEN.format(end_token)}, so the result may not stop. {remedy}")
+
+        # Decide on the added tokens.
         if self.trained is None:
             requested, detected = _tokens_to_embed(model, tokenizer, rows, named, end_id, trains_end=bool(end_ids))
             self.trained = self._choose(model, tokenizer, requested, detected)
@@ -161,23 +168,30 @@ def _tokens_to_embed(
         The IDs of the tokens that ``--add_tokens`` names, and the IDs of the other such tokens.
     """
     head = model.get_output_embeddings()
-    input_ids, target_ids = set[int](), set[int]()
+    input_ids, target_ids = set[int](), set[int]()  # all tokens of the rows, and those with a loss
     for row in rows:
         tokens = row.tokens
         input_ids.update(tokens)
         target_ids.update(compress(tokens, row.loss_mask))
     vocabulary_size = full_shape(head.weight)[0]
     input_ids = {token for token in input_ids if token < vocabulary_size}
+
+    # Sort the added tokens in the rows into three disjoint sets.
     requested = input_ids & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
     user_added = set[int]()  # the tokens that the user had added to the tokenizer before this run
     if named is not None:
         user_added = (input_ids & {*task_tokens(tokenizer).values()}) - requested - {end_id}
     # The model's makers add tokens too, such as <think>, and do not always train them.
-    other_added = (target_ids & _added_ids(tokenizer)) - requested - user_added - {end_id, tokenizer.bos_token_id}
+    already_handled = requested | user_added | {end_id, tokenizer.bos_token_id}
+    other_added = (target_ids & _added_ids(tokenizer)) - already_handled
     untrained = {*untrained_tokens(head, other_added)}
+
     # An adapter with any trained embedding must be merged for vLLM. Once it has one, further embeddings cost nothing.
-    if trains_end or requested or untrained or not user_added:
+    trains_embeddings_anyway = trains_end or requested or untrained
+    if trains_embeddings_anyway or not user_added:
         return requested, user_added | untrained
+
+    # Only ``user_added`` is left. Keep the adapter plain if the model seems to have learned these tokens already.
     embeddings = model.get_input_embeddings()
     if not look_learned(head, user_added & target_ids) or untrained_tokens(embeddings, user_added):
         return requested, user_added

@@ -3,6 +3,10 @@
 ``raft plan`` uses :func:`tried_remedies`, which plans the run with each change, and so lists only changes that help. A
 run that is refused at its start must answer quickly, so :func:`remedies_on_gpus` and :func:`remedies_on_cpus` judge by
 the flags only.
+
+A plan has a peak of memory for each *phase* of a run, such as sampling or training. "measuring" is the phase that
+computes the KL, and "checks" tests the model before and after offline training. A phase should stay below the fraction
+``TIGHT`` of the free memory.
 """
 
 import math
@@ -36,10 +40,7 @@ from raft.stages.planning.machine import Machine, format_bytes
 KL_FLAG = "kl_num_responses"
 _GIB = 2**30
 _MIN_SAVING_FRACTION = 0.1  # the least fraction of the missing memory that a change must save
-
-
-_MIN_SUGGESTED_LENGTH = 32
-
+_MIN_SUGGESTED_LENGTH = 32  # never suggest a length limit of fewer tokens
 
 _NATIVE_SAMPLER_FLAGS = {
     "rollout_backend": "native",
@@ -62,7 +63,7 @@ _CHANGES_BY_PHASE: dict[str, dict[str, Any]] = {
 def tried_remedies(
     config: Any, machine: Machine, plan: ResourcePlan, planner: Callable[[Any, Machine], ResourcePlan]
 ) -> list[str]:
-    """List the changes that lower the peak of a plan, each with the run's verdict and peak after it, lowest first.
+    """List the changes that lower the peak of a plan, lowest new peak first, such as "--use_lora (fits: 9.50 GiB)".
 
     Changes after which the run still does not fit are listed only if no change suffices.
 
@@ -87,7 +88,7 @@ def tried_remedies(
 
 
 def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, dict[str, Any], Machine]]:
-    """Yield the text, the flags and the machine of each change that may help in a phase."""
+    """Yield each change that may help in a phase: its text for the user, its flags, and the machine to plan it on."""
     values = flat_settings(config)
     changes = _CHANGES_BY_PHASE[phase] | {"use_lora": True, "load_in_4bit": True}
     if machine.on_gpu:
@@ -108,6 +109,7 @@ def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, d
     length_flag = _length_flag(config)
     changes[length_flag] = min(values[length_flag], max(_MIN_SUGGESTED_LENGTH, values[length_flag] // 4))
 
+    # Yield each collected flag as a change of its own, if the command has that flag with another value.
     for name, value in changes.items():
         if name in values and values[name] != value:
             text = f"--{name}" if value is True else f"--{name} {str(value).lower()}"
@@ -131,7 +133,7 @@ def remedies_on_gpus(config: StageConfig) -> list[str]:
     if isinstance(config, OnPolicyConfig) and not lora.use_lora:
         if not config.sharing.offload_reward_model and any(spec.kind == "model" for spec in config.reward.specs()):
             advice.append("--offload_reward_model")
-        if config.is_anchored:
+        if config.is_anchored:  # the run has a KL loss, which needs a copy of the reference policy
             advice.append("--kl_loss_coefficient 0")
         elif config.measuring.kl_num_responses and is_given(config, KL_FLAG):
             advice.append(f"--{KL_FLAG} 0")
@@ -164,7 +166,7 @@ def _uses_zero3(config: Any) -> bool:
 
 
 def _gains_from_4bit(config: Any) -> bool:
-    """Whether a LoRA run can add ``--load_in_4bit``, and that flag would reach most weights of its model."""
+    """Whether a LoRA run can add ``--load_in_4bit``, and that flag would quantise most weights of its model."""
     return not config.lora.bits and not _uses_zero3(config) and _body_with_experts(config) is None
 
 

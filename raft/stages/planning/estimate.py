@@ -6,7 +6,7 @@ A run goes through *phases*, such as sampling, scoring and training. The peak me
 - the activations of the phase's largest batch, which are counted by running that batch on torch's meta device.
 
 ``raft.stages.planning.plans`` describes a run as :class:`RunParts`, and :func:`estimate` turns that description into a
-:class:`ResourcePlan`.
+:class:`ResourcePlan`. The functions from :func:`training_disk` on estimate the files that a run writes.
 """
 
 import math
@@ -244,6 +244,7 @@ def _verdict(needed: int, free: int) -> str:
 
 def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     """Estimate each phase's peak: the memory that all models hold, plus the phase's largest pass."""
+    # Sum the memory that the run holds throughout.
     models = {model.role: model for model in parts.models}
     model_bytes = {role: model.memory(machine) for role, model in models.items()}
     held = {"libraries": machine.libraries}
@@ -254,6 +255,7 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     held["the anchor's predictions"] = 0 if machine.on_gpu else parts.anchor_predictions
     total_held = sum(held.values())
 
+    # Count the tensors of each pass. Halve a batch that does not fit, as the run would after an OOM.
     counted_passes = []
     for model_pass in parts.passes:
         model = models[model_pass.role]
@@ -264,14 +266,14 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
             live = count_pass(model_pass, model, on_gpu=True)
         counted_passes.append((model_pass, live))
 
-    # The allocator keeps the small blocks of a pass after it ends, so the most of any pass count in every phase.
+    # Add up each phase. A CPU's allocator keeps small blocks after a pass ends, so their maximum counts in every phase.
     small_blocks = max(live.small_blocks for _, live in counted_passes)
     peaks: dict[str, int] = {}
     for model_pass, live in counted_passes:
         sizes, needed = model_bytes[model_pass.role], live.peak - live.small_blocks
-        if model_pass.trains:
+        if model_pass.trains:  # the peak is in the backward pass or in the optimizer step
             needed = max(needed + sizes.backward, sizes.step)
-        else:
+        else:  # add the weights that are on the device only during the pass
             needed += sizes.gathered if model_pass.gathers else sizes.layer
         peaks[model_pass.phase] = max(peaks.get(model_pass.phase, 0), total_held + small_blocks + needed)
     host = _host_bytes(parts, machine) if machine.on_gpu else {}
@@ -341,6 +343,7 @@ def _structure(module: Any) -> list[Any]:
 
 
 def _count(model_pass: Pass, model: Model, *, num_passes: int, on_gpu: bool) -> LiveBytes:
+    """Run a pass ``num_passes`` times on the meta device, and count the bytes of its tensors."""
     module = model.module.train(model_pass.trains)
     batch = model_pass.batch.to(torch.device("meta"))
     module.to("meta")  # some models create a few parameters on the CPU in any case
@@ -402,7 +405,8 @@ def on_policy_disk(
     num_samples = raft.num_raft_iteration * (max_samples(config) + num_rows) + num_evaluations * num_held_out
     bytes_per_sample = BYTES_PER_SAMPLE + BYTES_PER_TOKEN * config.sampling.output_max_length
 
-    minutes = minutes_between_checkpoints(raft, sum(Model("", module).num_trained for module in modules))
+    num_trained = sum(Model(role="", module=module).num_trained for module in modules)
+    minutes = minutes_between_checkpoints(raft, num_trained)
     has_checkpoints = raft.save_every_n_iterations or raft.save_every_minutes or (with_extras and minutes is not None)
     num_checkpoints = raft.save_total_limit if has_checkpoints else 0
     num_exports = 1 + times_in_run(raft.export_every_n_iterations)  # final/ and exports/
@@ -413,22 +417,22 @@ def on_policy_disk(
 
 
 def _file_bytes(config: Any, modules: Sequence[Any], *, num_checkpoints: int, num_exports: int) -> dict[str, int]:
-    models = [Model("", module, config.training) for module in modules]
+    """Estimate the bytes by kind of file. A checkpoint has all ``modules``, and an export only the first."""
+    models = [Model(role="", module=module, training=config.training) for module in modules]
+    exported = models[0]
     checkpoint = sum(map(checkpoint_bytes, models))
     tokenizer_bytes = sum(path.stat().st_size for path in Path(config.model.model_name_or_path).glob("*token*"))
-    num_exported = models[0].num_trained if config.lora.use_lora else models[0].num_parameters
-    export_bytes = models[0].bytes_per_weight * num_exported + tokenizer_bytes
-    if (
-        models[0].bytes_per_weight == FP32_BYTES
-        and not config.lora.use_lora
-        and config.training.export_rounding != "none"
-    ):
+    num_exported = exported.num_trained if config.lora.use_lora else exported.num_parameters
+    export_bytes = exported.bytes_per_weight * num_exported + tokenizer_bytes
+    is_full_fp32 = exported.bytes_per_weight == FP32_BYTES and not config.lora.use_lora
+    if is_full_fp32 and config.training.export_rounding != "none":
         export_bytes *= 2  # an fp32 export also keeps its unrounded weights in exact/
     return {
         "checkpoints": num_checkpoints * checkpoint,
         "models": num_exports * export_bytes,
         "reports": REPORT_BYTES,
-        "temporary files": max(checkpoint if num_checkpoints else 0, export_bytes),  # a new file replaces an old one
+        # A new checkpoint or export is complete before the old one is deleted.
+        "temporary files": max(checkpoint if num_checkpoints else 0, export_bytes),
     }
 
 
@@ -449,4 +453,4 @@ def may_keep_best(config: Any) -> bool:
         return False
     if config.training.eval_steps or config.data.export_steps:
         return True
-    return not is_choice(config, "eval_steps")
+    return not is_choice(config, "eval_steps")  # unless the user chose 0, the run decides when to evaluate

@@ -54,20 +54,20 @@ def this_machine(output_dir: Path, num_processes: int, memory: int | None = None
     """Measure this machine. ``memory`` overrides the bytes per process, to plan for another machine."""
     on_gpu = torch.cuda.is_available()
     libraries = 0 if on_gpu else resident_memory() + SETUP_BYTES
-    machine = partial(
+    make_machine = partial(
         Machine, libraries=libraries, free_disk=free_disk(output_dir), num_processes=num_processes, on_gpu=on_gpu
     )
     if memory:
-        return machine(memory)
+        return make_machine(memory)
     host = torch.device("cpu")
     if not on_gpu:
         memory = device_memory(host, num_processes)
         used_by_others = memory - free_memory(host, num_processes) - resident_memory()
-        return machine(memory, taken=max(0, used_by_others))
+        return make_machine(memory, taken=max(0, used_by_others))
     free_by_gpu = {gpu: free_memory(gpu, num_processes) for gpu in _gpus_to_measure(num_processes)}
     fullest_gpu = min(free_by_gpu, key=free_by_gpu.__getitem__)
     memory = device_memory(fullest_gpu, num_processes)
-    return machine(
+    return make_machine(
         memory,
         host_memory=max(1, free_memory(host, num_processes)),  # 0 would mean unknown
         taken=memory - free_by_gpu[fullest_gpu],

@@ -242,12 +242,13 @@ def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options
 
 
 def planned_base(config: ModelConfig, lora: LoraConfig) -> SharedBase:
-    """Describe a LoRA policy's base model, so that a plan decides by a run's rules which adapters can share it.
+    """Describe a LoRA policy's base model, so that a plan can test which other adapters may share it, as a run does.
 
     If the weights are not on this machine, only the model's name identifies it.
     """
     policy, name = language_model(config, lora), config.model_name_or_path
     if lora.use_lora:
+        # A run sets these two attributes when it loads the policy, and ``SharedBase`` reads them.
         policy.raft_base_bits = lora.bits
         policy.raft_base_fingerprint = cached_in_plan(("fingerprint", name), lambda: _stored_fingerprint(config))
     return SharedBase(policy, nullcontext, name, resolve_dtype(config.dtype))
@@ -291,7 +292,8 @@ class LiveBytes(TorchDispatchMode):
     ) -> Any:
         """Run an operation and count what it creates."""
         if func is torch.ops.aten._local_scalar_dense.default and args[0].is_meta:
-            return 0.0  # transformers asks whether a mask is all ones, that is, without padding
+            # ``item()`` of a meta tensor has no value. transformers calls it to ask if a mask lacks padding: say no.
+            return 0.0
         call = (func, _signature(args), _signature([*(kwargs or {}).items()]))
         if call in self._layouts:  # layers repeat their operations, and many meta kernels are slow Python
             shape, strides, dtype = self._layouts[call]
@@ -304,7 +306,8 @@ class LiveBytes(TorchDispatchMode):
         for tensor in tree_leaves(outputs):
             if torch.is_tensor(tensor) and tensor.untyped_storage()._cdata not in inputs | self._addresses:
                 self._add(tensor.untyped_storage())
-                if tensor is outputs and not func._schema.is_mutable and _fills_meta_storage(tensor):
+                is_only_output = tensor is outputs
+                if is_only_output and not func._schema.is_mutable and _fills_meta_storage(tensor):
                     self._layouts[call] = (tensor.shape, tensor.stride(), tensor.dtype)
         return outputs
 
@@ -318,6 +321,7 @@ class LiveBytes(TorchDispatchMode):
         self._count(-size)
 
     def _count(self, size: int) -> None:
+        """Record an allocation, or a release if ``size`` is negative, and update the peaks."""
         if abs(size) < self.keeps_below:
             self._live_small += size
         else:

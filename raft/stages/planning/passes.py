@@ -1,10 +1,13 @@
 """Build the largest batch of each phase of a run: sampling, scoring, measuring the KL, and training.
 
 A ``Pass`` pairs such a batch with a function that runs it through a model on the meta device, where the estimate counts
-its memory. Mostly the shapes matter, so most batches have dummy tokens. Two terms recur:
+its memory. Mostly the shapes matter, so most batches have dummy tokens. These terms recur:
 
 - A *slot* is the place of one response in the batch of a decode step.
 - A *packed* batch joins its rows without padding, and computes a prefix that several rows share only once.
+- The *targets* of a row are its tokens with a loss. Only they need logits.
+- The *anchor* is RAFT's KL loss towards the reference policy.
+- ``config.needs_of_phases`` says what each algorithm of the run trains on, such as ``pairs`` or importance ``ratios``.
 """
 
 import heapq
@@ -103,10 +106,12 @@ def sampling_pass(
             policy.module, slot_memory, bytes_per_slot, num_samples=num_samples, num_processes=machine.num_processes
         )
     if config.backend.rollout_backend == "vllm":
+        # vLLM is not simulated: the pass has a batch of one token, and only allocates what vLLM would reserve.
         num_bytes = _vllm_bytes(config, policy, memory, machine)
         reserve = partial(_reserve, num_bytes)
         return Pass("sampling", "policy", collate(dummy_rows(1, 1), 0), reserve, advice=advice)
 
+    # Simulate the built-in sampler. A lasting copy of the weights is excluded here, because it counts in every phase.
     batch_size = batch_size or _batch_size_on_cpu(config, policy, num_samples, machine)
     num_responses = min(batch_size, max(num_samples, num_held_out))
     num_prompts = min(num_responses, max(raft.num_prompts, num_held_out))
@@ -371,13 +376,14 @@ def update_passes(
 
     for rows, needs in product(row_sets, config.needs_of_phases):  # a run can switch between algorithms
         if needs.pairs and isinstance(config, AlignConfig):
-            pairs = [PreferencePair(row, row) for row in rows]
+            pairs = [PreferencePair(row, row) for row in rows]  # one dummy row stands for both responses
             yield from preference_passes(pairs, config.dpo, planned_batching(policy.module, machine), policy, machine)
         elif needs.ratios:
             yield from _clipped_passes(config, rows, policy, machine)
         elif config.is_anchored:
             anchored = [with_sketches(row, np.zeros((row.num_targets, ANCHOR_VALUES_PER_TOKEN))) for row in rows]
-            yield from token_loss_passes(anchored, anchored_loss(1, 1), policy, machine)
+            loss = anchored_loss(1, 1)  # its coefficients do not affect the memory
+            yield from token_loss_passes(anchored, loss, policy, machine)
         else:
             yield from token_loss_passes(rows, next_token_loss, policy, machine)
     if config.replay.replay_dataset_path:  # these texts have a loss on every token
@@ -462,7 +468,7 @@ def _num_rows_to_simulate(rows: Sequence[Any], batching: Batching) -> int:
 
 def _shared_prefix_length(rows: Iterable[Any], batching: Batching) -> int:
     """Count the tokens of the prefix that all rows share; 0 if it is shorter than ``LONG_PREFIX``."""
-    if batching.beginnings is None:
+    if batching.beginnings is None:  # this batching shares no prefixes; otherwise it lists the token IDs of a row
         return 0
     common: list[int] | None = None
     for tokens in chain.from_iterable(map(batching.beginnings, rows)):
@@ -497,6 +503,8 @@ def largest_batches(
     training = model.training
     assert training is not None
     batch_size, token_limit = training.per_device_train_batch_size, training.micro_batch_tokens
+
+    # Build the batch of the longest rows.
     longest = heapq.nlargest(batch_size, rows, key=batching.length)
     batching_of_longest = without_sharing or batching
     if _share_long_prefix(longest, batching):
@@ -508,6 +516,7 @@ def largest_batches(
     if batch_size == 1 or not _share_long_prefix(rows, batching):
         return batches
 
+    # Add each simulated batch that exceeds all batches so far in the cost for which it was chosen.
     rows_per_step = training.rows_per_step(machine.num_processes)
     row_sizes = tuple(batching.size([row]) for row in rows)
     key = ("simulated steps", row_sizes, batch_size, rows_per_step, token_limit, isinstance(token_limit, SoftLimit))
@@ -556,5 +565,6 @@ def _with_shared_prefix(row: Any, length: int, number: int) -> Any:
         sides = {name: getattr(row, name) for name in ("chosen", "rejected", "spoiled")}
         changed = {name: _with_shared_prefix(side, length, number) for name, side in sides.items() if side}
         return replace(row, **changed)
-    tokens = row.tokens
-    return replace(row, tokens=[*[0] * length, number, *tokens[length + 1 :]][: len(tokens)])
+    tokens, shared_prefix = row.tokens, [0] * length
+    rewritten = [*shared_prefix, number, *tokens[length + 1 :]]  # ``number`` is the first token that differs
+    return replace(row, tokens=rewritten[: len(tokens)])

@@ -1,6 +1,9 @@
 """Describe each command's run for the estimate of its memory: its models, its largest batches, and its files.
 
 Flags and data are read as in the run, but no weights are loaded. If a command gains a model or a phase, add it here.
+
+A ``Pass`` is the largest batch of a phase, with the function that runs it through a model. The memory flags are chosen
+by planning one run many times, so ``cached_in_plan(key, compute)`` keeps slow results between those plans.
 """
 
 from collections.abc import Sequence
@@ -133,7 +136,7 @@ def _reward_parts(config: RewardModelingConfig, machine: Machine, rows: Sequence
     def encode() -> tuple[list[PreferencePair], int]:
         raw_rows = rows or load_data_set(config, {"preference"}).rows
         pairs, _ = reader.encode(raw_rows, max_length=flags.max_length, overlong=flags.overlong, compact=True)
-        pairs, _ = with_spoiled(pairs, reader, flags, config.run.seed)
+        pairs, _ = with_spoiled(pairs, reader, flags, config.run.seed)  # some pairs get a third, perturbed response
         return rows_for_plan(pairs, batching_for_pairs(PACKED), config.training)
 
     pairs, prefix_length = cached_in_plan(("pairs", flags.max_length), encode)
@@ -171,9 +174,11 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
     """Describe ``raft align`` or ``raft ppo``: a policy that samples and trains, and the models that score it."""
     critics = [_critic(config)] if isinstance(config, PpoRunConfig) else []
     algorithm = Ppo(config) if isinstance(config, PpoRunConfig) else algorithm_of(cast(AlignConfig, config))
-    check_signal(config)
+    check_signal(config)  # refuse flags that would leave nothing to learn from, as the run does
     if not config.acting.environment:  # planning does not create the environment
         check_discarding(config)
+
+    # Describe the models.
     num_micro_batches = micro_batches_per_step(config, algorithm, machine.num_processes)
     policy = replace(_policy(config), num_micro_batches=num_micro_batches)
     rewards = _reward_models(config, policy)
@@ -185,6 +190,7 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
         references = [_reference_policy(config, policy, is_offloaded=is_offloaded, is_streamed=is_only_for_metrics)]
     models = [policy, *rewards, *references, *critics]
 
+    # Measure the prompts.
     held_out: Sequence[Prompt] = ()
     if prompts is None:
         prompts, held_out = planned_prompts(config)
@@ -192,6 +198,7 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
     row_length = prompt_length + config.sampling.output_max_length
     check_context_length(policy.module.config, row_length, flags=given_length_flags(config))
 
+    # Build the largest batch of each phase.
     passes = []
     if not only_training:
         unshared_roles = [model.role for model in (*rewards, *critics) if not model.shares_base]
@@ -208,13 +215,14 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
         batches = [update.batch for update in updates if update.forward is not next_token_loss]
         passes += [Pass("training", "critic", batch, score_batch, trains=True) for batch in batches]
 
+    # Add the files, and the memory outside models and batches.
     trained = [policy, *critics]
     modules = [model.module for model in trained]
     disk = on_policy_disk(config, *modules, num_held_out=len(held_out), num_rows=algorithm.num_rows)
     parts = RunParts(models, passes, disk, sampler_copy=lasting_copy_bytes(config, policy, machine))
     if not machine.on_gpu and writes_in_background(config.raft, policy.num_trained, machine.memory, on_gpu=False):
         parts = replace(parts, checkpoint_copy=sum(map(checkpoint_bytes, trained)))
-    if config.is_anchored:  # every rank has the predictions for all rows
+    if config.is_anchored:  # for RAFT's KL loss, every rank keeps the reference policy's predictions for all rows
         num_values = algorithm.num_rows * row_length * ANCHOR_VALUES_PER_TOKEN
         parts = replace(parts, anchor_predictions=FP32_BYTES * num_values)
     if config.measuring.kl_num_responses:  # the logits of the policy and of the reference policy
@@ -245,9 +253,10 @@ def _policy(config: Any) -> Model:
 def _critic(config: PpoRunConfig) -> Model:
     """Describe PPO's critic, as ``raft.algorithms.ppo.build_critic`` builds it."""
     lora, training = critic_lora(config.lora, config.critic), critic_training(config.training, config.critic)
-    source = cached_in_plan("critic", partial(critic_source, config))
-    shares_base = not reason_against_shared_base(config, source, planned_base(config.model, config.lora))
-    path = adapter_base(source, base=reward_base(config)) if is_adapter(source) else source
+    initial_model = cached_in_plan("critic", partial(critic_source, config))
+    reason_not_to_share = reason_against_shared_base(config, initial_model, planned_base(config.model, config.lora))
+    shares_base = not reason_not_to_share
+    path = adapter_base(initial_model, base=reward_base(config)) if is_adapter(initial_model) else initial_model
     settings = config.model if shares_base else replace(config.model, model_name_or_path=path)
     checkpointing = config.critic.critic_gradient_checkpointing
     if checkpointing is not None and not shares_base:
@@ -280,6 +289,7 @@ def _shares_base(config: OnPolicyConfig, spec: RewardSpec, base: str | None) -> 
     """Whether a reward adapter can share the policy's base model, by the same test as in ``load_reward_model``."""
     if not is_adapter(spec.target):
         return False
+    # The *contract* (reward_model.json) has a fingerprint of the base weights that the adapter was trained on.
     file = spec.options.get("contract", config.reward.reward_contract)
     contract = RewardContract.read(Path(file)) if file else RewardContract.load(spec.target)
     fingerprint = contract.base_model_fingerprint if contract else None
