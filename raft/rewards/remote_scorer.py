@@ -322,6 +322,7 @@ class Batcher:
         worker.cancel()
 
     async def _serve(self, pending: list[tuple[Sequence[Candidate], asyncio.Future[Scores]]]) -> None:
+        """Score requests as one batch, and give each request's future its scores or the exception."""
         try:
             batch = [candidate for candidates, _ in pending for candidate in candidates]
             scores = iter(await asyncio.to_thread(self._score, batch))

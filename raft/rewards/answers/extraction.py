@@ -342,7 +342,7 @@ def _boxed_readings(part: str, boxes: list[Box]) -> tuple[str, ...]:
     """Read the last box. Earlier boxes that were not corrected may be other parts of the answer."""
     listed_boxes = last_boxes(part, boxes)
     readings: list[str] = []
-    # Try three lists of boxes as the answer: those in the last sentence, those joined by "and" or a comma, and all.
+    # Try three lists of boxes as the answer: those in one sentence, those with only "and" or a comma between, and all.
     for group in (last_boxes(part, boxes, _SAME_SENTENCE), listed_boxes, last_boxes(part, boxes, _ANYTHING)):
         if len(group) >= len(listed_boxes):
             readings += _readings(Span(0, 0, ", ".join(map(trimmed, group)), is_latex=True))

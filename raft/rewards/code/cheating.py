@@ -7,6 +7,10 @@
 
 A *check* is an ``assert`` or a call such as ``self.assertEqual``. The strings of code in this module run in the
 sandbox. Their global names start with ``_raft``, so that they never collide with those of the program or the tests.
+
+To *watch* a part of the tests is to wrap it in a ``with _raft_Watch(...)`` block, which records its skips and passed
+checks. The tests import the program as ``solution``. The file starts with the code that is injected into the tests;
+the functions that inject it follow, in the order of the list above. They change the syntax tree in place.
 """
 
 import ast
@@ -151,8 +155,8 @@ def _raft_guarded(value, place):
             parts += list(part.values() if type(part) is dict else part)[:50]
     return value
 """
-GUARD_LINES = _GUARD.count("\n") + 1
-GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])
+GUARD_LINES = _GUARD.count("\n") + 1  # the extra line defines _raft_wildcards
+GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])  # the names that the guard reads, but does not define
 
 
 def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.stmt]:
@@ -166,16 +170,20 @@ def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.
     try_blocks = [node for node in nodes if isinstance(node, ast.Try) and _only_reports(node, checked_names)]
     if not try_blocks:
         return body
+    # Find out whether the tests also have ordinary checks: outside these blocks and the helpers that they may call.
     checking_functions = [node for node in body if isinstance(node, FUNCTION_NODES) and has_checks(node)]
     maybe_caught = {*walk_all([*try_blocks, *filterfalse(is_test, checking_functions)])}
     has_uncaught_checks = any(_is_check(node) for node in nodes if node not in maybe_caught)
+
+    # Wrap the code whose failures would be swallowed.
     for block in try_blocks:
         if any(map(_always_fails, block.body)):  # it expects an exception, and would catch its own "assert False"
             block.body = [
                 _record_failures([node], "AssertionError") if _always_fails(node) else node for node in block.body
             ]
         elif _checks_results([*block.body, *block.orelse], {function.name for function in checking_functions}):
-            # Next to ordinary checks, "except: pass" allows the program to raise. Without any, a stub would pass.
+            # Record every exception, or else a program that always raises would pass. But if the tests have ordinary
+            # checks too, "except: pass" means that the program may raise here, so record only failed assertions.
             only_passes = all(isinstance(handler.body[0], ast.Pass) for handler in block.handlers)
             recorded = "AssertionError" if has_uncaught_checks and only_passes else "Exception"
             block.body = [_record_failures(block.body, recorded)]
@@ -298,15 +306,17 @@ def with_skip_tracking(body: list[ast.stmt], program_names: Collection[str], *, 
         program_names: the names that the program must define.
         has_skipped: whether the author has switched off a test, which counts as a skip.
     """
-    users_code = [node for node in body if not _ADDED_STATEMENT.match(ast.unparse(node))]
-    watcher = _Watcher(users_code, program_names)
-    test_names = {_identifier(node) for node in users_code if is_test(node)}
-    watched = [watcher.wrap_statement(node, test_names) if node in users_code else node for node in body]
+    original_statements = [node for node in body if not _ADDED_STATEMENT.match(ast.unparse(node))]
+    watcher = _Watcher(original_statements, program_names)
+    test_names = {_identifier(node) for node in original_statements if is_test(node)}
+    watched = [watcher.wrap_statement(node, test_names) if node in original_statements else node for node in body]
     for node in walk_all(body):
         watcher.wrap_body(node)
+
+    # Prepend the code that defines _raft_Watch, and append the call that judges the recorded skips.
     code = unparse(body)
     looked_up_names = [name for name in sorted(program_names) if f"globals().get({name!r}" in code]
-    initial_skips = [None] if has_skipped else []
+    initial_skips = [None] if has_skipped else []  # None stands for the tests that the author has switched off
     preamble = f"_raft_skips, _raft_looked_up = {initial_skips}, {looked_up_names}\n{_WATCH}"
     if "pytest" in _identifiers(*body):
         preamble += _PYTEST_AS_UNITTEST
@@ -353,6 +363,7 @@ class _Watcher:
         self.presence_flags = _assigned_names([*guarded_imports, *filter(self._looks_up_program, assignments)])
         self.checking_functions: set[str] = set()
         functions = [node for node in nodes if isinstance(node, FUNCTION_NODES)]
+        # Repeat until no function is added, since a function may check only through the functions that it calls.
         while new := {node.name for node in functions if self._checks_program(node)} - self.checking_functions:
             self.checking_functions |= new
 
@@ -372,12 +383,13 @@ class _Watcher:
             if self._uses_program(node) or _identifiers(node) & _SKIPS or _TEST_OR_FIXTURE.match(node.name):
                 self._wrap_function(node)
         elif isinstance(node, ast.If) and self._depends_on_program(node.test):
+            # The condition inspects the program, so a skip in either branch is the program's fault.
             for block in (node.body, node.orelse):
                 block[:] = [line if hasattr(line, "body") else _watched([line], asks=True) for line in block]
         elif isinstance(node, ast.Call) and _identifier(node.func) in ("skipIf", "skipif", "skipUnless", "xfail"):
             conditions = [*node.args[:1], *(keyword.value for keyword in node.keywords if keyword.arg == "condition")]
             if any(map(self._depends_on_program, conditions)):
-                never_skips = ast.Constant(_identifier(node.func) == "skipUnless")
+                never_skips = ast.Constant(_identifier(node.func) == "skipUnless")  # skipUnless(True) or skipIf(False)
                 node.args[:], node.keywords = [never_skips, ast.Constant("")], []
 
     def _wrap_function(self, function: Function) -> None:
@@ -463,14 +475,17 @@ def defines_comparisons(program: str) -> bool:
 
 @lru_cache(maxsize=256)
 def with_equality_guard(tests: str) -> str:
-    """Guard each operand of a comparison in ``Assertions.code``. Each line moves down by ``GUARD_LINES``."""
+    """Pass each compared value in the tests through ``_raft_guarded``, which fails if the value equals everything.
+
+    The guard's code is prepended, so each line of the tests moves down by ``GUARD_LINES``.
+    """
     module = parse_python(tests)
     nodes = [*ast.walk(module)]
     wildcards = [node.name for node in nodes if isinstance(node, ast.ClassDef)]  # test classes may match anything
     if any(_identifier(node) == "ANY" for node in nodes if isinstance(node, ast.Name | ast.Attribute)):
         wildcards.append("_ANY")  # the class of mock.ANY
 
-    def checked(operand: ast.expr) -> ast.expr:
+    def guarded(operand: ast.expr) -> ast.expr:
         if isinstance(operand, ast.Constant | ast.Starred):
             return operand
         place = ast.Constant(f"{operand.lineno}:{operand.col_offset}")
@@ -478,11 +493,11 @@ def with_equality_guard(tests: str) -> str:
 
     for node in nodes:
         if isinstance(node, ast.Compare):
-            node.left, *node.comparators = map(checked, (node.left, *node.comparators))
+            node.left, *node.comparators = map(guarded, (node.left, *node.comparators))
         elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub):
-            node.left, node.right = checked(node.left), checked(node.right)
+            node.left, node.right = guarded(node.left), guarded(node.right)
         elif isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith("assert"):
-            node.args = [*map(checked, node.args)]
+            node.args = [*map(guarded, node.args)]
     lines = ast.unparse(module).split("\n")
     num_future = sum(line.startswith("from __future__ ") for line in lines)
     guard = [f"_raft_wildcards = {wildcards!r}", *_GUARD.splitlines()]

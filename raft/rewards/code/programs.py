@@ -1,4 +1,8 @@
-"""Find the Python program in a response, among its Markdown code blocks and tags, and parse Python code."""
+"""Find the Python program in a response, among its Markdown code blocks and tags, and parse Python code.
+
+``program_of`` is the entry point. A task has either *assertions*, which call functions of the program by name, or
+*stdin/stdout tests*, which run it as a script. ``names`` lists what the assertions call, and is None for the latter.
+"""
 
 import ast
 import re
@@ -40,6 +44,7 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     Args:
         names: the names that the assertions need from the program; None for stdin/stdout tests.
     """
+    # Find the code in the answer, which is the response without its thoughts.
     answer = candidate.reading.answer or ""
     if answer == candidate.completion.strip():
         answer = candidate.completion  # with the indentation of its first line
@@ -52,12 +57,16 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     blocks = fenced_blocks(answer, LANGUAGES)
     program = _join_blocks(blocks, names) if blocks else answer
     dedented = textwrap.dedent(program).strip()
+
+    # If the prompt ends with an unfinished function, as in HumanEval, combine the code with the prompt's.
     prompt_code, function = _unfinished_function(question) if names is not None else ("", None)
     if not (function and dedented):
         return dedented
     if function.name in _defined_names(dedented):  # it needs only the imports and helpers before that function
         return preceded_by(_lines_before(function, prompt_code), dedented)
-    first_line, *other_lines = program.strip("\n").split("\n")  # the program is the function's body
+
+    # The code is only the function's body. Append it, with the indentation that it needs.
+    first_line, *other_lines = program.strip("\n").split("\n")
     if first_line[:1].isspace():
         return prompt_code + program
     if not blocks and all(line[:1].isspace() or not line for line in other_lines):  # only the first lost its indent
@@ -89,6 +98,7 @@ def _join_blocks(blocks: Sequence[str], names: Collection[str] | None) -> str:
     """
     if len(blocks) == 1:
         return blocks[0]
+    # For each block, the global names that it defines, and those that it needs from elsewhere.
     defines, needs = zip(*map(_global_names_if_valid, blocks), strict=True)
     for main in reversed(range(len(blocks))):
         if names is not None and not _defined_names(blocks[main]) & {*names}:
@@ -170,7 +180,9 @@ def fenced_blocks(answer: str, languages: Collection[str]) -> list[str]:
 
 def _all_fenced_blocks(answer: str) -> Iterator[tuple[str, str]]:
     """Yield the language and the text of each block. A fence at the end of a line of code closes it, too."""
-    fence, language, lines, margin = "", "", list[str](), 0
+    fence, language = "", ""  # of the open block; fence is empty outside a block
+    lines: list[str] = []
+    margin = 0  # the largest indentation that a closing fence may have
     for line in answer.replace("\r\n", "\n").split("\n"):
         # If a fence with a language follows an empty block, the earlier fence was only mentioned in prose.
         if not fence or (_FENCE_WITH_LANGUAGE.match(line) and not any(lines)):
@@ -178,7 +190,7 @@ def _all_fenced_blocks(answer: str) -> Iterator[tuple[str, str]]:
                 fence, language, lines = opening[1].strip(), opening[2].lower(), []
                 margin = _indentation(line) + 3  # a fence further to the right is part of a docstring
                 code, closing_fence, _ = opening[3].partition(fence)
-                if closing_fence:
+                if closing_fence:  # the whole block is on this line
                     fence = ""
                     yield language, code
         elif line.lstrip().startswith(fence) and _indentation(line) <= margin:
@@ -198,9 +210,10 @@ def _indentation(line: str) -> int:
 
 
 def inside_tags(answer: str, *tags: str) -> str:
-    """Narrow an answer to its last ``<tag>...</tag>``, for each tag. A stop string may have removed the closing tag.
+    """Narrow an answer to the text in its last ``<tag>...</tag>``, for each tag in turn. Keep it if it has no such tag.
 
-    An opening tag is ignored if it follows a quotation mark, or if it is unclosed and follows a code block or a box.
+    The closing tag may be missing, since a stop string removes it. An opening tag is only a mention, and is ignored,
+    if it follows a quotation mark, or if it is unclosed and follows a code block or a ``\\boxed``.
     """
     for tag in tags:
         head, closing_tag, _ = answer.rpartition(f"</{tag}>")

@@ -1,4 +1,10 @@
-"""``rule:code``: a response is correct if its Python program passes the prompt's tests in a sandbox."""
+"""``rule:code``: a response is correct if its Python program passes the prompt's tests in a sandbox.
+
+The tests are either ``Assertions``, a script that calls the program's functions, or ``StdioTest`` pairs of input and
+expected output. The rule returns 0 if the program passes, ``Wrong`` (-1, with a reason) if it fails, and ``NoScore``
+if the tests or the sandbox are at fault. ``tests`` reads the tests, ``programs`` finds the program in a response, and
+``cheating`` closes loopholes. Names that start with ``_raft`` belong to code that those modules add to the tests.
+"""
 
 import ast
 import builtins
@@ -141,6 +147,7 @@ class Code(Runner):
         return [self.column] if self.column else COLUMNS
 
     def _column(self, candidate: Candidate) -> str | None:
+        """Return the name of the first test column that the prompt has; None if it has none."""
         return next((name for name in self._test_columns() if candidate.column(name) is not None), None)
 
     def _tests(self, candidate: Candidate) -> Assertions | list[StdioTest] | NoScore:
@@ -155,13 +162,18 @@ class Code(Runner):
 
     def _run_assertions(self, program: str, tests: Assertions, prompt: str) -> float | NoScore:
         """Run the program against assertion tests, in each namespace to try. Return 0, or the first run's failure."""
+        # A LeetCode task, which has a class Solution, may use common modules without importing them.
         words = words_in(program)
         platform_imports = PLATFORM_IMPORTS if "Solution" in tests.names else ()
         program = preceded_by([line for line in platform_imports if line.split()[-1] in words], program)
+
+        # A program with its own __eq__ could return an object that equals everything. Make the tests reject that.
         code, num_added_lines = tests.code, 0
         if defines_comparisons(program):
             code, num_added_lines = with_equality_guard(tests.code), GUARD_LINES
             tests = replace(tests, builtin_names=tests.builtin_names | GUARD_BUILTINS)
+
+        # Run the tests in the program's globals, in their own, or both: see _namespaces_to_try.
         failures = []
         for names in _namespaces_to_try(program, tests, prompt):
             outcome = self.run(program, code, names=names)
@@ -171,7 +183,7 @@ class Code(Runner):
             if not outcome.failure:
                 return 0.0
             failures.append(outcome)
-            if outcome.failure in LIMITS:
+            if outcome.failure in LIMITS:  # such as a timeout, which other globals would not cure
                 break
         line_number = max(0, failures[0].test_line - num_added_lines)
         return _explain_failure(failures[0], line_of_check(tests.code, line_number))
@@ -209,7 +221,7 @@ def _warn_of_unknown_names(prompts: Sequence[Candidate], all_tests: Sequence[obj
     for prompt, tests in zip(prompts, all_tests, strict=True):
         words = words_in(_prompt_text(prompt))
         if isinstance(tests, Assertions) and words:
-            unknown += sorted(tests.names - words)[:1]
+            unknown += sorted(tests.names - words)[:1]  # at most one name per prompt, so that the list counts prompts
     if len(unknown) >= max(MIN_PROMPTS_TO_WARN, len(prompts) / 2):
         warn_once(
             f"rule:code: the tests of {len(unknown)} of {len(prompts)} prompts use a name that their prompt does not "
@@ -239,8 +251,10 @@ def _namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[fro
         return [_SHARED_NAMESPACE]
     shadowed_builtins = defined & tests.builtin_names
     asked_builtins = _builtins_to_implement(shadowed_builtins, program, tests, prompt)
-    visible = frozenset({"__file__", *tests.names, *asked_builtins})  # __file__ keeps the set from being empty
-    if shadowed_builtins - visible:
+    # The program's names that the tests may see. __file__ is a filler, since an empty set means _SHARED_NAMESPACE.
+    visible = frozenset({"__file__", *tests.names, *asked_builtins})
+    replaces_other_builtins = not shadowed_builtins <= visible
+    if replaces_other_builtins:
         return [visible]
     may_collide = defined & tests.defined or "import *" in program
     return [_SHARED_NAMESPACE, visible] if may_collide else [_SHARED_NAMESPACE]

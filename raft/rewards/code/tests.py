@@ -2,6 +2,10 @@
 
 The result is a list of ``StdioTest``, or one script of ``Assertions`` about the *program*, the code in the model's
 response. Tests for pytest, unittest and Codewars, and lists of arguments and results, all become such a script.
+
+Start at ``read_tests``; ``_read_test_code`` builds the script. The *entry point* of a task is the function that the
+model must write. The script imports the program as ``solution``. Names that start with ``_raft`` belong to
+code that this toolkit adds; the strings of code at the top of this file run in the sandbox.
 """
 
 import ast
@@ -209,6 +213,7 @@ def read_tests(cell: Any, columns: Mapping[str, Any], helpers: str = "") -> Asse
             pairs = zip(inputs, outputs, strict=True)
             tests = [{**tests, "input": test_input, "output": output} for test_input, output in pairs]
     items = [*tests] if isinstance(tests, list | tuple) else [tests]
+    # Objects with an input and an output: either a function's arguments and result, or stdin and stdout.
     if items and all(isinstance(item, Mapping) for item in items):
         first = items[0]
         if first.get("fn_name") or "functional" in (first.get("testtype"), first.get("type")):
@@ -217,6 +222,7 @@ def read_tests(cell: Any, columns: Mapping[str, Any], helpers: str = "") -> Asse
         if not any(test.output.strip() for test in stdio_tests):
             raise ValueError("found only empty outputs, which a program that does nothing prints too")
         return stdio_tests
+    # Otherwise the tests must be Python code.
     if not (tests and all(isinstance(item, str) for item in items)):
         raise ValueError(f"found {brief(tests, 80)}, {_EXPECTED_LAYOUTS}")
     setup = [_join_lines(parse_nested(columns.get(name)) or "") for name in SETUP_COLUMNS]
@@ -289,6 +295,7 @@ def _parse_json(text: Any) -> Any:
 @lru_cache(maxsize=256)
 def _read_test_code(code: str, entry_point: str, helpers: str = "") -> Assertions:
     """Read tests as HumanEval, MBPP, Codewars, pytest and unittest write them. Raises SyntaxError or ValueError."""
+    # Parse the tests, and empty those that their author has switched off.
     module = _translate_codewars(parse_python(code), undefined=global_names(code)[1])
     body = [statement for node in module.body for statement in _without_main_guard(node)]
     definitions = [node for node in walk_all(body) if isinstance(node, (*FUNCTION_NODES, ast.ClassDef))]
@@ -301,6 +308,7 @@ def _read_test_code(code: str, entry_point: str, helpers: str = "") -> Assertion
     for node in skipped:
         node.body, node.decorator_list = [ast.Pass()], []
 
+    # Make them a self-contained script: add the missing calls, the prompt's helper functions and the missing imports.
     body += parse_python(_missing_calls(body, entry_point, can_skip=can_skip)).body
     _refuse_uncalled(body)
     future_imports = [node for node in body if isinstance(node, ast.ImportFrom) and node.module == "__future__"]
@@ -309,6 +317,7 @@ def _read_test_code(code: str, entry_point: str, helpers: str = "") -> Assertion
     imports, program_names = _resolve_names(body, entry_point)
     helper_classes = _helper_classes(body, program_names)  # the next steps change the statements in place
 
+    # Close the loopholes by which a wrong program could pass.
     body = with_required_doctests([*_share_helper_classes(body)])
     body = with_reraised_failures(body, can_skip=can_skip)
     if can_skip:
@@ -351,11 +360,15 @@ def _resolve_names(body: list[ast.stmt], entry_point: str) -> tuple[str, set[str
     for node in nodes:
         if isinstance(node, ast.Attribute) and isinstance(node.value, ast.Name):
             attributes[node.value.id].add(node.attr)
-    modules = (undefined & attributes.keys() & {*sys.stdlib_module_names, *_MODULE_ALIASES}) - called - {entry_point}
+    # An undefined name is a module if it has a known module's name, is used with a dot, and is not a function.
+    known_modules = {*sys.stdlib_module_names, *_MODULE_ALIASES}
+    function_names = called | {entry_point}
+    modules = {name for name in undefined & known_modules if name in attributes and name not in function_names}
     imports = "".join(_missing_import(name, attributes[name]) for name in sorted(modules))
     names = {name for name in undefined - modules if name == entry_point or not hasattr(builtins, name)}
     if not names and not _IMPORTS_PROGRAM.search(code):
-        # The function to write shadows a built-in, such as sum in: assert abs(sum(1, 2) - 3) < 1e-6.
+        # The tests call only built-ins, so the function to write has the name of one. Take the one that is most often
+        # called with plain values, such as sum in: assert abs(sum(1, 2) - 3) < 1e-6.
         innermost = [call for call in calls if not variable_names([*call.args, *call.keywords])]
         counts = Counter(name for call in innermost for name in variable_names([call.func]) & undefined)
         names = {name for name, _ in counts.most_common(1)}
@@ -377,6 +390,7 @@ def _share_helper_classes(body: list[ast.stmt]) -> Iterator[ast.stmt]:
     for node in body:
         yield node
         if isinstance(node, ast.ClassDef) and not _has_tests(node):
+            # The sandbox defines _raft_share, which sets a global of the program.
             yield from parse_python(f"_raft_share({node.name!r}, {node.name})").body
 
 
@@ -418,7 +432,7 @@ def _missing_calls(body: list[ast.stmt], entry_point: str, *, can_skip: bool) ->
             raise ValueError(f"found {count} tests named {name}, of which only the last would run")
     lines = []
     for function in uncalled:
-        _refuse_pytest(function, 0)
+        _refuse_pytest(function, num_arguments=0)
         if function.name == "check" and not entry_point:
             raise ValueError("nothing calls check; add the column entry_point, or a line check(FUNCTION)")
         if is_test(function):
@@ -441,7 +455,7 @@ def _test_classes(classes: Iterable[ast.ClassDef], prefix: str = "") -> Iterator
         defines_tests = any(method.name.startswith(("test", "runTest")) for method in methods)
         if defines_tests and not node.bases:
             for method in methods:
-                _refuse_pytest(method, 1)
+                _refuse_pytest(method, num_arguments=1)
         if defines_tests or names & variable_names(node.bases):
             names.add(node.name)
             yield prefix + node.name

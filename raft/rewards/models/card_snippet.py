@@ -1,6 +1,9 @@
 """Write the code snippet in a reward model's card, which computes its scores without this toolkit.
 
 The snippet must format texts and read the score as the model's *contract* (``reward_model.json``) specifies.
+
+``reader`` is a ``ContractTokenizer``, which formats texts by that contract. A decoder's score is read at one token,
+while an encoder *pools* the whole text. Most functions here return lines of Python source for the snippet.
 """
 
 from typing import Any
@@ -41,7 +44,7 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
     code = ["import re"] if needs_space else []
     code += _loading_code(reader, name, config.num_labels, bits)
     code += ["", "def score(prompt, response):"]
-    if needs_space:
+    if needs_space:  # GLUED matches two characters that would merge the prompt's last word with the response's first
         code.append(f"    prompt += ' ' if re.fullmatch(r'{GLUED}', prompt[-1:] + response[:1]) else ''")
     code += [
         _inputs_code(reader),
@@ -81,7 +84,7 @@ def _loading_code(reader: ContractTokenizer, name: str, num_labels: int, bits: i
     packages = needed_packages(bool(contract.base_model), bits)
 
     code = ["import torch"] if is_bf16 else []
-    if contract.base_model:
+    if contract.base_model:  # the model is a LoRA adapter
         code.append("from peft import AutoPeftModelForSequenceClassification as Classifier")
     else:
         code.append("from transformers import AutoModelForSequenceClassification as Classifier")
@@ -124,7 +127,7 @@ def _inputs_code(reader: ContractTokenizer) -> str:
     if reader.is_pair:
         return _pair_inputs_code(limit, side)
 
-    # A dialogue of two placeholders shows what the template writes around prompt and response.
+    # Render a dialogue with the placeholder PROBE as prompt and response, to see what the template writes around them.
     # The prompt ends with ">" so that no space is added to a raw prompt.
     rendered = reader.text([{"role": "user", "content": f"{PROBE}>"}], PROBE)
     before, between, after = rendered.rsplit(PROBE, 2)
@@ -132,16 +135,18 @@ def _inputs_code(reader: ContractTokenizer) -> str:
     is_pooled = reader.contract.score_token == "pooled"
     if not is_pooled and reader.template.encode_rendered(""):  # an empty text has a token only if BOS is added
         before = reader.tokenizer.bos_token + before
-    text = f"    text = {before!r} + prompt + {between!r} + response + {after!r}\n"
+    text_line = f"    text = {before!r} + prompt + {between!r} + response + {after!r}\n"
     if is_pooled:
         options = ", add_special_tokens=False" if reader.template.template == "chat" else ""
-        return f'{text}    inputs = tokenizer(text{options}, truncation=True, max_length={limit}, return_tensors="pt")'
+        call = f'tokenizer(text{options}, truncation=True, max_length={limit}, return_tensors="pt")'
+        return f"{text_line}    inputs = {call}"
 
     token_slice = f"[:, -{limit}:]" if side == "left" else f"[:, :{limit}]"
     if reader.contract.score_token == "before_pad":
+        # The template ends with pad tokens, which scoring drops. Count them in the example dialogue HELLO.
         num_pads = len(reader.template.texts.encode(reader.text(*HELLO))) - len(reader.encode_full(*HELLO))
         token_slice = f"[:, :-{num_pads}]{token_slice}"
-    return f"""{text}\
+    return f"""{text_line}\
     ids = tokenizer(text, add_special_tokens=False, return_tensors="pt").input_ids
     inputs = {{"input_ids": ids{token_slice}}}"""
 

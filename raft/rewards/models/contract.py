@@ -2,6 +2,10 @@
 
 The contract records how training formatted the inputs and where it read the score, so that scoring does the same. It
 also has the model's held-out results. ``ContractTokenizer`` turns a prompt and a response into token IDs accordingly.
+
+A *dialogue* is a prompt's messages with one response. A *pair* is a chosen and a rejected response, except in the
+template ``pair`` and ``is_pair``: there an encoder takes prompt and response as a text pair, as in BERT. The
+*self-test* checks at load that a model still gives its stored scores.
 """
 
 import dataclasses
@@ -173,11 +177,11 @@ class RewardContract:
         object.__setattr__(self, "head_weights", tuple(weights))
         if self.time is not None:
             _check("time", self.time, _is_time(self.time), "a time such as 2026-01-31T12:00:00, or null")
-        Rendering.of(self.rendering)
+        Rendering.of(self.rendering)  # raises for an invalid value
 
     @property
     def details(self) -> Rendering:
-        """All details of tokenizer and template."""
+        """The field ``rendering`` as an object, with the defaults filled in."""
         return Rendering.of(self.rendering)
 
     def chance_warning(self) -> str | None:
@@ -319,6 +323,7 @@ class ContractTokenizer:
             raise UserError(f"template pair is for encoders: got score_token {contract.score_token}, expected pooled.")
         template = "raw" if self.is_pair else contract.template
         time = datetime.fromisoformat(contract.time) if contract.time else None
+        # ``self.template`` renders and tokenises. Its own attribute ``template`` is the format's name, such as "chat".
         self.template = ConversationTemplate(tokenizer, template, time=time, rendering=contract.details)  # type: ignore[arg-type]
         if contract.score_token in TEMPLATE_SCORE_TOKENS and self.template.template != "chat":
             raise UserError(f"score_token {contract.score_token} requires a chat template, and the tokenizer has none.")
@@ -368,7 +373,7 @@ class ContractTokenizer:
             rows = self.tokenizer(texts).input_ids if self._adds_special_tokens else template.texts.encode_all(texts)
             return [*map(_without_padding, rows)] if score_token == "before_pad" else rows
         rows = self._encode_with_eos(dialogues)
-        return rows if score_token == "eos" else [row[:-1] for row in rows]
+        return rows if score_token == "eos" else [row[:-1] for row in rows]  # "last": without the EOS
 
     def _encode_with_eos(self, dialogues: Sequence[tuple[Sequence[Message], str]]) -> list[list[int]]:
         """Encode each prompt as it is for sampling, and append the tokens of its response and EOS."""
@@ -382,6 +387,7 @@ class ContractTokenizer:
             prompt_text, prompt_ids = prompts[key]
             prompt_rows.append(prompt_ids)
             texts.append((prompt_text, self.template.scored_text(messages, response, prompt_text)))
+        # Tokenise each response as the continuation of its prompt's text.
         response_rows = [token_ids for token_ids, _ in self.template.texts.continuations(texts)]
         return [[*prompt, *response] for prompt, response in zip(prompt_rows, response_rows, strict=True)]
 
@@ -397,9 +403,8 @@ class ContractTokenizer:
             return tokens
         messages = self._apply_system_rule(messages)
         if self.is_pair and self.contract.truncation_side == "longest":
-            return self.tokenizer([self._pair_texts(messages, response)], truncation=True, max_length=limit).input_ids[
-                0
-            ]
+            encoded = self.tokenizer([self._pair_texts(messages, response)], truncation=True, max_length=limit)
+            return encoded.input_ids[0]
         from_left = self.contract.truncation_side == "left"
         if not from_left and (length := self.prompt_length(messages)) >= limit:
             raise UserError(
@@ -407,7 +412,7 @@ class ContractTokenizer:
                 f"response, so the response to {messages[-1]['content'][:60]!r} would be cut off. Use shorter prompts "
                 "or a reward model with a longer context."
             )
-        if self.is_pair and isinstance(self._pair_texts(messages, response), str):
+        if self.is_pair and isinstance(self._pair_texts(messages, response), str):  # the prompt is empty
             return self.tokenizer(response, truncation=True, max_length=limit).input_ids
         if self.is_pair:
             prompt, num_special = _prompt_text(messages), self.tokenizer.num_special_tokens_to_add(pair=True)
@@ -446,11 +451,15 @@ class ContractTokenizer:
         closing = template.eos if score_token == "eos" else ""
         text = template.render_prompt(messages)
         text += template.scored_text(messages, response, text, end=closing)
+        # ``restore`` undoes the escaping, which an encoder does not need: its tokenizer splits special tokens itself.
         return template.texts.restore(text) if self._adds_special_tokens else text
 
 
 def _without_padding(tokens: list[int]) -> list[int]:
-    """Remove the pad tokens with which a template ends, as transformers skips them. At least one token remains."""
+    """Remove the final token and its repeats: the template's closing pad tokens, which transformers skips too.
+
+    At least one token remains.
+    """
     pad_id, length = tokens[-1], len(tokens)
     while length > 1 and tokens[length - 1] == pad_id:
         length -= 1

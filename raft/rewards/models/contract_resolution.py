@@ -3,6 +3,11 @@
 A *contract* (``RewardContract``) says how a reward model's inputs are formatted and where its score is read. A model
 from another tool has none, so ``default_contract`` infers one. Scoring and further training both start at
 ``resolve_contract``.
+
+The contract's ``score_token`` says where a decoder's score is read: at the closing EOS (``eos``), at the response's
+last token (``last``), at the chat template's last token (``template``), or before the template's closing pad tokens
+(``before_pad``). An encoder *pools* the whole text instead (``pooled``). A *value head* is a separate score layer, as
+TRL, OpenRLHF and DeepSpeed-Chat save it; the loader marks such a classifier with the attribute ``raft_value_head``.
 """
 
 import json
@@ -52,16 +57,17 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
         bos = "{{ bos_token }}" if tokenizer("a").input_ids[0] == tokenizer.bos_token_id else ""
         chat_template = None if tokenizer.chat_template else bos + HH_TEMPLATE
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
-    if has_score_head(classifier):
+    if has_score_head(classifier):  # a decoder, whose head scores one token
         score_token = _default_score_token(classifier, tokenizer, template)
         chat_template = template_with_bos(tokenizer) if score_token in TEMPLATE_SCORE_TOKENS else None
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
+    # An encoder, or a model with its own code.
     is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_custom_forward(classifier)
     if template == "auto" and tokenizer.chat_template:
         template = "chat"
     elif template == "auto":
         template = "pair" if is_pair else "raw"
-    side = "longest" if template == "pair" else "left"  # as truncation=True, which keeps the question
+    side = "longest" if template == "pair" else "left"  # "longest" is what the tokenizer's truncation=True does
     return RewardContract(template=template, score_token="pooled", max_length=max_length, truncation_side=side)
 
 
@@ -84,7 +90,8 @@ def _default_score_token(classifier: Any, tokenizer: Any, template: str) -> str:
     pad_id = getattr(classifier.config.get_text_config(), "pad_token_id", None)
     renderer = ConversationTemplate(tokenizer, template)  # type: ignore[arg-type]
     if renderer.template == "chat":
-        text = renderer.render_whole([*HELLO[0], {"role": "assistant", "content": HELLO[1]}])
+        messages, response = HELLO  # an example dialogue
+        text = renderer.render_whole([*messages, {"role": "assistant", "content": response}])
         return "before_pad" if renderer.texts.encode(text)[-1] == pad_id else "template"
     appends_eos = tokenizer("a").input_ids[-1] == tokenizer.eos_token_id
     return "eos" if appends_eos and tokenizer.eos_token_id != pad_id else "last"
@@ -213,7 +220,8 @@ def check_contract(contract: RewardContract, classifier: Any, tokenizer: Tokeniz
         )
     if score_token in ("eos", "last") and tokenizer.eos_token_id is None:
         raise UserError(f"{where}: the tokenizer has no EOS token, which score_token {score_token} requires.")
-    if has_score_head(classifier) == (score_token == "pooled"):
+    model_pools, contract_pools = not has_score_head(classifier), score_token == "pooled"
+    if model_pools != contract_pools:
         expected = "eos, last or template: its head scores one token" if score_token == "pooled" else "pooled"
         raise UserError(f"{where}: score_token in the contract: got {score_token}, expected {expected}.")
 
@@ -240,7 +248,8 @@ def resolve_contract(
         where: the start of an error message.
         label: the output that the user chose on the command line; None: as in the contract.
     """
-    if stored is None and is_adapter(name):  # trainers set the pad token in the base's config, which is not saved
+    if stored is None and is_adapter(name):
+        # Tell the classifier its pad token. Other trainers set it in the base model's config, which they do not save.
         skip_padding(classifier, saved_pad_token_id(tokenizer))
     contract = stored or default_contract(classifier, tokenizer, overrides.get("template", "auto"))
     contract = replace(contract, **overrides)

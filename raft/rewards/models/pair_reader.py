@@ -1,6 +1,10 @@
 """Set up the tokenizer and the contract for ``raft reward``, and encode its preference pairs.
 
 The *contract* (``reward_model.json``) records how inputs are formatted, so that scoring matches training.
+
+A *pair* is a prompt with a chosen and a rejected response. The template ``pair`` is something else: an encoder takes
+prompt and response as a text pair, as in BERT. A ``Tally`` counts rows for the report on the data: ``add`` counts a
+dropped row, and ``remark`` a kept one with a caveat.
 """
 
 from collections.abc import Iterable, Mapping
@@ -80,8 +84,11 @@ class PairReader:
     def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: LegacyBehaviour | None = None) -> None:
         kept = kept or LegacyBehaviour()
         self.pools = is_encoder(model)
+        # With ``reads_by_flags``, the run ignores a saved model's format, as the version that started it did.
         self.saved = None if kept.reads_by_flags else SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1
+
+        # A new head: the flags and the kind of model decide the format.
         if self.saved is None:
             details = Rendering.of(kept.rendering)
             self.tokenizer = load_tokenizer(model, needs_eos=not self.pools, checks=details.checks_tokenizer)
@@ -91,6 +98,8 @@ class PairReader:
             score_token = "pooled" if self.pools else "eos"
             self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=kept.rendering)
             return
+
+        # A saved reward model: its contract decides the format.
         if self.saved.has_label:
             name = model.model_name_or_path
             self.num_labels = num_labels(name) if is_adapter(name) else None
@@ -100,10 +109,10 @@ class PairReader:
 
     @property
     def has_own_limit(self) -> bool:
-        """Whether the saved model's ``max_length`` stems from another tool or from a handwritten contract."""
+        """Whether the saved model's ``max_length`` comes from another tool or a handwritten contract."""
         if self.saved is None:
             return False
-        was_trained_here = self.saved.stored and self.saved.stored.rendered_example
+        was_trained_here = self.saved.stored and self.saved.stored.rendered_example  # only raft reward writes that
         return not was_trained_here
 
     def _continued_contract(self, saved: SavedRewardModel, model: ModelConfig) -> RewardContract:
@@ -132,7 +141,7 @@ class PairReader:
         self, rows: Iterable[Row], *, max_length: int, overlong: Overlong, compact: bool = False
     ) -> tuple[list[PreferencePair], Tally]:
         """Encode pairs as scoring will, and count those that are truncated or dropped; UserError if none is left."""
-        if not (self.pools or self.saved):
+        if not (self.pools or self.saved):  # a decoder with a new head, which is scored at EOS
             return encode_scored_pairs(rows, self.template, max_length=max_length, overlong=overlong, compact=compact)
         reader = ContractTokenizer(self.tokenizer, self.contract(max_length))
         return encode_each_pair(rows, partial(_encode_pair, reader, overlong, compact), max_length)
@@ -142,9 +151,9 @@ def _encode_pair(
     reader: ContractTokenizer, overlong: Overlong, compact: bool, row: Row, counts: Tally
 ) -> PreferencePair | None:
     """Encode both responses by a contract, or count why the pair is dropped."""
-    if is_rejected(row, reader.template, counts):
+    if is_rejected(row, reader.template, counts):  # the chat template cannot render this row
         return None
-    with row.named():
+    with row.named():  # errors name the row's file and line
         dialogues = row.sides()  # (messages, response) for the chosen and the rejected response
         full_rows = reader.encode_all(dialogues)
     is_long = max(map(len, full_rows)) > reader.contract.max_length
@@ -161,6 +170,8 @@ def _encode_pair(
         return None
     if is_long:
         counts.remark(TRUNCATED, source=row.source)
+
+    # Find where each response starts in its truncated tokens. An encoder pools the whole text, so it keeps 0.
     response_starts = [0, 0]
     if reader.contract.score_token != "pooled":
         counts.remark(*reader.template.remarks(row.messages), source=row.source)

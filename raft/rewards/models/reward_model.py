@@ -1,6 +1,11 @@
 """Reward models for scoring: a sequence classifier or a LoRA adapter.
 
-The model's *contract* (``reward_model.json``) says how inputs are formatted and where the score is read.
+``load_reward_model`` builds a ``RewardModel``. The model's *contract* (``reward_model.json``) says how inputs are
+formatted and where the score is read. A contract is saved with the model, passed as a file, or *assumed*: inferred from
+the model. A *handwritten* contract gives only some fields, and the others are assumed.
+
+A *row* is the token IDs of a prompt and a response. A *unit* is a batch whose scores the journal stores, so that a
+resumed run skips it.
 """
 
 import json
@@ -105,7 +110,8 @@ class RewardModel(RewardSource):
     ) -> None:
         self.model, self.tokenizer, self.contract, self.batch_size = model, tokenizer, contract, batch_size
         self.flag = flag
-        # A classifier of sentiment or toxicity has several labels, or reads one plain text.
+        # A classifier of sentiment or toxicity does not judge whether a response fits its prompt. Such a model has
+        # several labels, or reads one plain text.
         has_several_labels = not has_custom_forward(model.classifier) and model.classifier.config.num_labels > 1
         self.judges_relevance = contract.template != "raw" and not has_several_labels
         self.reader = ContractTokenizer(tokenizer, contract)
@@ -132,7 +138,11 @@ class RewardModel(RewardSource):
         return flatten_units(batches, scores)
 
     def _batches(self, candidates: Sequence[Candidate], rows: Sequence[list[int]], batch_size: int) -> list[list[int]]:
-        """Sort rows so that shared prefixes are batched together. With padding or LongRoPE, batch by length instead."""
+        """Group the indices of the rows into batches.
+
+        With prefix sharing, sort the rows by their tokens, so that those with the same prompt are batched together.
+        Batch by length instead if rows are padded, or if the model uses LongRoPE, whose scaling depends on the length.
+        """
         if self.shares_prompts and rope_switch(self.model.classifier.config) is None:
             order = sorted(range(len(rows)), key=rows.__getitem__)
             return [order[start : start + batch_size] for start in range(0, len(order), batch_size)]
@@ -175,18 +185,19 @@ class RewardModel(RewardSource):
 
     @torch.no_grad()
     def score_rows(self, rows: Sequence[Sequence[int]]) -> list[float]:
-        """Score rows of token IDs in one batch, on this rank only."""
+        """Score rows of token IDs on this rank only: as one packed or padded batch, unless the model needs it split."""
         device = next(self.model.parameters()).device
         if len(rows) > 1 and has_custom_forward(self.model.classifier):  # its code may not expect our padding
             return [score for row in rows for score in self.score_rows([row])]
         long_indices = [i for i, row in enumerate(rows) if crosses_rope_switch(self.model.classifier.config, len(row))]
-        if 0 < len(long_indices) < len(rows):  # LongRoPE rotates all rows by the factors of the longest one
+        if 0 < len(long_indices) < len(rows):  # LongRoPE scales a batch by its longest row, so separate long from short
             parts = [long_indices, [i for i in range(len(rows)) if i not in long_indices]]
             return flatten_units(parts, [self.score_rows([rows[i] for i in part]) for part in parts])
         if len(rows) > 1 and scores_packed_rows(self.model.classifier):  # a single row runs unpacked, for the self-test
             batch = collate_packed([TokenRow.scored(row) for row in rows]).to(device)
             return (self.contract.sign * row_scores(self.model, batch)).tolist()
-        # With a score head the mask decides where the score is read, and positions must start at 0.
+
+        # Pad the rows. A decoder's score head needs right padding, so that positions start at 0.
         pads_left = self.contract.padding_side == "left" and not has_score_head(self.model.classifier)
         pad = pad_left if pads_left else pad_right
         input_ids, mask = pad([list(row) for row in rows], self.tokenizer.pad_token_id or 0)
@@ -196,7 +207,7 @@ class RewardModel(RewardSource):
             if is_out_of_memory(error) or not has_custom_forward(self.model.classifier):
                 raise
             remedy = "Try --reward_dtype fp32, or call the model from a function."
-            if len(rows[0]) >= self.contract.max_length:  # ArmoRM looks for the start of the response
+            if len(rows[0]) >= self.contract.max_length:  # ArmoRM fails if the response's start is cut off
                 remedy = (
                     'It was truncated. In --reward_contract, raise "max_length", or set "truncation_side": "right".'
                 )
@@ -207,7 +218,7 @@ class RewardModel(RewardSource):
     def _encode(self, candidates: Sequence[Candidate]) -> list[list[int]]:
         """Encode candidates, and warn once if some are truncated."""
         try:
-            rows = distributed.map_shares(
+            rows = distributed.map_shares(  # each rank tokenises a part, and all ranks get all rows
                 self.reader.encode_all, [(item.messages, item.continuation) for item in candidates]
             )
             if not self._has_warned and distributed.is_main():
@@ -220,6 +231,7 @@ class RewardModel(RewardSource):
             raise UserError(f"{self.flag}: {error}") from error
 
     def _warn_if_truncated(self, rows: Sequence[Sequence[int]], candidates: Sequence[Candidate]) -> bool:
+        """Warn if some rows exceed the contract's ``max_length``; return whether a warning was printed."""
         limit, side = self.contract.max_length, self.contract.truncation_side
         overlong = [(row, candidate) for row, candidate in zip(rows, candidates, strict=True) if len(row) > limit]
         if not overlong:
@@ -266,12 +278,9 @@ def load_reward_model(
         UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
     """
     handwritten = _handwritten_fields(contract_file, path)
-    if not contract_file:
-        contract = RewardContract.load(path)
-    elif handwritten is None:
-        contract = read_as_complete(Path(contract_file))
-    else:
-        contract = RewardContract.read(Path(contract_file), is_partial=True)
+    contract = _read_contract(path, contract_file, is_partial=handwritten is not None)
+
+    # Load the tokenizer and the weights. ``classifier`` is None at first, unless an adapter can use the shared base.
     config = ModelConfig(model_name_or_path=path, trust_remote_code=trust_remote_code)
     base_fingerprint = contract.base_model_fingerprint if contract else None
     classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=base_fingerprint)
@@ -288,6 +297,8 @@ def load_reward_model(
     if has_custom_forward(classifier):
         tie_warning = " It does so in bf16, so close scores tie; --reward_dtype fp32 avoids that." if is_bf16 else ""
         warn_once(f"{where} computes its scores with its own code, one text at a time.{tie_warning}")
+
+    # Complete the contract, and check it against the model.
     overrides = dict(overrides or {})
     if contract and handwritten is not None:  # the other fields are assumed, as without the file
         tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
@@ -300,7 +311,10 @@ def load_reward_model(
     if is_assumed:
         _warn_of_assumed_contract(path, contract, classifier, tokenizer)
     separator = pair_separator_id(contract, classifier, tokenizer, where=where)
-    model = RewardModel(prepare(classifier, dtype, contract, separator), tokenizer, contract, batch_size, flag)
+
+    # Move the model to its device, and test it.
+    scoring_model = prepare(classifier, dtype, contract, separator)
+    model = RewardModel(scoring_model, tokenizer, contract, batch_size, flag)
     model.has_assumed_limit = is_assumed and "max_length" not in overrides
     if handwritten is None:
         model.contract_file = Path(contract_file) if contract_file else hub.file_in(path, FILE)
@@ -310,8 +324,20 @@ def load_reward_model(
     return model
 
 
+def _read_contract(model: str, contract_file: str | None, *, is_partial: bool) -> RewardContract | None:
+    """Read the user's contract file, or else the contract saved with the model; None if there is neither."""
+    if not contract_file:
+        return RewardContract.load(model)
+    if is_partial:
+        return RewardContract.read(Path(contract_file), is_partial=True)
+    return read_as_complete(Path(contract_file))
+
+
 def _handwritten_fields(contract_file: str | None, model: str) -> list[str] | None:
-    """List the fields of a handwritten contract for a model that has none saved. None if the contract is complete."""
+    """List the fields of a handwritten contract file, for a model without a saved contract. Otherwise return None.
+
+    A file with ``rendered_example`` is not handwritten, since ``raft reward`` writes that field.
+    """
     if not contract_file or hub.file_in(model, FILE):
         return None
     fields = [*upgrade.contract(text_files.read_json_object(Path(contract_file)), is_partial=True)]

@@ -3,6 +3,12 @@
 The test scores at most eight short texts in a batch and a few singly, in about a second on a CPU for 135M parameters.
 It compares the results with the examples and head weights stored in the contract (``reward_model.json``). Without
 these, the test can only find inconsistencies, such as a score that depends on the batch.
+
+A *row* is the token IDs of one dialogue. Every comparison allows for rounding, which grows with the numbers involved:
+the scores, or the *magnitude*, an estimate of how large the terms are that the score head adds up.
+
+``self_test`` runs at load. ``raft reward`` uses ``choose_examples`` and the functions after it to record what the test
+later compares with.
 """
 
 import math
@@ -46,7 +52,8 @@ TERM_NORM_FACTOR = 8
 error is therefore estimated as that of a number this many times the norm of the terms."""
 
 MAX_ROUNDING = 4
-"""Cap on that rounding error in bf16, in standard deviations of scores. Else corrupt weights would excuse any score."""
+"""Cap on that rounding error in bf16, in standard deviations of scores, so that huge corrupt weights cannot widen the
+tolerance until every score passes."""
 _HEAD_TOLERANCE = 0.02  # relative to the norm of the stored weights; bf16 changes each by less than 0.008
 _NUM_STORED_WEIGHTS = 16
 NUM_CONSIDERED = 24  # the shortest held-out pairs that may become stored examples
@@ -131,12 +138,15 @@ def check_scores(model: TestedModel) -> float:
     Returns:
         The magnitude to use in rounding tolerances: a number this large rounds as much as the score head's sum.
     """
+    # Score the stored examples, or else the fixed PROBES, in one batch.
     dtype = _dtype_of(model)
     examples = [(pair.messages, text) for pair in model.contract.examples for text in (pair.chosen, pair.rejected)]
     rows = [model.reader.encode(messages, response) for messages, response in examples or PROBES]
     batched, head = _scores_and_head(model, rows)
     max_magnitude = MAX_ROUNDING * (model.contract.score_std or 0.0) / ROUNDING["bf16"]
     magnitude = min(TERM_NORM_FACTOR * head.term_norm, max_magnitude)
+
+    # The scores must be finite, and must not all be equal.
     if not all(map(math.isfinite, batched)):
         raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
     # Without a recorded std, these few scores estimate it. The floor applies if they are close by chance.
@@ -144,6 +154,8 @@ def check_scores(model: TestedModel) -> float:
     # Rounding can make two similar examples equal, but not the probes too.
     if _are_equal(batched) and _are_equal(model.score_rows([model.reader.encode(*probe) for probe in PROBES])):
         raise _Failure(f"every text gets the same score ({batched[0]:.4g}); its score head is empty or untrained.")
+
+    # The two shortest rows had the most padding. Scored singly, they must get the same scores.
     shortest = sorted(range(len(rows)), key=lambda i: len(rows[i]))[:2]
     unbatched = [model.score_rows([rows[i]])[0] for i in shortest]
     check_score_token(model, [rows[i] for i in shortest], unbatched, std)
@@ -153,13 +165,15 @@ def check_scores(model: TestedModel) -> float:
             f"a text's score changes by {difference:.3g} in a batch (std of scores: {std:.3g}), so padding is not "
             "masked; set pad_token in its tokenizer and padding_side in reward_model.json."
         )
+
+    # The scores and the head's weights must match those in the contract.
     check_examples(model.contract, batched, std, dtype, magnitude)
     _check_head(model.contract.head_weights, head.weights)
     return magnitude
 
 
 def _scores_and_head(model: TestedModel, rows: Sequence[Sequence[int]]) -> tuple[list[float], HeadMeasurement]:
-    """Score rows, and measure the head if ``raft reward`` trained it, since a fitted head can have large terms."""
+    """Score rows, and measure the score head if the contract has the statistics that ``raft reward`` records."""
     if not (model.contract.score_std or model.contract.head_weights):
         return model.score_rows(rows), HeadMeasurement()
     with measure_head(model.model) as head:
@@ -167,7 +181,10 @@ def _scores_and_head(model: TestedModel, rows: Sequence[Sequence[int]]) -> tuple
 
 
 def _check_head(stored: Sequence[float], weights: Sequence[float]) -> None:
-    """Compare the weights themselves, because rounding can hide even a reversed ranking."""
+    """Compare a sample of the head's weights with the stored one.
+
+    This finds a changed head even if the scores are so close together that rounding hides the change.
+    """
     if not stored or not weights:
         return
     tolerance = _HEAD_TOLERANCE * math.hypot(*stored) + 1e-6  # fp16 has few digits for tiny weights
@@ -241,6 +258,7 @@ def choose_examples(
     """
     if not count:
         return ()
+    # ``pair.row`` is the pair's text. A pair with ``branches`` differs in several turns, which cannot be stored.
     untruncated = [pair for pair in pairs if pair.row and not any(pair.row.branches) and _length(pair) < max_length]
     shortest = sorted(untruncated, key=_length)[:NUM_CONSIDERED]
     examples: list[ScoredPair] = []

@@ -1,7 +1,14 @@
 """``rule:calls``: compare the tool calls of a response with those of the reference, or only with their schemas.
 
+The *reference* is the list of expected calls in a column of the prompt. The rule returns 0 for a correct response,
+``Wrong`` (-1, with a reason) for a wrong one, and ``NoScore`` if the reference is unusable. In the code, ``given`` and
+``call`` come from the response, and ``wanted`` and ``expected`` from the reference.
+
 A reference in the layout of BFCL, the Berkeley Function Calling Leaderboard, *has choices*: each argument is a list of
 accepted values, and texts are compared as leniently as that benchmark does.
+
+A ``ResolvedSchema`` is a JSON Schema that follows its ``$ref``. ``narrowed(value)`` picks the member of a union that
+fits a value, and ``at_key`` and ``at_index`` give the schema of a part.
 """
 
 import json
@@ -73,7 +80,7 @@ class CallsRule:
         calls = _calls_of(candidate)
         if failure := _format_failure(candidate, calls, tools):
             return failure
-        if expected is None:
+        if expected is None:  # form_only
             failures = (_schema_failure(call, tools) for call in calls)
             return next(filter(None, failures), 0.0) if calls else Wrong(MISSING)
         return self._compare_with_reference(calls, expected, tools) or 0.0
@@ -102,6 +109,7 @@ class CallsRule:
     def _compare_with_reference(
         self, calls: Sequence[Call], expected: Sequence[Expected], tools: Sequence[Schema]
     ) -> Wrong | None:
+        """Pair the calls with the expected calls, and explain the first mismatch; None if all are paired."""
         schemas = {tool["name"]: resolved(tool.get("parameters")) for tool in tools}
         tools_with_choices = {wanted.name for wanted in expected if wanted.has_choices}
 
@@ -116,6 +124,7 @@ class CallsRule:
             return call.name, frozenset(_leaves(_arguments(call), schemas[call.name], isinstance(call, Expected)))
 
         extra, missing = _unmatched(calls, expected, group_of, lambda call, wanted: not difference(call, wanted))
+        # If a tool has both an extra and a missing call, the response has called it with a wrong argument.
         first_missing = {wanted.name: wanted for wanted in reversed(missing)}
         for call in extra:
             if wanted := first_missing.get(call.name):
@@ -144,6 +153,7 @@ class _ArgumentComparer:
         for name in {**wanted, **given}:
             key_schema = given_schema.at_key(name)
             value, accepted = given.get(name, _ABSENT), self._accepted(wanted.get(name, _ABSENT))
+            # The reference may allow omitting the key: explicitly, or by a null where the schema has no null type.
             may_omit = _ABSENT in accepted or (None in accepted and "null" not in key_schema.types)
             if value is _ABSENT and name in given_schema.required and not may_omit:
                 return f"{name} is missing"
@@ -162,6 +172,7 @@ class _ArgumentComparer:
         return [*choices, _ABSENT] if OMITTED in choices else choices
 
     def _equal(self, given: Any, wanted: Any, schema: ResolvedSchema, depth: int) -> bool:
+        """Compare two values recursively, after converting the reference's value to the schema's type."""
         if depth > MAX_DEPTH:  # the default of a recursive schema may never end
             return False
         if not (self.has_choices and isinstance(wanted, str)):
@@ -175,7 +186,7 @@ class _ArgumentComparer:
                 self._equal(given[i], wanted[i], schema.at_index(i), depth + 1) for i in range(len(given))
             )
         if isinstance(given, str) and isinstance(wanted, str):
-            if not self.has_choices and wanted in schema.constants:
+            if not self.has_choices and wanted in schema.constants:  # a value of an enum must match exactly
                 return given == wanted
             return self._comparable_text(given) == self._comparable_text(wanted)
         return isinstance(given, bool) == isinstance(wanted, bool) and bool(given == wanted)  # in Python, True == 1
@@ -224,6 +235,7 @@ def _calls_of(candidate: Candidate) -> list[Call]:
     if candidate.turns:
         return [call for turn in candidate.turns for call in calls_in(turn.get("tool_calls") or [])]
     has_tools = schemas_of(candidate.messages)
+    # ``_called`` has the parsed calls, but only if the prompt offers tools. Otherwise search the text for any call.
     called = candidate._called if has_tools else called_in_text(candidate.reading.answer or "", [])
     return [*called.calls] if called else []
 
@@ -232,7 +244,7 @@ def _format_failure(candidate: Candidate, calls: Sequence[Call], tools: Sequence
     """Return a failure that needs no reference: a truncated or empty response, or a malformed call."""
     if candidate.finish_reason == "length":
         return Wrong("cut off")
-    if candidate._called and candidate._called.fault:
+    if candidate._called and candidate._called.fault:  # the server that sampled it could not parse its calls
         return Wrong(MALFORMED, candidate._called.fault)
     for call in calls:
         if call.name == UNREADABLE or isinstance(call.arguments, str):
@@ -250,7 +262,12 @@ def _schema_failure(call: Call, tools: Sequence[Schema]) -> Wrong | NoScore | No
 
 @dataclass(eq=False)
 class _Copies:
-    """Identical calls in a response, which are compared only once, and the expected calls that they are paired with."""
+    """A set of identical calls in a response, so that they are compared only once.
+
+    Attributes:
+        indices: the positions of these calls in the response.
+        partners: the indices of the expected calls that they are paired with so far.
+    """
 
     indices: list[int] = field(default_factory=list)
     partners: list[int] = field(default_factory=list)

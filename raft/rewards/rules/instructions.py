@@ -5,7 +5,9 @@ each of the 25 kinds, which takes a text and the row's ``kwargs``. Its parameter
 included. The checks are as lenient as lm-eval's, so that the verdicts are equal. They differ only for characters that
 English lacks, and return None if the script of a text makes them undecidable.
 
-``foldings`` returns its arguments case-folded, once for each casing rule, for case-insensitive comparison.
+The rule returns 0, ``Wrong`` (-1, with a reason) or, if a check is undecidable, ``NoScore``. An *unspaced* script, such
+as Chinese or Thai, has no spaces between words. ``fraction_of_word`` estimates how much of a word one of its characters
+is, and ``spaced`` inserts spaces. ``foldings(a, b)`` gives pairs (a, b) in lower case, one for each casing rule.
 """
 
 import inspect
@@ -93,7 +95,7 @@ class Instructions:
         except ValueError as error:
             return NoScore("was given no valid instructions", str(error))
         answer = candidate.reading.answer or ""
-        if answer == candidate.response.strip():  # without thoughts, empty lines at the ends count too
+        if answer == candidate.response.strip():  # it has no thoughts, so keep its outer white space, as IFEval does
             answer = candidate.response
         variants = _loose_variants(answer) if self.loose else [answer]
         texts = [text for text in variants if text.strip()]
@@ -150,7 +152,7 @@ def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
     if not isinstance(kwargs, Mapping):
         raise ValueError(f"{ARGUMENTS} of {name}: found {brief(kwargs)}, expected an object")
     check = CHECKS[name]
-    _, *parameters = inspect.signature(check).parameters
+    _, *parameters = inspect.signature(check).parameters  # the first parameter is the text
     # Parquet pads every object with the keys of all other objects, set to null.
     if unknown := [key for key, value in kwargs.items() if value and key not in parameters]:
         raise ValueError(f"{ARGUMENTS} of {name}: found {unknown[0]}, expected {', '.join(parameters) or 'none'}")
@@ -159,7 +161,10 @@ def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
 
 
 def _validated_argument(key: str, value: Any, where: str) -> Any:
-    """Validate an argument by its name. lm-eval randomises a missing argument, which is unusable for a reward."""
+    """Validate an argument, whose name tells its type, or raise ValueError.
+
+    A missing argument is an error. lm-eval would choose one at random, which is unusable for a reward.
+    """
     if key.startswith(("num_", "nth_")) or key.endswith("frequency"):
         if type(value) in (int, float) and value >= 0 and value % 1 == 0:  # pandas writes 3 as 3.0 next to a null
             return int(value)
@@ -226,7 +231,7 @@ def _occurrences(word: str, text: str) -> int:
 
 
 def _sections(text: str, divider: str) -> list[str]:
-    """Split a text, and ignore a divider at either end. Two dividers in a row give no parts."""
+    """Split a text at a divider, ignoring one at either end. Return [] if two dividers have nothing between them."""
     parts = [part.strip() for part in text.split(divider)]
     return [*filter(None, parts)] if all(parts[1:-1]) else []
 
@@ -236,6 +241,7 @@ def _has_no_forbidden_word(text: str, forbidden_words: list[str]) -> bool:
 
 
 def _has_no_comma(text: str) -> bool:
+    """Whether the text has no comma of any script. "Po" is Unicode's category for most punctuation."""
     marks = (character for character in {*text} if unicodedata.category(character) == "Po")
     return not any("COMMA" in unicodedata.name(mark) for mark in marks)
 
@@ -248,7 +254,8 @@ def _without_quoted_words(text: str) -> str:
     """Replace each short quotation from a script without spaces by one word, if most of the text has spaces."""
     parts = text.split()
     unspaced = [part for part in parts if any(map(is_unspaced, part))]
-    if not 0 < 2 * len(unspaced) < len(parts):
+    is_minority = 0 < len(unspaced) < len(parts) / 2
+    if not is_minority:
         return text
     quoted = {part for part in unspaced if sum(map(fraction_of_word, alphanumeric_runs(part))) <= _MAX_QUOTED_WORDS}
     return " ".join("word" if part in quoted else part for part in parts)
@@ -272,6 +279,7 @@ def _has_capital_words(text: str, capital_frequency: int, capital_relation: str)
 
 
 def _starts_paragraph(text: str, num_paragraphs: int, nth_paragraph: int, first_word: str) -> bool:
+    """Whether the text has ``num_paragraphs`` paragraphs, and number ``nth_paragraph`` starts with ``first_word``."""
     paragraphs = [paragraph.split() for paragraph in text.split("\n\n")]
     if len([*filter(None, paragraphs)]) != num_paragraphs or not 0 < nth_paragraph <= num_paragraphs:
         return False

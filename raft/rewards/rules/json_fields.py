@@ -1,6 +1,10 @@
 """``rule:json``: check that a response is JSON, or compare its JSON with a reference, by value and field by field.
 
 A *leaf* is an innermost value. A *field*, such as ``items.price``, has the leaves under those keys in all list items.
+
+The *reference*, ``expected``, is the correct JSON in a column of the prompt, and ``given`` is the response's JSON. The
+rule returns 0 for a correct response, ``Wrong`` (below 0, with a reason), or ``NoScore`` if the reference is unusable.
+A null counts as an omitted key, unless the schema gives that key another default (``has_own_null``).
 """
 
 import json
@@ -73,6 +77,7 @@ class JsonRule:
 
     @cached_property
     def _definition(self) -> dict[str, Any]:
+        """The content of the schema file; empty without the option ``schema``."""
         return _read_schema(self.schema) if self.schema else {}
 
     @property
@@ -97,10 +102,10 @@ class JsonRule:
             return given
         if not self._fits_schema(given):
             return Wrong("invalid under the schema")
-        expected, completed = self._with_defaults(expected), self._with_defaults(given)
-        if _canonical(completed, self.ordered) == _canonical(expected, self.ordered):
+        expected, given_with_defaults = self._with_defaults(expected), self._with_defaults(given)
+        if _canonical(given_with_defaults, self.ordered) == _canonical(expected, self.ordered):
             return 0.0
-        return self._failure(expected, completed, written=given)
+        return self._failure(expected, given_with_defaults, written=given)
 
     def reference(self, candidate: Candidate) -> Any:
         """Return the object or the list in the prompt's column, or a NoScore that says why there is none."""
@@ -145,6 +150,7 @@ class JsonRule:
         """
         answer = candidate.reading.answer or ""
         for texts in ([answer], fenced_blocks(answer, ["json"])):
+            # Keep the texts that are one bracketed part from start to end.
             whole_parts = [part for text in texts for part in islice(_bracketed(text), 1) if part[0] == text.strip()]
             value = self._only_value(whole_parts, expected)
             if not isinstance(value, Wrong):
@@ -172,6 +178,8 @@ class JsonRule:
         return next(iter(values.values()), failure)
 
     def _compare(self, expected: Any, given: Any) -> dict[str, Field]:
+        """Compare two values field by field."""
+
         def counted(leaves: Sequence[_Leaf]) -> Counter[Hashable]:
             """Count leaves by their value and position. Without order, only the depth of the position matters."""
             return Counter(
@@ -212,7 +220,7 @@ def _read_schema(path: str) -> dict[str, Any]:
 
     schema = text_files.read_json_object(Path(path))
     validator, formats = validator_for(schema), FormatChecker(())
-    # Python's re would refuse valid patterns, such as \p{L}.
+    # Check the schema's patterns with the regex package, since Python's re would refuse valid ones, such as \p{L}.
     formats.checks("regex", regex.error)(lambda text: not isinstance(text, str) or bool(regex.compile(text)))
     try:
         validator.check_schema(schema, format_checker=formats)
@@ -254,7 +262,11 @@ def _with_defaults(value: Any, schema: ResolvedSchema) -> Any:
 
 
 def _canonical(value: Any, ordered: bool) -> Hashable:
-    """Convert a value so that ``==`` compares it as the rule does."""
+    """Convert a value to a hashable form in which values that the rule counts as equal are equal.
+
+    The order of keys, keys with null, and Unicode normalisation do not count. The order of list items counts only
+    with ``ordered``. The types ``dict``, ``list`` and ``bool`` in the result are tags that keep these kinds apart.
+    """
     if isinstance(value, dict):
         pairs = ((composed(key), _canonical(item, ordered)) for key, item in value.items() if item is not None)
         return dict, frozenset(pairs)
@@ -267,7 +279,11 @@ def _canonical(value: Any, ordered: bool) -> Hashable:
 
 
 def _bracketed(answer: str) -> Iterator[tuple[str, int]]:
-    """Yield each outermost bracketed part with its depth. After an unclosed part, resume where its JSON ends."""
+    """Yield each outermost part in brackets or braces, with the depth of its nesting.
+
+    An unclosed part extends to the end of the answer. The search then resumes where that part stops being valid JSON,
+    so that a stray bracket in prose does not hide a later value.
+    """
     end = num_rescanned = 0
     while opening := _OPENING.search(answer, end):
         depth, deepest, end = 0, 0, len(answer)

@@ -1,4 +1,8 @@
-"""Detect the language of a text, so that rules can adapt to it or warn that they do not support it."""
+"""Detect the language of a text, so that rules can adapt to it or warn that they do not support it.
+
+The *supported* languages are English and Chinese, whose words and number formats the checker of final answers knows.
+The *detector* is the library langdetect.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -11,8 +15,8 @@ import regex
 from raft.functional.words import is_unspaced, words_of
 from raft.rewards.source import Candidate
 
-MAX_CHARACTERS = 1000  # that are read of a text
-MAX_TEXTS = 64  # that are sampled from a batch
+MAX_CHARACTERS = 1000  # only this many characters at the start of a text are read
+MAX_TEXTS = 64  # only this many responses of a batch are inspected
 MIN_FRACTION = 0.1  # Warn if this fraction of a batch is in an unsupported language. Fewer are sampling noise.
 MIN_WORDS = 6  # distinct words that the detector needs to tell English from other Latin-script languages
 
@@ -42,7 +46,7 @@ class Language(Enum):
 
     @property
     def is_unsupported(self) -> bool:
-        """Whether it is known to be neither English nor Chinese. ``UNKNOWN`` is neither this nor supported."""
+        """Whether it is known to be neither English nor Chinese. For ``UNKNOWN``, both properties are false."""
         return self in (Language.EUROPEAN_SCRIPT, Language.OTHER_SCRIPT)
 
     @property
@@ -57,12 +61,13 @@ def language_of(text: str, min_words: int = MIN_WORDS) -> Language:
     words = _prose_words(text)
     by_script = Counter(script.lastgroup for script in map(_SCRIPT.match, words) if script)
     match max(by_script, key=by_script.__getitem__, default=None):
-        case "han":
+        case "han":  # Japanese also has Chinese characters, but with kana among them
             return Language.OTHER_SCRIPT if any(map(_KANA.match, words)) else Language.CHINESE
         case "european":
             return Language.EUROPEAN_SCRIPT
         case "other":
             return Language.OTHER_SCRIPT
+    # The text is in the Latin script, or has no words.
     if _ENGLISH_WORDS.intersection(words):
         return Language.ENGLISH
     distinct_words = [*dict.fromkeys(words)]
@@ -73,14 +78,15 @@ def language_of(text: str, min_words: int = MIN_WORDS) -> Language:
 
 def seems_english(text: str) -> bool:
     """Guess from as few as two words. True is usually right, but the detector misses many short English texts."""
-    return language_of(text, 2) is Language.ENGLISH
+    return language_of(text, min_words=2) is Language.ENGLISH
 
 
 def language_of_response(response: str, question: str) -> Language:
     """Detect the language of a response. If it has too few words, use the language of its question."""
     language = language_of(response)
     if language is Language.EUROPEAN_SCRIPT and language_of(question) is Language.ENGLISH:
-        language = language_of(response, 3 * MIN_WORDS)  # the detector errs on one short sentence in a hundred
+        # A foreign reply to an English question needs more words as evidence: the detector errs on 1% of short texts.
+        language = language_of(response, min_words=3 * MIN_WORDS)
     return language_of(question) if language is Language.UNKNOWN else language
 
 

@@ -1,4 +1,9 @@
-"""The small rules, which need no reference: they penalise repetition, length, another language or a refusal."""
+"""The small rules, which need no correct answer: they penalise repetition, length, another language or a refusal.
+
+Each dataclass is a rule, and its fields are its options: ``rule:repetition,n=3`` is ``Repetition(n=3)``. A rule returns
+0 if a response passes, down to -1 if it fails, or ``NoScore`` if it lacks an input. The *answer* is the response
+without its thoughts, such as the text in ``<think>`` tags.
+"""
 
 import re
 from collections.abc import Callable, Sequence
@@ -19,6 +24,7 @@ MIN_PROMPT_PROBABILITY = 0.3  # a prompt whose best language is less likely has 
 MAX_FOREIGN_PROBABILITY = 0.1  # a response is foreign if the prompt is less likely than this to be in its language
 
 
+# A refusal is "I", a phrase from DECLINING, up to three other words, and the start of a verb from REQUESTED.
 DECLINING = (
     "can't", "can ?not", "won't", "will not", "refuse to", "must decline to",
     "(do not|don't) have the (ability|capacity) to",
@@ -153,7 +159,7 @@ class Length:
         answer = candidate.reading.answer
         if answer is None:
             return -1.0
-        if answer == candidate.response.strip():  # without thoughts, the white space at the ends counts too
+        if answer == candidate.response.strip():  # it has no thoughts, so count its outer white space too
             answer = candidate.response
         units = split_words(answer) if self.unit == "words" else answer
         return outside_bounds(len(units), self.min, self.max)
@@ -239,7 +245,7 @@ class Refusal:
 
 @lru_cache(maxsize=1)
 def language_model() -> Any:
-    """Load the package's model, which takes seconds; raise UserError if the package is not installed."""
+    """Load py3langid's language classifier, which takes seconds; raise UserError if it is not installed."""
     try:
         from py3langid.langid import MODEL_FILE, LanguageIdentifier  # type: ignore[import-untyped]
     except ImportError as error:
@@ -255,9 +261,9 @@ def languages_differ(prompt: str, response: str, confidence: float) -> bool:
     language, probability = language_model().classify(response)
     if probability < confidence:
         return False
-    by_language = dict(language_model().rank(prompt))
-    is_clear = max(by_language.values()) >= MIN_PROMPT_PROBABILITY
-    return is_clear and by_language.get(language, 0.0) < MAX_FOREIGN_PROBABILITY
+    prompt_probabilities = dict(language_model().rank(prompt))
+    prompt_is_clear = max(prompt_probabilities.values()) >= MIN_PROMPT_PROBABILITY
+    return prompt_is_clear and prompt_probabilities.get(language, 0.0) < MAX_FOREIGN_PROBABILITY
 
 
 def overlong_penalty(length: int, max_length: int, cache: int) -> float:

@@ -1,4 +1,9 @@
-"""``rule:reasoning_gym``: a response is correct if the scorer of its reasoning-gym task gives it 1."""
+"""``rule:reasoning_gym``: a response is correct if the scorer of its reasoning-gym task gives it 1.
+
+reasoning-gym is a library of generated puzzles. A *task* is one kind of puzzle, and its *scorer* is its method
+``score_answer``. Each prompt stores the task's name and the generated puzzle, its *entry*, in the column
+``GYM_COLUMN``. Some scorers pass an answer to ``eval``. This rule has no sandbox, so it refuses those tasks.
+"""
 
 import inspect
 from ast import literal_eval
@@ -34,7 +39,7 @@ class ReasoningGym:
     needs: ClassVar[dict[str, str]] = {GYM_COLUMN: f"written by --dataset_path {GYM}TASK"}
 
     def __post_init__(self) -> None:
-        registry()  # report a missing package now, not after the first sampling
+        registry()  # imports reasoning-gym, to report a missing package now and not after the first sampling
 
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt is from reasoning-gym."""
@@ -43,7 +48,8 @@ class ReasoningGym:
     def check_prompts(self, prompts: Sequence[Candidate]) -> None:
         """Raise UserError for an invalid task, and for a scorer that would run a response or that accepts nonsense."""
         for prompt in filter(self.can_check, prompts):
-            if self(prompt.with_response(NONSENSE)) == self.correct_score:
+            score = self(prompt.with_response(NONSENSE))  # also loads the task, and raises if that is invalid or unsafe
+            if score == self.correct_score:
                 task = prompt.column(_TASK_FIELD)
                 raise UserError(f"{task}: the scorer of this task accepts {NONSENSE!r} as an answer. {REMEDY}")
 
@@ -53,7 +59,7 @@ class ReasoningGym:
         task = _safe_task(str(candidate.column(_TASK_FIELD)))
         if not (answer := inside_tags(candidate.reading.answer or "", "answer").strip()):
             return Wrong("no answer")
-        entry = literal_eval(candidate.column(f"{GYM_COLUMN}.entry"))
+        entry = literal_eval(candidate.column(f"{GYM_COLUMN}.entry"))  # stored as the text of a Python dictionary
         try:
             score = float(task.score_answer(answer, entry))
         except Exception as error:  # many scorers raise for an answer in another format

@@ -3,6 +3,10 @@
 - ``Bubblewrap``, the default, runs this Python in Linux namespaces, where it sees its libraries and no other files.
 - ``Fusion`` sends jobs to a SandboxFusion server.
 - ``Monty`` runs them in pydantic-monty, an interpreter for a subset of Python without files or a network.
+
+A *job* is a program with its tests or input. ``Bubblewrap`` and ``Fusion`` run it through the *harness*
+(``harness.py``), a script that sets limits and reports the result. An ``Exchange`` writes the harness's input and
+parses its report. ``SandboxError`` blames the sandbox, and ``Unsupported`` a missing feature, not the program.
 """
 
 import base64
@@ -81,6 +85,7 @@ SYSTEM_CALLS = {
 }
 CLONE3, CLONE_THREAD = 435, 0x10000
 
+# SandboxFusion
 REQUEST_GRACE_SECONDS = 60.0  # added to the program's time limit
 STDOUT_FILE = "stdout.txt"
 
@@ -141,7 +146,7 @@ def prove(sandbox: Sandbox, *, is_local: bool = True) -> None:
     """Test a sandbox's isolation. Raise SandboxError if a program fails to run, or reaches a host file or port.
 
     Args:
-        is_here: whether the sandbox is on this machine. If not, skip the port test: the port may be another program's.
+        is_local: whether the sandbox is on this machine. If not, skip the port test: the port may be another program's.
     """
     for job in (Job("print(6 * 7)"), Job("def f():\n    return 6 * 7", tests="print(f())", names=("f",))):
         outcome = sandbox.run(job)
@@ -200,20 +205,20 @@ class Bubblewrap:
                 exchange = Exchange(job, limits=job.limits | limits, packages=self._packages, stdin=stdin.fileno())
                 start = time.monotonic()
                 seconds = 2 * job.seconds + 1  # a program may also sleep
-                stdout, stderr, code = self._run_harness(exchange, seconds, [stdin.fileno()])
+                stdout, stderr, exit_code = self._run_harness(exchange, seconds, [stdin.fileno()])
         except OSError as error:
             raise SandboxError(str(error)) from error
-        if code is None:
+        if exit_code is None:  # the wall-clock limit has passed
             return exchange.outcome(stdout, stderr, 1, TIMEOUT)
         # bwrap reports a program's death by a signal as 128 plus its number. Linux sends SIGKILL at the CPU limit.
-        if code < 0 or (code == 128 + signal.SIGKILL and time.monotonic() - start < job.seconds):
+        if exit_code < 0 or (exit_code == 128 + signal.SIGKILL and time.monotonic() - start < job.seconds):
             raise SandboxError("it was killed before its limit, as when the machine runs out of memory")
         limit_by_code = {
             128 + signal.SIGKILL: TIMEOUT,
             128 + signal.SIGXCPU: TIMEOUT,
             128 + signal.SIGXFSZ: TOO_MUCH_OUTPUT,
         }
-        return exchange.outcome(stdout, stderr, code, limit_by_code.get(code, ""))
+        return exchange.outcome(stdout, stderr, exit_code, limit_by_code.get(exit_code, ""))
 
     def _run_harness(self, exchange: Exchange, seconds: float, files: Sequence[int]) -> tuple[str, str, int | None]:
         """Run the harness; return stdout, stderr and the exit code (None on timeout). Output goes to capped files."""
@@ -234,19 +239,21 @@ class Bubblewrap:
 
 
 def _seccomp_filter() -> bytes:
-    """Build a filter that allows threads but not new processes, since Linux exempts root from the process limit.
+    """Build a seccomp filter that denies the calls in ``SYSTEM_CALLS``, and allows new threads but not new processes.
 
-    The filter is in classic BPF, as bubblewrap takes it: operation, steps to skip if true and if false, operand.
+    A limit on processes would not do, since Linux exempts root from it. The filter is in classic BPF, as bubblewrap
+    takes it. Each step is (operation, steps to skip if true, steps to skip if false, operand).
     """
     arch, clone, denied = SYSTEM_CALLS[platform.machine()]
     load, equals, at_least, has_bit, ret = 0x20, 0x15, 0x35, 0x45, 0x06
     permit, fail_with = 0x7FFF0000, 0x50000  # SECCOMP_RET_ALLOW and SECCOMP_RET_ERRNO
     allow, deny = (ret, 0, 0, permit), (ret, 0, 0, fail_with | errno.EPERM)
     call_number, architecture, first_argument = 0, 4, 16  # offsets in the kernel's struct seccomp_data
-    steps = [(load, 0, 0, architecture), (equals, 1, 0, arch), deny]
+    steps = [(load, 0, 0, architecture), (equals, 1, 0, arch), deny]  # deny calls of another architecture
     steps += [(load, 0, 0, call_number), (at_least, 0, 1, 1 << 30), deny]  # the x32 ABI has numbers from 1 << 30
     steps += [step for call in denied for step in ((equals, 0, 1, call), deny)]
     steps += [(equals, 0, 1, CLONE3), (ret, 0, 0, fail_with | errno.ENOSYS)]  # the C library then uses clone
+    # Allow clone only for a thread.
     steps += [(equals, 0, 3, clone), (load, 0, 0, first_argument), (has_bit, 1, 0, CLONE_THREAD), deny]
     return b"".join(struct.pack("HBBI", *step) for step in (*steps, allow))
 
@@ -268,9 +275,8 @@ class Fusion:
         exchange = Exchange(job, limits=job.limits, stdout_file=STDOUT_FILE)
         request = {"code": exchange.harness, "stdin": exchange.stdin, "language": "python"}
         body = json.dumps(request | {"run_timeout": job.seconds, "fetch_files": [STDOUT_FILE]}).encode()
-        settings = RemoteSettings(
-            job.seconds + REQUEST_GRACE_SECONDS, requests=sys.maxsize
-        )  # ``workers`` limits requests
+        # The client needs no limit on simultaneous requests, since the option ``workers`` of rule:code sets one.
+        settings = RemoteSettings(job.seconds + REQUEST_GRACE_SECONDS, requests=sys.maxsize)
         client = self._clients.setdefault(
             job.seconds, HttpClient(self.address, settings, token=None, flag=self.address, is_known=self._has_answered)
         )
@@ -278,12 +284,14 @@ class Fusion:
             raw_reply = client.request("POST", "/run_code", body, limit=8 * MAX_OUTPUT)
             reply = text_files.parse_json_object(raw_reply, f"{self.address}: the reply")
         except UserError as error:
-            if signals.requested():  # record no result, so that a resumed run retries the job
+            if signals.requested():  # the command is being stopped; record no result, so that a resumed run retries
                 raise
             if self._has_answered and not _is_alive(client):  # the next programs would get no score either
                 raise UserError(f"the sandbox is gone: {error} Start it again.") from error
             raise SandboxError(str(error).rstrip(".")) from error
         self._has_answered = True
+
+        # Translate the server's reply into an outcome.
         result = reply.get("run_result")
         if reply.get("status") == "SandboxError" or not isinstance(result, dict) or result.get("status") == "Error":
             raise SandboxError(f"{self.address} answered {str(reply.get('message') or reply)[-200:]}")
@@ -291,12 +299,12 @@ class Fusion:
             stdout = base64.b64decode((reply.get("files") or {}).get(STDOUT_FILE, "")).decode(errors="replace")
         except (ValueError, TypeError, AttributeError) as error:
             raise SandboxError(f"{self.address} answered with files that are not in base64") from error
-        code, limit = result.get("return_code") or 0, ""
+        exit_code, exceeded_limit = result.get("return_code") or 0, ""
         if result.get("status") == "TimeLimitExceeded":
-            limit = TIMEOUT
-        elif code in (-signal.SIGXFSZ, 128 + signal.SIGXFSZ):
-            limit = TOO_MUCH_OUTPUT
-        return exchange.outcome(stdout, str(result.get("stderr") or ""), code, limit)
+            exceeded_limit = TIMEOUT
+        elif exit_code in (-signal.SIGXFSZ, 128 + signal.SIGXFSZ):
+            exceeded_limit = TOO_MUCH_OUTPUT
+        return exchange.outcome(stdout, str(result.get("stderr") or ""), exit_code, exceeded_limit)
 
 
 def _is_alive(client: HttpClient) -> bool:
@@ -310,7 +318,7 @@ def _is_alive(client: HttpClient) -> bool:
 
 
 class Monty:
-    """Runs each job in a new session of a pool of processes. Raises SandboxError without the package."""
+    """A sandbox that runs each job in a fresh session of Monty's process pool. Raises SandboxError without Monty."""
 
     def __init__(self) -> None:
         if not find_spec("pydantic_monty"):
@@ -372,7 +380,11 @@ class Monty:
 
 
 def _monty_steps(job: Job) -> list[str]:
-    """List the code to run. Monty has a single namespace, so ``job.names`` only restores overridden built-ins."""
+    """List the pieces of code to run in turn: save built-ins, run the program, restore the built-ins, run the tests.
+
+    Monty has a single namespace, so the tests cannot get their own globals. If ``job.names`` asks for that, the
+    built-ins that the program may have overridden are restored instead.
+    """
     if job.tests is None:
         return [job.program]
     called_builtins = {*_CALLED_NAME.findall(job.tests)} & {*vars(builtins)}
@@ -380,6 +392,7 @@ def _monty_steps(job: Job) -> list[str]:
     restored = sorted(maybe_overridden - {*job.names}) if job.names else []
     save = "".join(f"_raft_{name} = {name}\n" for name in restored)
     restore = "".join(f"{name} = _raft_{name}\n" for name in restored)
+    # The tests may call _raft_share to give the program a class of theirs. In one namespace, it has that anyway.
     return [save, _MAIN_GUARD.sub("False", job.program), f"{restore}def _raft_share(name, value):\n    pass", job.tests]
 
 

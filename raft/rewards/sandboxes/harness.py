@@ -1,6 +1,9 @@
 """The script in a sandbox: read a job from stdin, set limits, run the program and its tests, and report on stderr.
 
 Its source is sent as text, also to servers, so it imports nothing from raft and works from Python 3.8.
+
+The *program* is the code that a model wrote. Each report is a line that starts with the job's secret ``key``, so that
+the program cannot pass by printing one.
 """
 
 from __future__ import annotations
@@ -27,19 +30,20 @@ def prepare(stdin: str | int, limits: dict[str, int], packages: list[str]) -> No
             file.write(stdin.encode(errors="replace"))
         stdin = os.open("stdin.txt", os.O_RDONLY)
     os.dup2(stdin, 0)
-    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 2)  # discard the program's stderr; main() keeps the real one for reports
     sys.stdin = open(0, encoding="utf-8", closefd=False)  # noqa: SIM115
     os.environ.clear()
     for name in ("OPENBLAS_NUM_THREADS", "OMP_NUM_THREADS"):  # numpy would reserve memory for every core
         os.putenv(name, "1")
-    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)
+    signal.signal(signal.SIGXFSZ, signal.SIG_DFL)  # too much output must end the process; Python ignores this signal
     for name, limit in limits.items():
         kind = getattr(resource, name)
         if (hard := resource.getrlimit(kind)[1]) == resource.RLIM_INFINITY or hard > limit:
             resource.setrlimit(kind, (limit, limit))
-    sys.path[:] = [*sys.path[1:], *packages, sys.path[0]]  # a file that the program writes cannot replace a library
+    # Move the working directory to the end, so that a file that the program writes cannot replace a library.
+    sys.path[:] = [*sys.path[1:], *packages, sys.path[0]]
     sys.argv[:] = ["solution.py"]
-    site.setquit()
+    site.setquit()  # defines exit() and quit(), which python -S omits
     builtins.open = open_streams  # type: ignore[assignment]
 
 
@@ -56,7 +60,8 @@ class _ProgramNames(dict):
     """
 
     def __init__(self, program: ModuleType, names: list[str]) -> None:
-        super().__init__(__import__=__import__, __build_class__=__build_class__)  # Python does not ask __missing__
+        # Python may look these two up without calling __missing__, so they must be real entries.
+        super().__init__(__import__=__import__, __build_class__=__build_class__)
         self.program, self.names = vars(program), {*names}
 
     def __missing__(self, name: str) -> object:
@@ -77,7 +82,11 @@ def _load(program: str, module: ModuleType, tests: str) -> None:
 
 
 def run(program: str, tests: str | None, names: list[str] | None = None) -> tuple[str, str, int]:
-    """Return the failure ("" for none), its message, and the line of the tests. ``jobs.Job`` has the arguments."""
+    """Run a program, and then its tests, if any. With ``names``, the tests see only these names of the program.
+
+    Returns:
+        The failure ("" for none), its message, and the line of the tests that failed (0 for none).
+    """
     module = ModuleType("__main__" if tests is None else "solution")
     module.__file__ = "solution.py"
     sys.modules["__main__"] = sys.modules[module.__name__] = module
@@ -96,7 +105,7 @@ def run(program: str, tests: str | None, names: list[str] | None = None) -> tupl
         if tests is not None or stop.code:
             return "ended early", f"exit({stop.code!r:.100})", 0
     except MemoryError:
-        vars(module).clear()
+        vars(module).clear()  # frees memory for the report
         return "out of memory", "", 0
     except BaseException as error:
         line, frames = 0, error.__traceback__
@@ -109,7 +118,7 @@ def run(program: str, tests: str | None, names: list[str] | None = None) -> tupl
 
 
 def main() -> None:
-    """Run the job. The report of the start tells a failure of the program from a failure of the sandbox."""
+    """Run the job, and report twice: at the start, to show that the sandbox works, and at the end with the result."""
     job = json.loads(sys.stdin.buffer.read())
     stderr, write, encode = os.dup(2), os.write, json.dumps  # the program or its tests may replace these
     if "stdout_file" in job:  # a server reads its pipe only after the end, and a full pipe blocks

@@ -82,6 +82,9 @@ class Exchange:
     """One job's exchange with the harness: the harness source, its stdin, and the parser of its report.
 
     A report counts only if it starts with the job's random key, so a program cannot pass by exit code or by printing.
+
+    Args:
+        settings: further fields for the harness, such as ``limits``. They override the job's own.
     """
 
     def __init__(self, job: Job, **settings: Any) -> None:
@@ -96,12 +99,12 @@ class Exchange:
         reports = [line.removeprefix(self._key) for line in stderr.splitlines() if line.startswith(self._key)]
         if not reports:
             raise SandboxError(f"Python did not start: {stderr.strip()[-300:] or limit or f'exit code {exit_code}'}")
-        if limit:
+        if limit:  # such as TIMEOUT
             return Outcome(stdout, limit)
         if len(reports) > 1:
-            outcome = Outcome(stdout, *json.loads(reports[-1]))
+            outcome = Outcome(stdout, *json.loads(reports[-1]))  # the report is [failure, message, test_line]
         else:  # the program has called os._exit, which is a normal end only without tests
             outcome = Outcome(stdout, "" if self.job.tests is None else ENDED_EARLY)
-        if exit_code and outcome.failure in ("", ENDED_EARLY):
+        if exit_code and outcome.failure in ("", ENDED_EARLY):  # a nonzero exit code overrules a reported success
             return Outcome(stdout, ENDED_EARLY, f"exit code {exit_code}")
         return outcome

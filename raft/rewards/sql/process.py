@@ -2,6 +2,9 @@
 
 It reads a JSON request from stdin, and prints the rows for each database or the first error. A new process starts for
 every query, so the script imports as little as possible.
+
+The request has ``query``, ``databases``, ``max_steps`` and ``max_rows``. The reply has ``results`` and ``reads``, or
+``failure`` and ``database_index``. An *authorizer* is a callback that SQLite asks before each action of a statement.
 """
 
 import json
@@ -12,11 +15,11 @@ from enum import IntEnum
 MEMORY = 2**30
 """SQLite's memory limit in bytes, including sorting."""
 MAX_CHARACTERS = 2**26  # the limit on the size of a result
-STEPS_PER_CHECK = 1000
+STEPS_PER_CHECK = 1000  # steps of SQLite's virtual machine between two checks of max_steps
 
 
 class Reads(IntEnum):
-    """How much of a database a query reads. A response that reads less than the reference has a constant result."""
+    """How much of a database a query reads. ``rule:sql`` uses it to reject a hard-coded result, such as SELECT 42."""
 
     NOTHING = 0  # SELECT 2
     SCHEMA = 1  # SELECT name FROM sqlite_master
@@ -35,7 +38,10 @@ functions_called: set[str | None] = set()
 
 
 def _authorize(action: int, name: str | None, detail: str | None, *others: str | None) -> int:
-    """Keep a statement from opening other files and from changing settings. Full-text search reads data_version."""
+    """Record the columns and functions that the query uses, and deny opening other files and changing settings.
+
+    The pragma data_version is allowed, because full-text search reads it.
+    """
     if action == sqlite3.SQLITE_READ:
         columns_read.add((str(name).lower(), detail))
     elif action == sqlite3.SQLITE_FUNCTION:
@@ -45,11 +51,15 @@ def _authorize(action: int, name: str | None, detail: str | None, *others: str |
 
 
 def _authorize_script(action: int, *names: str | None) -> int:
+    """Allow the script that builds a database to do anything but open other files."""
     return sqlite3.SQLITE_DENY if action == sqlite3.SQLITE_ATTACH else sqlite3.SQLITE_OK
 
 
 def _read_level(query: str) -> Reads:
-    """Return how much the query read. A function or EXISTS may count rows without reading a column."""
+    """Return how much the query has read, from what the authorizer recorded.
+
+    A query with a function or EXISTS may count rows without reading a column, so it counts as reading data.
+    """
     may_count_rows = bool(functions_called) or "exists" in query.lower()
     if user_columns := [column for table, column in columns_read if table in user_tables]:
         return Reads.DATA if may_count_rows or any(user_columns) else Reads.TABLE
@@ -75,8 +85,9 @@ def connect(database: dict[str, str]) -> sqlite3.Connection:
 
 def rows_of(connection: sqlite3.Connection, query: str, max_steps: int, max_rows: int) -> list[object]:
     """Run a query and return its rows, or raise QueryError."""
+    # SQLite calls the handler every STEPS_PER_CHECK steps. Once the checks are used up, it interrupts the query.
     checks_left = iter(range(max_steps // STEPS_PER_CHECK))
-    connection.set_progress_handler(lambda: next(checks_left, None) is None, STEPS_PER_CHECK)  # True interrupts
+    connection.set_progress_handler(lambda: next(checks_left, None) is None, STEPS_PER_CHECK)
     rows, size = list[object](), 0
     try:
         cursor = connection.execute(query)

@@ -1,6 +1,9 @@
 """Read the text of SQL queries for ``rule:sql``: find the query in an answer, and how it aggregates and sorts.
 
 Regular expressions do this instead of a parser, because the text may be invalid SQL with prose around it.
+
+The *answer* is the model's response without its thoughts. The *reference* is the data's correct query, or its expected
+rows. The quoted texts next to a pattern are examples that it matches.
 """
 
 import re
@@ -63,7 +66,7 @@ _SQL_TAG = re.compile(r"(?i)[<\[](/?)sql[>\]]")  # "<SQL>", "[/sql]"
 
 def is_query(reference: object) -> bool:
     """Whether a reference is meant as a query. A mistyped query counts, so it fails rather than becoming a value."""
-    if not isinstance(reference, str) or parse_nested(reference) is not reference:
+    if not isinstance(reference, str) or parse_nested(reference) is not reference:  # such as the text of a JSON list
         return False
     words = reference.lower().split()
     is_mistyped = "from" in words[2:] and get_close_matches(words[0], ["select"], cutoff=0.65)
@@ -75,7 +78,7 @@ def query_in(answer: str) -> str:
     answer = inside_tags(_SQL_TAG.sub(r"<\1sql>", answer), "answer", "solution", "sql")
     if blocks := [block for block in fenced_blocks(answer, ("sql", "sqlite")) if _ANY_STATEMENT.search(block)]:
         return blocks[-1].strip()
-    answer = after_retraction(answer)
+    answer = after_retraction(answer)  # only what follows a phrase such as "Wait, that is wrong"
     for start in _STATEMENT_START.finditer(answer):
         is_comment = "--" in answer[max(0, start.start() - 200) : start.start()].rpartition("\n")[2]
         if not (is_comment or _line_at(answer, start.start()).endswith(":")):  # "Select all the names:"
@@ -107,7 +110,10 @@ def is_aggregate(query: str) -> bool:
 
 
 def selects_aggregate(query: str) -> bool:
-    """Like ``is_aggregate``, but ignore MIN and MAX outside the select list, which may only locate a row."""
+    """Whether the values of a query's result may be aggregates.
+
+    Unlike ``is_aggregate``, ignore MIN and MAX outside the select list, where they may only locate a row.
+    """
     select_list = range(_position(_SELECT_KEYWORD, query), _position(_FROM_KEYWORD, query))
     calls = _AGGREGATE.finditer(query[: _position(_FILTER_OR_ORDER, query)])
     return any(call.start() in select_list or not call[0].lower().startswith(("min", "max")) for call in calls)
@@ -172,7 +178,10 @@ class TieBreaks:
 
 
 def tie_breaks(query: str, num_columns: int) -> TieBreaks | None:
-    """Add all columns to a query's ORDER BY; None if its LIMIT is not a plain number."""
+    """Build two versions of a sorted query that break ties by all columns; None if its LIMIT is not a plain number.
+
+    Comparing their results shows which rows are tied, and so may come in any order.
+    """
     outer = _outer_query(query).rstrip().rstrip(";")
     end, offset = len(outer), 0
     if limit := _LIMIT.search(outer):
@@ -180,10 +189,11 @@ def tie_breaks(query: str, num_columns: int) -> TieBreaks | None:
             return None
         end = limit.start()
         first_number, separator, second_number = arguments.groups()
-        if separator:
+        if separator:  # "LIMIT offset, count" or "LIMIT count OFFSET offset"
             offset = int(first_number if separator == "," else second_number)
 
-    def sorted_by_all(direction: str) -> str:  # a new line ends a comment
+    def sorted_by_all(direction: str) -> str:
+        """Append all columns to the ORDER BY. They start a new line, in case the query ends with a comment."""
         return query[:end] + "\n" + "".join(f", {i} COLLATE BINARY {direction}" for i in range(1, num_columns + 1))
 
     return TieBreaks(sorted_by_all("ASC"), sorted_by_all("DESC"), offset)

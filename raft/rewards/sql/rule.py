@@ -2,6 +2,10 @@
 
 The prompt's *reference* is either a query that returns those rows, or the *listed rows* themselves. ``queries`` reads
 the text of a query, and ``process`` runs it.
+
+The rule returns 0 for a correct query, ``Wrong`` (-1, with a reason) for a wrong one, and ``NoScore`` if the reference
+or the database is at fault. A result may have its columns in any order. *Ties* are rows with equal ORDER BY keys, which
+may also come in any order.
 """
 
 import json
@@ -141,7 +145,7 @@ class Sql:
         prompts = [prompt for prompt in prompts if prompt.column(self.column) is not None]
         with_query = [prompt for prompt in prompts if is_query(prompt.column(self.column))]
         with_rows = [prompt for prompt in prompts if not is_query(prompt.column(self.column))]
-        for prompt in prompts:  # both raise UserError
+        for prompt in prompts:  # these calls raise UserError for a missing database, or an invalid ``ordered`` value
             databases_of(self.database, prompt.column)
             self._is_ordered(prompt)
         self._check_listed_rows(with_rows, len(with_query))
@@ -151,6 +155,8 @@ class Sql:
                 f"{num_leaked} of {len(prompts)} prompts contain their reference query, so a copy would pass. Keep the "
                 f"column {self.column} out of the prompt and of --prompt_template"
             )
+
+        # Run a sample of the references, and report those that are unusable.
         sampled = prompts[:: max(1, math.ceil(len(prompts) / MAX_CHECKED))]
         with ThreadPoolExecutor(self.num_threads) as threads:
             unusable = [result for result in threads.map(self._expected, sampled) if isinstance(result, NoScore)]
@@ -181,6 +187,7 @@ class Sql:
                 raise UserError(f"the column {self.column} of the prompt {brief(question)}: {result.detail}")
 
     def __call__(self, candidate: Candidate) -> float | NoScore:
+        # Get the expected rows, and run the response's query.
         expected = self._expected(candidate)
         if isinstance(expected, NoScore):
             return expected
@@ -191,12 +198,15 @@ class Sql:
         results = self._run_cached(query, databases)
         if not isinstance(results, Results):
             return results
+
+        # Compare the rows on each database.
         reference = candidate.column(self.column)
         if is_query(reference):
             reference_query, actual = reference_in(reference), results.rows
         else:
             listed = _split_by_database(reference, databases)
-            reference_query, actual = "", [*map(_in_listed_format, results.rows, expected.rows, listed, strict=True)]
+            reference_query = ""
+            actual = [*map(_in_listed_format, results.rows, expected.rows, listed, strict=True)]
         ordered = self._is_ordered(candidate)
         for database, rows, expected_rows in zip(databases, actual, expected.rows, strict=True):
             if same_rows(rows, expected_rows, ordered=ordered):
@@ -207,7 +217,10 @@ class Sql:
             if same_rows(rows, expected_rows, ordered=False):
                 return Wrong("other order", where)
             return Wrong("other rows", f"{where}, found {_format_rows(rows)}, expected {_format_rows(expected_rows)}")
-        if _is_empty(actual, may_aggregate=selects_aggregate(query)):  # the reference's 0 is a stored value
+
+        # The rows match, but perhaps by accident. The reference may have read a stored 0, while the response counts
+        # rows and finds none. Or the response may have a hard-coded result.
+        if _is_empty(actual, may_aggregate=selects_aggregate(query)):
             return NoScore("cannot tell a stored 0 from a count of nothing", f"{query:.200}")
         if results.reads < expected.reads:  # such as SELECT 42
             unread = "column" if results.reads == Reads.TABLE else "table"
@@ -323,8 +336,12 @@ class Sql:
 
 
 def _is_empty(result: list[Rows], *, may_aggregate: bool) -> bool:
-    """Whether all databases return only no rows or NULL, or with ``may_aggregate`` also 0, as COUNT of nothing does."""
-    return {value for rows in result for row in rows for value in row} <= ({0, None} if may_aggregate else {None})
+    """Whether a query found nothing on any database: it returned no rows, or only NULL.
+
+    With ``may_aggregate``, 0 also counts as nothing, since COUNT returns 0 if no row matches.
+    """
+    empty_values = {0, None} if may_aggregate else {None}
+    return {value for rows in result for row in rows for value in row}.issubset(empty_values)
 
 
 def _format_rows(rows: Rows) -> str:
@@ -421,7 +438,7 @@ def _in_listed_format(rows: Rows, expected: Rows, reference: Any) -> Rows:
 
 
 def _tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
-    """Split the rows of ``TieBreaks`` into groups with equal sort keys.
+    """Split a sorted result into groups of tied rows, given that result with its ties broken in opposite directions.
 
     A group ends wherever both orders have listed the same rows so far.
     """
@@ -447,11 +464,13 @@ def _fits_ties(rows: Rows, groups: list[Rows], offset: int, *, ordered: bool) ->
         start += len(group)
     if sum(len(positions) for _, positions in parts) != len(rows):
         return False
-    parts.sort(key=lambda part: part[0].total() > len(part[1]))  # groups that LIMIT or OFFSET cuts have a choice: last
+    # A group that LIMIT or OFFSET cuts may contribute any of its rows, so match it after the complete groups.
+    parts.sort(key=lambda part: part[0].total() > len(part[1]))
 
     def fits(rows: Rows) -> bool:
         if ordered:
             return all(Counter(rows[i] for i in positions) <= group for group, positions in parts)
+        # Without an order, let each group claim as many of the rows as it has positions.
         unmatched = Counter(rows)
         for group, positions in parts:
             unmatched -= Counter(islice((unmatched & group).elements(), len(positions)))
