@@ -64,10 +64,11 @@ def run_in_threads(work: Callable[[int], None], numbers: SharedIterator, num_thr
         run()
         return
     interrupted, context = threading.Event(), copy_context()
-    context.run(_interrupted.set, interrupted)
+    context.run(_interrupted.set, interrupted)  # each thread gets a copy of this context, for is_interrupted()
     with ThreadPoolExecutor(num_threads) as pool:
         try:
-            for future in [pool.submit(context.copy().run, run) for _ in range(num_threads)]:
+            futures = [pool.submit(context.copy().run, run) for _ in range(num_threads)]
+            for future in futures:
                 future.result()
         except KeyboardInterrupt:
             numbers.close()
@@ -103,7 +104,7 @@ def map_in_forks[T](work: Callable[[Any], T], parts: Sequence[Any]) -> Iterator[
             for fork in range(num_forks):
                 pipes.append(_start_fork(work, parts[fork::num_forks], pipes, stack))
         for i, part in enumerate(parts):
-            received = []
+            received = []  # a list, because the result itself may be None
             with suppress(EOFError, OSError, IndexError):  # the fork has died, or has never started
                 received.append(pipes[i % num_forks].recv())
             yield received[0] if received else work(part)
@@ -117,7 +118,8 @@ def _start_fork[T](
     stack.enter_context(receiver)
     with sender, warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # about other threads: the fork needs none of their locks
-        if not (pid := os.fork()):
+        pid = os.fork()
+        if pid == 0:  # in the child, which never returns
             _work_in_fork(work, parts, sender, [*earlier_pipes, receiver])
     stack.callback(_kill_fork, pid)
     return receiver
@@ -186,6 +188,7 @@ def await_if_coroutine(result: Any, timeout: float | None = None) -> Any:
         return result
 
     async def await_with_timeout() -> tuple[Any, BaseException | None]:
+        """Return the coroutine's value and error. The waiting thread raises the error."""
         task = asyncio.current_task()
         timer = loop.call_later(timeout, task.cancel) if timeout and task else None
         try:
@@ -251,7 +254,7 @@ class Worker:
             self._jobs.put(None)
         self._jobs = None
 
-    __del__ = close
+    __del__ = close  # a discarded worker ends its thread
 
     @staticmethod
     def _serve(jobs: SimpleQueue[Callable[[], None] | None]) -> None:

@@ -1,4 +1,9 @@
-"""The groups of flags that several commands share: model, LoRA, training, run directory and preference loss."""
+"""The groups of flags that several commands share: model, LoRA, training, run directory and preference loss.
+
+Each class is a section of ``--help``, with its docstring as the title. ``argument(default, help, ...)`` declares a
+flag. Its ``on_resume`` says whether a resumed run may change the flag, and by default it may not. With
+``resolved_at_start``, a resumed run reuses the value that the original run chose for ``auto``.
+"""
 
 from typing import Any, Literal, Protocol
 
@@ -295,9 +300,10 @@ class PreferenceLossConfig(Group):
     )
 
     def check(self) -> None:
-        for name in self._given.keys() - DEFAULTS[self.loss_type].keys():
+        flags_of_other_losses = self._given.keys() - DEFAULTS[self.loss_type].keys()
+        for name in flags_of_other_losses:
             allowed = " or ".join(loss for loss, options in DEFAULTS.items() if name in options)
-            require(False, f"--{name}: got a value with --loss_type {self.loss_type}, expected --loss_type {allowed}.")
+            raise UserError(f"--{name}: got a value with --loss_type {self.loss_type}, expected --loss_type {allowed}.")
 
     @property
     def _given(self) -> dict[str, float]:

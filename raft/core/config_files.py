@@ -57,16 +57,17 @@ def own_settings(
     foreign_flags = {flag for _, flag in others} - ours.keys()
     applicable: dict[str, Any] = {}
     for key, value in settings.items():
-        if key in other_groups and isinstance(value, Mapping):
+        if key in other_groups and isinstance(value, Mapping):  # a group of flags
             for name, item in value.items():
                 flag = _flag_name(name)
                 if flag in foreign_flags:
                     continue
                 if (key, flag) in others and ours[flag] != key:  # this command has the flag in another group
-                    applicable[name] = item
+                    applicable[name] = item  # the top level accepts a flag of any group
                 else:
                     applicable.setdefault(key, {})[name] = item
             continue
+        # Any other key is a single flag, an unknown key, or a group heading with nothing under it.
         is_empty_group = key in other_groups and key not in ours and value is None
         if _flag_name(key) not in foreign_flags and not is_empty_group:
             applicable[key] = value
@@ -78,7 +79,10 @@ def _flag_name(key: object) -> str:
 
 
 def with_callers_paths(text: str) -> str:
-    """Resolve the relative paths in a setting against the folder that a script was called from, if they exist there."""
+    """Resolve the relative paths in a setting against the folder that a script was called from, if they exist there.
+
+    The toolkit's shell scripts change the working directory, and store the original one in ``RAFT_CALLER_DIR``.
+    """
     caller_dir = os.environ.get("RAFT_CALLER_DIR", os.getcwd())
 
     def resolve(part: re.Match[str]) -> str:
@@ -102,7 +106,7 @@ def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise UserError(f"{path}: found more than {MAX_BYTES:,} bytes, expected a file of settings")
-        return deepcopy(_parse(decode(data), str(path)))
+        return deepcopy(_parse(decode(data), str(path)))  # the caller must not change the cached result
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror or error})") from None
     except UnicodeEncodeError:
@@ -126,8 +130,8 @@ def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
 
     text = _NO_BREAK_SPACE_AFTER_KEY.sub(r"\1 ", text)
     with suppress(ValueError):
-        json.loads(text)
-        text = text.replace("\t", " ")  # JSON is YAML, except for its tabs
+        json.loads(text)  # raises unless the text is JSON, which skips the next line
+        text = text.replace("\t", " ")  # JSON is valid YAML, except for its tabs
     loader = yaml.SafeLoader(text)
     root = loader.get_single_node()
     if root is None:

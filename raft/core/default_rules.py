@@ -5,6 +5,10 @@ only code that applies rules. The parser calls it without facts. A stage passes 
 the fact is measured, because a later measurement needs the earlier settings::
 
     config = decided(config, context=2048)
+
+A flag is *open* if no one has set it, or if its value is a placeholder such as ``auto``. Otherwise it is *fixed*, and
+its rules are skipped. A run can *repeat* a stored run by reading its config.yaml. It then *inherits* the defaults that
+the stored run decided.
 """
 
 import os
@@ -23,7 +27,8 @@ class Facts(dict[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         if callable(fact := super().__getitem__(name)):
-            self[name] = fact = fact()
+            fact = fact()
+            self[name] = fact
         return fact
 
     def is_measured(self, name: str) -> bool:
@@ -93,13 +98,20 @@ class Default:
         return [part for part in (*self.when, self.value) if isinstance(part, Derived)]
 
     def is_decided_by(self, facts: Facts) -> bool:
-        """Whether the rule needs these facts and no others. Without facts: whether it depends only on other flags."""
+        """Whether :func:`decide` handles this rule when it is called with these facts.
+
+        With facts, the rule must need at least one of them, and no other fact. Without facts, the rule must have a
+        condition, and need no fact.
+        """
         if facts:
             return bool(self.facts) and self.facts <= facts.keys()
         return bool(self.when) and not self.facts
 
     def follows(self, changed: set[str], flags: Flags) -> bool:
-        """Whether the rule reads a changed flag, and none of its other conditions rules it out."""
+        """Whether a change of the ``changed`` flags can change this rule's outcome.
+
+        The rule must read one of them, and its conditions that read neither a changed flag nor a fact must hold.
+        """
         other_conditions = (
             condition for condition in self.when if changed.isdisjoint(condition.reads.split()) and not condition.facts
         )
@@ -125,7 +137,7 @@ def decide(
     """
     decisions: dict[str, Decision] = {}
     defaults: dict[str, Any] = {}
-    flags = Flags(dict(given), defaults, dict(current))
+    flags = Flags(dict(given), defaults, dict(current))  # a live view: later rules see what is added to ``defaults``
     flags.facts, flags.fixed = facts, fixed
 
     @cache  # a condition may import the user's reward
@@ -158,7 +170,7 @@ def default_in(run: Mapping[str, Any], rules: Sequence[Default], flag: str, decl
     """
     given = {name: value for name, value in run.items() if name != flag}
     flags = Flags(given, derive(rules, given))
-    for rule in reversed(rules):
+    for rule in reversed(rules):  # the last rule that applies wins
         if rule.flag == flag and all(not condition.facts and condition.function(flags) for condition in rule.when):
             value = flags.get(flag, rule.value)
             return rule.value.text if rule.facts or isinstance(value, Derived) else value
@@ -167,7 +179,8 @@ def default_in(run: Mapping[str, Any], rules: Sequence[Default], flag: str, decl
 
 def decisions_for(config: Any, facts: Facts, *, as_if_open: Collection[str] = ()) -> dict[str, Decision]:
     """Decide the open settings that follow from these facts. The flags in ``as_if_open`` count as open too."""
-    fixed = {rule.flag for rule in config.defaults} - open_flags(config) - {*as_if_open}
+    decidable = open_flags(config) | {*as_if_open}
+    fixed = {rule.flag for rule in config.defaults if rule.flag not in decidable}
     return decide(config.defaults, choices_in(config), flat_settings(config), facts, fixed) if facts else {}
 
 
@@ -192,14 +205,20 @@ def with_defaults(config: Any, recorded: Mapping[str, Any], **facts: Any) -> Any
         facts: measurements for the rules that extend a flag's value. These rules apply even if the user set the flag.
     """
     given, current = given_settings(config), flat_settings(config)
+
+    # Derive the defaults that follow from the user's choices. An inherited learning rate counts as a choice here,
+    # because it too must turn off RAFT's search for a learning rate.
     choices = choices_in(config)
-    if "learning_rate" in given:  # also an inherited rate turns off RAFT's search
+    if "learning_rate" in given:
         choices["learning_rate"] = current["learning_rate"]
     derived = config.dependent_defaults(choices)
     updates = {flag: value for flag, value in derived.items() if flag in current and flag not in given}
-    updates |= {
-        flag: decision.value for flag, decision in decisions_for(config, Facts(facts), as_if_open=current).items()
-    }
+
+    # Add the values that follow from the facts, for any flag.
+    decisions = decisions_for(config, Facts(facts), as_if_open=current)
+    updates |= {flag: decision.value for flag, decision in decisions.items()}
+
+    # Apply only real changes. Rules write a bundled file as raft:NAME (``named``), a config as its path (``located``).
     updates = {flag: value for flag, value in updates.items() if value != named(current[flag])}
     if recorded:
         updates = {flag: value for flag, value in recorded.items() if flag in updates}

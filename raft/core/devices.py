@@ -47,7 +47,8 @@ class Build:
     kernels: dict[str, tuple[int, ...]]
 
 
-# From PYTORCH_RELEASES_CODE_CC in torch.cuda, and NVIDIA's table of minor version compatibility. PyPI has the first.
+# From PYTORCH_RELEASES_CODE_CC in torch.cuda, and NVIDIA's table of minor version compatibility.
+# The first build is the newest, and the one on PyPI.
 # The builds for CUDA 12.6 end with torch 2.14 (https://github.com/pytorch/pytorch/issues/190385).
 BUILDS = (
     Build("cu132", "2.16.0", 580, {"x86_64": (75, 80, 86, 90, 100, 120), "aarch64": (80, 90, 100, 110, 120)}),
@@ -166,6 +167,8 @@ def problem() -> str | None:
         is_available, cuda = torch.cuda.is_available(), torch.version.cuda
         if is_available:
             return (_missing_kernels() if cuda else None) or _access_problem()
+
+    # torch sees no GPU. That is a problem only if the machine has one that the user has not hidden.
     if not is_present() or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
         return None
     gpus = find_gpus()
@@ -235,7 +238,8 @@ def check_usable() -> None:
     """Warn if a GPU stays idle; raise UserError if torch would use a GPU and fail in its first kernel."""
     import torch
 
-    fault, wants_cpu = problem(), "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH"))
+    fault = problem()
+    wants_cpu = "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH"))
     if fault and torch.cuda.is_available():
         raise UserError(fault)
     if fault and not wants_cpu:
@@ -257,7 +261,8 @@ def main() -> None:
     gpus = find_gpus()
     if (build := gpus.build()) is None:
         raise SystemExit(gpus.remedy())
-    print(*([] if build == BUILDS[0] else pip_arguments(build)))
+    is_on_pypi = build == BUILDS[0]
+    print("" if is_on_pypi else " ".join(pip_arguments(build)))
 
 
 def resolve_dtype(dtype: Dtype) -> StoredDtype:

@@ -24,7 +24,7 @@ from raft.core.errors import UserError, describe_rank
 MEET_WITHIN_MINUTES = 10
 SAME_ERROR_WITHIN_SECONDS = 5
 _timeout = timedelta(seconds=DDP_TIMEOUT)
-_pre_collective_callbacks: list[Callable[[], None]] = []  # the callbacks of the active helping() blocks
+_pre_collective_callbacks: list[Callable[[], None]] = []  # of the active before_each_collective() blocks
 _background_groups: list[Any] = []  # holds the process group of make_background_gather(), once it exists
 _num_runs = 0  # part of every key in the store; see renew_counters()
 _is_alone = False  # whether the code runs inside alone()
@@ -99,7 +99,8 @@ def _meet() -> Any:
     """
     address = f"{os.environ['MASTER_ADDR']}:{os.environ['MASTER_PORT']}"
     try:
-        return next(dist.rendezvous("env://", timeout=timedelta(minutes=MEET_WITHIN_MINUTES)))[0]
+        store, *_ = next(dist.rendezvous("env://", timeout=timedelta(minutes=MEET_WITHIN_MINUTES)))
+        return store
     except (dist.DistNetworkError, dist.DistStoreError) as error:
         reason = str(error).splitlines()[0]
         if "EADDRINUSE" in str(error):
@@ -184,7 +185,7 @@ def _call_pre_collective_callback() -> None:
 
 
 def max_without_callback(number: int) -> int:
-    """Compute :func:`all_reduce_max`, for use inside the callback of :func:`before_each_collective`."""
+    """Compute the maximum over ranks without calling the callback of :func:`before_each_collective`, which uses it."""
     if world_size() == 1:
         return number
     maximum = torch.tensor(number)
@@ -299,7 +300,10 @@ def take_chunks(name: str, num_chunks: int) -> Iterator[int]:
         yield from range(num_chunks)
         return
     store = dist.distributed_c10d._get_default_store()
-    while (chunk := store.add(_counter_key(name), 1) - 1) < num_chunks:
+    while True:
+        chunk = store.add(_counter_key(name), 1) - 1  # claims a chunk: add() is atomic, and returns the new count
+        if chunk >= num_chunks:
+            return
         yield chunk
 
 
@@ -323,7 +327,7 @@ def is_error_of_all(message: str) -> bool:
         num_ranks = store.add(key, 1)
         while num_ranks < world_size() and time.monotonic() < deadline:
             time.sleep(0.01)
-            num_ranks = store.add(key, 0)
+            num_ranks = store.add(key, 0)  # only reads the count
     except dist.DistError:  # the process that held the store has ended
         return False
     return num_ranks >= world_size()

@@ -26,12 +26,13 @@ def set_defaults() -> None:
     os.environ.setdefault("TOKENIZERS_PARALLELISM", "false")
     # peft imports bitsandbytes for any adapter, and on some CPUs that import recommends further packages.
     logging.getLogger("bitsandbytes.backends.cpu").setLevel(logging.ERROR)
-    # A notebook passes its backend on to commands, whose environment may lack it; matplotlib then fails to import.
+    # Use matplotlib's plain backend if a command inherits a notebook's backend that is not installed here.
     backend = os.environ.get("MPLBACKEND", "")  # such as "inline" or "module://matplotlib_inline.backend_inline"
     module = NOTEBOOK_BACKENDS.get(backend) or backend.partition("module://")[2].partition(".")[0]
     if module and find_spec(module) is None:
         os.environ["MPLBACKEND"] = "agg"
-    # On a CPU every large tensor gets fresh memory, and with 4 KiB pages the page faults take a fifth of a step.
+    # Without an accelerator, let torch use huge pages: with 4 KiB pages, page faults take a fifth of a step.
+    # /dev/kfd is the device of AMD's GPUs.
     has_accelerator = devices.is_present() or Path("/dev/kfd").exists() or any(map(shutil.which, ACCELERATOR_TOOLS))
     if sys.platform == "linux" and not has_accelerator and HUGE_PAGES.exists():
         os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
@@ -65,7 +66,7 @@ def freezing_gc() -> Iterator[None]:
 
 
 def _unfreeze_for_triton() -> None:
-    """Let Python free the objects of Triton at exit. Otherwise Triton prints 26 lines about leaks after the verdict."""
+    """Let Python free the objects of Triton at exit. Otherwise Triton prints many warnings about leaks."""
     if "triton" in sys.modules:
         gc.unfreeze()
 

@@ -189,7 +189,8 @@ class Flag:
 
     def split(self, text: str) -> list[str]:
         """Split a list flag's text at commas. An endpoint is not split, because its commas separate its options."""
-        splits = self.options.commas and not text.startswith("llm:http")
+        is_endpoint = text.startswith("llm:http")  # such as llm:http://host/v1,model=NAME
+        splits = self.options.commas and not is_endpoint
         pieces = [piece.strip() for piece in text.split(",")] if splits else [text]
         return [piece for piece in pieces if piece]
 
@@ -207,7 +208,7 @@ class Flag:
             value = self.split(value)
         items = value if isinstance(value, list | tuple) else [value]
         if self.choices and len(items) == 1 and (items[0] is None or self._is_none_word(items[0])):
-            return []
+            return []  # for a list of choices, none means the empty list
         return [self._convert_item(item, where) for item in items]
 
     def check_range(self, value: Any) -> None:
@@ -248,10 +249,11 @@ class Flag:
         if not isinstance(value, str):
             return value
         if self.kind is int and _SCIENTIFIC_NOTATION.fullmatch(value):
-            return _converter(float).validate_python(value)
+            return _converter(float).validate_python(value)  # pydantic takes 1000.0 as an int, but not "1e3"
         return self.choices.get(value, value)
 
     def _as_text(self, value: Any) -> Any:
+        """Convert what a text flag also accepts: a path object, a mapping, a number, or a list of data paths."""
         metavar = self.options.metavar or ""
         if isinstance(value, os.PathLike):
             value = os.fspath(value)
@@ -303,8 +305,9 @@ class Group(BaseModel):
     """The origins of the values in ``model_fields_set``. A value without an entry is the user's."""
 
     def __init__(self, /, *first_values: Any, **values: Any) -> None:
-        names = [*self.flags()][: len(first_values)]
-        super().__init__(**self._converted(dict(zip(names, first_values, strict=True))), **self._converted(values))
+        names = [*self.flags()][: len(first_values)]  # positional arguments fill the flags in their declared order
+        positional = dict(zip(names, first_values, strict=True))
+        super().__init__(**self._converted(positional), **self._converted(values))
         self._validate()
 
     def check(self) -> None:
@@ -330,7 +333,7 @@ class Group(BaseModel):
     @classmethod
     def with_defaults(cls, **defaults: Any) -> Self:
         """Build the group for a command that has other defaults: ``LoraConfig.with_defaults(use_lora=True)``."""
-        return cls.model_construct(set(), **defaults)
+        return cls.model_construct(set(), **defaults)  # the empty set says that no flag counts as passed
 
     @classmethod
     def default(cls, flag: str) -> Any:
@@ -345,7 +348,8 @@ class Group(BaseModel):
     @classmethod
     def _converted(cls, values: Mapping[str, Any]) -> dict[str, Any]:
         flags = cls.flags()
-        for name in values.keys() - flags.keys():
+        unknown_names = values.keys() - flags.keys()
+        for name in unknown_names:
             raise UserError(f'{cls.__name__} has no flag "{name}".{did_you_mean(name, flags)}')
         return {name: flags[name].convert(value, f"--{name}") for name, value in values.items()}
 
@@ -362,6 +366,7 @@ Group.json = _Absent()  # type: ignore[assignment]  # pydantic's deprecated meth
 
 @cache
 def _flags_of(group_class: type[Group]) -> dict[str, Flag]:
+    """Build each flag from its field's annotation, which is ``X`` or ``list[X]``, optionally with ``| None``."""
     flags = {}
     for name, field in group_class.model_fields.items():
         types = get_args(field.annotation) if get_origin(field.annotation) is Union else (field.annotation,)

@@ -1,6 +1,12 @@
 """The HTTP client of remote scorers, endpoints and sandbox servers.
 
 httpx2 sends the requests. This module decides which failures are retried and for how long, and which proxy is allowed.
+
+* After a failure, a request makes a few *quick retries*, with exponential backoff.
+* If these fail too, the server counts as *down* or *away*. By default, the client then waits up to ``LONGEST_WAIT``
+  seconds for a server that has answered before. For any other server it gives up, because the address may be wrong.
+* A rate limit uses up no retries, and has its own budget of ``LONGEST_WAIT`` seconds.
+
 The functions import httpx2 and anyio themselves, because ``raft --help`` imports this module.
 """
 
@@ -39,7 +45,7 @@ SECONDS_PER_NOTICE = 60.0  # between two warnings about a server that is down
 CONNECT_SECONDS = 1.5  # time for a server to accept a connection at the start of a run
 UNPARSED = "Failed to parse"  # llama.cpp's error if the model writes invalid UTF-8
 MAX_REPLY_BYTES = 1 << 20
-SHORTEST_SECRET = 8  # characters; "EMPTY" and "ollama" are placeholders
+SHORTEST_SECRET = 8  # characters; a shorter key, such as "EMPTY", is a placeholder and is not hidden in errors
 _KV_CACHE_FULL = re.compile(r"(?i)status 500.*(context|memory|kv cache)")  # llama.cpp's errors under too many requests
 _KNOWN_SERVERS: dict[str, int | None] = {}  # retries by host:port, for servers that a resumed run used before
 
@@ -77,7 +83,7 @@ def check_reachable(address: str, flag: str) -> None:
 
     A resumed run waits for its servers: see :func:`expect_servers`.
     """
-    settings = RemoteSettings(retries=_KNOWN_SERVERS.get(urlsplit(address).netloc, 0))
+    settings = RemoteSettings(retries=_KNOWN_SERVERS.get(urlsplit(address).netloc, 0))  # a new server gets no retry
     try:
         _ConnectionProbe(address, settings, token=None, flag=flag).request("CONNECT", "")
     except Unanswered as error:
@@ -171,7 +177,7 @@ class HttpClient:
 
         Args:
             limit: the maximum size of the reply, in bytes.
-            check: raises TransientError for an invalid reply that is worth a retry.
+            check: raises TransientError for an invalid reply that is worth a retry. The default accepts any reply.
             retries: replaces the client's setting for this request.
             on_failure: gets the error of each attempt that is worth a retry.
         """
@@ -196,9 +202,10 @@ class HttpClient:
             if _must_stop() and (has_waited or attempts.num_failed >= QUICK_RETRIES):
                 raise UserError(f"{attempts.no_response} before the run was stopped: {failure}.") from failure
             if failure.pause is None:
-                _sleep(self._pause_after_failure(attempts, failure, elapsed))
+                seconds = self._pause_after_failure(attempts, failure, elapsed)
             else:
-                _sleep(self._pause_after_rate_limit(attempts, failure))
+                seconds = self._pause_after_rate_limit(attempts, failure)
+            _sleep(seconds)
             attempts.backoff = min(2 * attempts.backoff, LONGEST_PAUSE)
 
     def _pause_after_rate_limit(self, attempts: _Attempts, failure: TransientError) -> float:
@@ -210,7 +217,7 @@ class HttpClient:
             raise UserError(f"{attempts.no_response} {when}: {failure}.") from failure
         if attempts.rate_limited > WARN_AFTER_SECONDS:
             busy = f"the server is busy or limits requests; waiting up to {LONGEST_WAIT:g} s"
-            warn_once(f"{self.flag}: {busy}", in_trials=True)
+            warn_once(f"{self.flag}: {busy}", in_trials=True)  # also while the toolkit scores its own test texts
         return seconds
 
     def _pause_after_failure(self, attempts: _Attempts, failure: TransientError, elapsed: float) -> float:
@@ -220,6 +227,8 @@ class HttpClient:
         if hang_message := self._hang_message():
             raise Unanswered(f"{attempts.no_response} {hang_message}.") from failure
 
+        # Give up if the time is used up. ``settings.retries`` is the client's value, ``attempts.retries`` this
+        # request's, and None stands for the default.
         has_default_retries = self.settings.retries is None
         if has_default_retries and attempts.downtime >= LONGEST_WAIT and attempts.num_failed > 1:
             if attempts.retries is None:
@@ -227,6 +236,7 @@ class HttpClient:
             minutes = attempts.downtime / 60
             raise Unanswered(f"{attempts.no_response} for {minutes:.0f} minutes: {failure}.") from failure
 
+        # Give up if the quick retries are used up, unless a known server may be restarting.
         is_quick_retry = attempts.num_failed <= (QUICK_RETRIES if attempts.retries is None else attempts.retries)
         overrides_retries = attempts.retries != self.settings.retries
         if isinstance(failure, TimedOut) and overrides_retries and not self._repeats_timeouts:
@@ -236,6 +246,7 @@ class HttpClient:
             tried = "1 attempt" if attempts.num_failed == 1 else f"{attempts.num_failed} attempts"
             raise Unanswered(f"{attempts.no_response} after {tried}: {failure}.") from failure
 
+        # Try again, with a warning if the wait is getting long.
         if has_default_retries and (not is_quick_retry or attempts.downtime > LONGEST_PAUSE):
             self._warn_of_downtime(failure, attempts.downtime)
         seconds = attempts.backoff if is_quick_retry else PAUSE_WHILE_AWAY
@@ -281,12 +292,14 @@ class HttpClient:
         """Limit concurrent requests. Halve the limit if together they overflow llama.cpp's shared KV cache."""
         with self._condition:
             self._condition.wait_for(lambda: self._num_running < self._max_running)
-            self._num_running, max_running = self._num_running + 1, self._max_running
+            self._num_running += 1
+            max_running = self._max_running  # the limit under which this request started
         try:
             yield
         except TransientError as error:
             if max_running > 1 and _KV_CACHE_FULL.match(str(error)):
-                self._max_running, error.pause = min(self._max_running, max_running // 2), 0.0
+                self._max_running = min(self._max_running, max_running // 2)
+                error.pause = 0.0  # counts as a rate limit, and so uses up no retry
                 overloaded = f"{max_running} requests together are too much for the server; sending fewer"
                 warn_once(f"{self.flag}: {overloaded}", in_trials=True)
             raise
@@ -319,7 +332,8 @@ class HttpClient:
 
     def _body_or_error(self, request: str, response: httpx2.Response, reply: bytes) -> bytes:
         """Return the body of a reply with status 200, and raise the exception for any other status."""
-        if self.token and len(self.token) >= SHORTEST_SECRET and (response.status_code != 200 or b'"error"' in reply):
+        may_be_error = response.status_code != 200 or b'"error"' in reply
+        if self.token and len(self.token) >= SHORTEST_SECRET and may_be_error:
             reply = reply.replace(self.token.encode(), b"...")  # some servers quote a key in their errors
         if response.status_code == 200:
             return reply

@@ -18,7 +18,8 @@ OFFLINE = "HF_HUB_OFFLINE"
 def check_available(name: str, kind: Literal["models", "datasets"], where: str) -> None:
     """Check that a model or data set of the hub can be loaded: it is in the local cache, or it can be downloaded.
 
-    If only the cache can be used, the hub's client does not look for newer versions. Success is remembered.
+    If the hub is unreachable, this also puts its client into offline mode, unless the caller has imported the client.
+    A successful check is cached.
 
     Raises:
         UserError: starting with ``where``.
@@ -55,6 +56,7 @@ def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | N
     except Exception as error:
         if not is_connection_error(error):
             raise
+        # The request has failed. That is an error only for a required file that may exist.
         responses = (getattr(exception, "response", None) for exception in (error, error.__cause__))
         status = next((response.status_code for response in responses if response is not None), None)
         # The cache knows that the file is absent if it has recorded so, or if it holds a full download of the
@@ -126,7 +128,8 @@ def _ping(endpoint: str, seconds: float) -> None:
     from huggingface_hub import get_session
 
     # The request runs in a thread, because the client's own timeout does not cover the lookup of a host name.
-    Worker().submit(lambda: get_session().head(endpoint, follow_redirects=False)).result(seconds)
+    reply = Worker().submit(lambda: get_session().head(endpoint, follow_redirects=False))
+    reply.result(timeout=seconds)
 
 
 def cache_problem() -> str | None:

@@ -31,8 +31,8 @@ class _CgroupFiles(NamedTuple):
 
 
 _CGROUP_VERSIONS = (
-    _CgroupFiles("", "memory.max", "memory.current", ""),
-    _CgroupFiles("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    _CgroupFiles("", "memory.max", "memory.current", ""),  # version 2
+    _CgroupFiles("memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),  # version 1
 )
 
 
@@ -50,13 +50,15 @@ def halve_on_oom[T](
 
 
 def _process_halving[T](work: Callable[[range], list[T]], rows: range, what: str, failed: set[int] | None) -> list[T]:
-    if not failed or len(rows) < min(failed):
+    may_fit = not failed or len(rows) < min(failed)
+    if may_fit:
         try:
             return work(rows)
         except (MemoryError, RuntimeError) as error:
             if len(rows) == 1 or not is_out_of_memory(error):
                 raise
-        half_after_oom(len(rows), what)  # after the except block: the traceback holds the tensors that did not fit
+        # Free the memory and print a line. This must follow the except block, whose traceback holds the tensors.
+        half_after_oom(len(rows), what)
         if failed is not None:
             failed.add(len(rows))
     half = (len(rows) + 1) // 2
@@ -178,8 +180,9 @@ def free_host_memory() -> int:
 def _cgroup_limits() -> Iterator[tuple[int, Callable[[], int]]]:
     """Yield each memory limit that applies to this process, with a function for the bytes in use under it."""
     file = _ROOT / "proc/self/cgroup"
+    # A line such as "0::/slurm/job_1" names a control group. The limits of its parents apply too, as under SLURM.
     groups = [Path(line.rpartition(":/")[2]) for line in file.read_text().splitlines()] if file.is_file() else []
-    paths = {Path(), *groups, *(parent for group in groups for parent in group.parents)}  # SLURM nests its limit
+    paths = {Path(), *groups, *(parent for group in groups for parent in group.parents)}
     for path, files in product(paths, _CGROUP_VERSIONS):
         folder = _ROOT / "sys/fs/cgroup" / files.folder / path
         if limit := _number_in(folder / files.limit_file):

@@ -1,10 +1,14 @@
 """Identify a local model by its contents, so that it is found after a move. Does not import torch.
 
-Adapters and runs store a :class:`Reference` to each model that they need. The fingerprint of ``raft.models.loading``
-cannot replace a reference: it ignores precision on purpose, and so misses the small update of a short run.
+Adapters and runs store a :class:`Reference` to each model that they need: its path, and hashes (*digests*) of its
+weights and settings. :meth:`Reference.find` later searches nearby folders for a model with these digests.
 
 A *merged copy* is a full model that the toolkit made by merging an adapter into its base. A deleted copy can be merged
-again. A *holder* is the directory of the adapter or run that stores a reference.
+again. A *holder* is the directory of the adapter or run that stores a reference. A copy's *record* is its file
+``COPY_FILE``, which describes the copy and its *sources*: the adapter and the base.
+
+The fingerprint of ``raft.models.loading`` cannot replace a reference: it ignores precision on purpose, and so misses
+the small update of a short run.
 """
 
 import json
@@ -72,7 +76,8 @@ class Reference:
         """Describe the model in a directory; None for anything else, such as a hub name."""
         if not (weights := _digest_of_model(Path(path))):
             return None
-        model, copy = cls(path, weights, _digest_of_settings(Path(path))), _record_of_copy(Path(path))
+        model = cls(path, weights, _digest_of_settings(Path(path)))
+        copy = _record_of_copy(Path(path))  # an unchanged merged copy is described by its record, with its sources
         return replace(copy, path=path) if copy and _are_equal(copy, model) else model
 
     @classmethod
@@ -111,10 +116,11 @@ class Reference:
     def _restore(self, source_adapter: Reference, copy: Path, holder: Path) -> str:
         """Merge this deleted copy again, into the folder ``copy``. Return the path to load."""
         if os.path.lexists(copy):
-            if not self.is_at(copy):  # otherwise another process has just merged it
-                if _digest_of_model(copy) != self.weights:
-                    raise _stale_copy_error(copy, source_adapter.path)
-                warn_of_change(str(copy), holder)
+            if self.is_at(copy):  # another process has just merged it
+                return str(copy)
+            if _digest_of_model(copy) != self.weights:
+                raise _stale_copy_error(copy, source_adapter.path)
+            warn_of_change(str(copy), holder)  # only its settings differ
             return str(copy)
 
         def require_source(model: Reference, near: Path) -> str:
@@ -127,7 +133,7 @@ class Reference:
 
         adapter = require_source(source_adapter, holder)
         base = require_source(self.base, Path(adapter)) if self.base else None
-        if _flags.get({}).get("plans"):
+        if _flags.get({}).get("plans"):  # raft plan: see merging_with()
             _note_once(f"{copy} is missing: the run merges it again, and this plan uses the shapes of its base")
             return base or str(text_files.read_json_object(Path(adapter, _ADAPTER_CONFIG)).get(_BASE_KEY))
         _merge_again(adapter, base, self.dtype, copy)
@@ -138,7 +144,8 @@ def _are_equal(stored: Reference | None, other: Reference | None) -> bool:
     """Compare two models. Merges of the same sources are equal, though machines round them differently."""
     if not (stored and other):
         return stored is other
-    if stored.weights == other.weights and stored.settings in ("", other.settings):
+    has_same_settings = not stored.settings or stored.settings == other.settings
+    if stored.weights == other.weights and has_same_settings:
         return True
     are_copies = bool(stored.adapter) and stored.dtype == other.dtype
     return are_copies and _are_equal(stored.adapter, other.adapter) and _are_equal(stored.base, other.base)
@@ -175,7 +182,7 @@ def warn_of_change(path: str, holder: Path) -> None:
 def _runs_folder_of(holder: Path) -> Path:
     """Return the folder that contains a model's run, or the model itself if it has no run."""
     holder = Path(os.path.abspath(holder))
-    folders = (holder, *holder.parents[:3])
+    folders = (holder, *holder.parents[:3])  # a run directory is recognised by its environment.json
     return next((folder for folder in folders if os.path.isfile(folder / "environment.json")), holder).parent
 
 
@@ -206,7 +213,8 @@ def write_copy(adapter: str, base: str | None, dtype: str, folder: Path, merge: 
     folder.parent.mkdir(parents=True, exist_ok=True)
     # The runs of a sweep may merge simultaneously, so each has its own temp folder, and the first rename wins.
     with TemporaryDirectory(".part", f"{folder.name}.", folder.parent) as temporary:
-        merge(merged := Path(temporary, folder.name))
+        merged = Path(temporary, folder.name)
+        merge(merged)
         _write_record(adapter, base, dtype, merged)
         try:
             os.rename(merged, folder)
@@ -257,10 +265,12 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
     import fcntl
 
     flags = _flags.get({})
-    if flags.get("joins"):  # the rendezvous would time out during a large merge
+    if flags.get("joins"):  # join the other ranks first, because their rendezvous would time out during a large merge
         from raft.core import distributed
 
         distributed.initialize(flags.get("ddp_timeout", distributed.DDP_TIMEOUT) / 60)
+
+    # Prepare the command, whose last argument will be the output folder.
     options = ["--model_name_or_path", base] if base else []
     if flags.get("trust_remote_code"):
         options.append("--trust_remote_code")
@@ -275,6 +285,7 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
         if process.returncode:
             raise OSError(process.stderr.strip().rpartition("\n")[2] or f"exit code {process.returncode}")
 
+    # Run it under a file lock, so that one process merges and the others then find the folder.
     note(f"{folder} is missing: merging {adapter} again")
     lock = folder.with_name(f".{folder.name}.lock")
     try:
@@ -339,6 +350,7 @@ def _digest_of_model(folder: Path) -> str:
     """Digest the weights that loading reads, ignoring stale shards of an earlier model."""
     if not any(os.path.isfile(folder / name) for name in ("config.json", _ADAPTER_CONFIG)):
         return ""
+    # Shards count only if the index lists them, and only if there is no unsharded file.
     files = {*entries(folder, "*.safetensors")} - {*entries(folder, "model-*-of-*")}
     if folder / "model.safetensors" not in files:
         with suppress(UserError, OSError, LookupError, TypeError, AttributeError):  # loading reports a corrupt index
@@ -348,7 +360,7 @@ def _digest_of_model(folder: Path) -> str:
 
 
 def _digest_of_settings(folder: Path) -> str:
-    """Digest the config, tokenizer, code and reward contract. The path of an adapter's base is ignored."""
+    """Digest the config, tokenizer, code and reward_model.json. The path of an adapter's base is ignored."""
     hasher = xxhash.xxh3_64()
     for file in sorted(entries(folder)):
         is_setting = file.name.startswith((*SETTINGS_FILE_PREFIXES, "added_tokens.", "reward_model.json", "modeling_"))

@@ -3,6 +3,9 @@
 Several ranks can continue after an error only if all of them know about it. So in work that all ranks do together, wrap
 each rank's part in :func:`failing_together`. Any other error ends the run, because the other ranks may be waiting in a
 collective operation.
+
+Two marks are set as attributes on an exception: ``is_known_to_all`` says that every rank raises it, and ``ends_run``
+that no extra may swallow it.
 """
 
 import os
@@ -93,10 +96,10 @@ def failing_together(gather: Callable[[Any], list[Any]] | None = None) -> Iterat
     """
     from raft.core import distributed  # reading a run directory needs no torch
 
-    def first_error(local_error: Exception | None) -> Exception | None:
+    def exchange_errors(local_error: Exception | None) -> Exception | None:
         """Share this rank's error, ``local_error``, and return the error of the lowest rank that has one."""
         if gather is None and not distributed.all_reduce_max(0 if local_error is None else 1):
-            return None
+            return None  # the usual case needs only this cheap collective
         return next(filter(None, (gather or distributed.all_gather)(local_error)), None)
 
     if gather is None and distributed.world_size() == 1:
@@ -105,10 +108,11 @@ def failing_together(gather: Callable[[Any], list[Any]] | None = None) -> Iterat
     try:
         yield
     except Exception as error:
-        first_error(_picklable(error))
+        exchange_errors(_picklable(error))  # tells the other ranks; this rank raises its own error
         vars(error)["is_known_to_all"] = True
         raise
-    if remote_error := first_error(None):
+    remote_error = exchange_errors(None)
+    if remote_error:
         vars(remote_error)["is_known_to_all"] = True
         raise remote_error
 

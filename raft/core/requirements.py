@@ -22,7 +22,8 @@ def install_command(extra: str) -> str:
 
     The command never names the toolkit: on PyPI, that name belongs to an unrelated project.
     """
-    if not (libraries := read_requirements()[extra]):  # the metadata omits libraries that lack this Python
+    libraries = read_requirements()[extra]
+    if not libraries:  # the metadata omits libraries that do not support the running Python version
         return f"install the extra {extra} with Python 3.14"
     return f"{installer()} {shlex.join(libraries)}"
 
@@ -105,6 +106,7 @@ def declared(package: str, extra: str = "") -> list[str]:
         return requirement.marker is None or requirement.marker.evaluate({"extra": extra})
 
     parsed = [Requirement(text) for text in metadata.requires(package) or []]
+    # For an extra, skip the requirements that apply without it.
     chosen = [
         requirement
         for requirement in parsed

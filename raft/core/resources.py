@@ -89,7 +89,8 @@ def held_out_of(path: str) -> str | None:
 
     For example, ``raft:sums`` gives ``raft:held_out_sums``. Several names may be separated by commas.
     """
-    is_generated = all(part.strip().startswith(GYM) or "=" in part for part in path.split(","))  # tasks and options
+    # Generated prompts are a list of "reasoning-gym:TASK", each followed by its options "NAME=VALUE".
+    is_generated = all(part.strip().startswith(GYM) or "=" in part for part in path.split(","))
     if path.startswith(GYM) and is_generated:
         return ",".join(f"{GYM}{task.strip(', ')},split=test" for task in path.split(GYM)[1:])
     names = [part.strip().replace(PREFIX, f"{PREFIX}held_out_") for part in path.split(",")]
@@ -126,5 +127,5 @@ def named(value: Any) -> Any:
         return [named(item) for item in value]
     if not isinstance(value, str):
         return value
-    names = {_path(PREFIX + name, PREFIX): PREFIX + name for name, file in FILES.items() if file in value}
-    return ",".join(names.get(part, part) for part in value.split(","))
+    name_of_path = {_path(PREFIX + name, PREFIX): PREFIX + name for name, file in FILES.items() if file in value}
+    return ",".join(name_of_path.get(part, part) for part in value.split(","))

@@ -2,6 +2,17 @@
 
 A *config* is a frozen dataclass whose fields are groups of flags (``raft.core.flags``). ``raft.cli.arguments`` builds
 it from the command line, files or keywords, and ``raft.core.default_rules`` fills in what the user has left open.
+
+Every value has an *origin*, which says who set it:
+
+* It is a *choice* if the user set it: by a flag ("user"), in a file ("file"), or for a stored run ("run").
+* It is *inherited* if it comes from the config.yaml of a stored run that derived it.
+* It is of the *default run* if it comes from raft:default, the bundled config file that applies if the user names no
+  data and no reward.
+* Otherwise it is a default. A value with any other origin is *given*.
+
+A config holds a bundled file as its path, and stored settings hold it as ``raft:NAME``. ``located`` converts such a
+name to the path, and ``named`` converts back.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -55,9 +66,12 @@ class Given(dict[str, Any]):
         return self.origin(name) == "inherited"
 
     def without_default_run(self, task_flags: Sequence[str]) -> Given:
-        """Return a copy without the values of raft:default, if a command would read that file again.
+        """Remove the values that came from raft:default, before a command parses these settings again.
 
-        If the user replaces only the data or only the reward of a stored default run, the other one stays.
+        * If no other source names data or a reward, all of them go, because the command reads that file again.
+        * If one does, and these are the settings of a stored run, only the default's data and reward stay. The user can
+          thus replace one of the two and keep the other.
+        * Otherwise nothing is removed.
 
         Args:
             task_flags: the flags that name data or rewards, and so replace the default run.
@@ -65,7 +79,8 @@ class Given(dict[str, Any]):
         if not task_flags:
             return self
         others = self.only(lambda name: not self.is_of_default_run(name))
-        if not any(name in others and not others.is_inherited(name) for name in task_flags):
+        names_own_task = any(name in others and not others.is_inherited(name) for name in task_flags)
+        if not names_own_task:
             return others
         is_stored_run = any(map(self.is_inherited, self))
         return self.only(lambda name: name in others or name in task_flags) if is_stored_run else self
@@ -215,7 +230,8 @@ def is_choice(config: Any, flag: str) -> bool:
 
 def given_settings(config: Any) -> Given:
     """Return every setting that is not a default. The parser can rebuild the config from these."""
-    # A group or a subclass that the user has built can have other defaults than the command. They count as the user's.
+    # Compare with the defaults of the toolkit's own class. If the user's subclass or group has other defaults, these
+    # count as the user's settings.
     classes = [base for base in type(config).__mro__ if is_dataclass(base)]
     command_class = next((base for base in classes if base.__module__.startswith("raft.")), classes[0])
     given, defaults = Given(), default_groups(command_class)
@@ -252,7 +268,8 @@ def with_given[C](config: C, values: Given) -> C:
     """Return a copy of a config with these values and their origins. Flags that the config lacks are ignored."""
     groups = {}
     for group_name, group in vars(config).items():
-        if group_values := values.only(vars(group).__contains__):
+        is_in_group = vars(group).__contains__
+        if group_values := values.only(is_in_group):
             groups[group_name] = group.with_values(group_values, {name: values.origin(name) for name in group_values})
     return replace(config, **groups)  # type: ignore[type-var]  # every config is a dataclass
 
@@ -271,7 +288,8 @@ def with_derived[C](config: C, **flags: Any) -> C:
     values = Given()
     for group_name, flag, value in flags_in(config):
         if flag.name in flags:
-            fills_placeholder = flag.default in ("auto", None) and value == flag.default != flags[flag.name]
+            holds_placeholder = flag.default in ("auto", None) and value == flag.default
+            fills_placeholder = holds_placeholder and flags[flag.name] != flag.default
             origin = "default" if fills_placeholder else getattr(config, group_name).origin(flag.name)
             values.add({flag.name: flags[flag.name]}, origin)
     return with_given(config, values)

@@ -21,7 +21,7 @@ REPEATED_WITHIN = 5.0  # under torchrun, a second signal within N seconds is onl
 _first_signal = 0  # the first signal that this process has received; 0 if none
 _run_directory = ""  # directory of the run that can be stopped
 _since = 0.0  # when the first signal arrived, by time.monotonic
-_in_python_call = False  # whether the code runs inside in_python_call()
+_in_python_call = False  # whether a command runs through the Python API: see in_python_call()
 _old_handlers: dict[int, Any] = {}
 
 
@@ -90,6 +90,7 @@ def _drop_output() -> None:
 
 
 def _handle_signal(signum: int, frame: FrameType | None) -> None:
+    """Record the first signal, ignore the repeats that launchers and terminals send, and abort on any other."""
     global _first_signal, _since
     if signum == signal.SIGHUP:
         _drop_output()
@@ -103,11 +104,11 @@ def _handle_signal(signum: int, frame: FrameType | None) -> None:
     elif signum == signal.SIGHUP:
         return  # both the shell and the kernel send one
     elif signum == signal.SIGTERM and "CROSS_RANK" in os.environ:
-        return  # deepspeed/launcher/launch.py follows every signal with SIGTERM, and with SIGKILL after 30 seconds
+        return  # DeepSpeed's launcher, which sets that variable, follows every signal with SIGTERM
     elif "TORCHELASTIC_RUN_ID" in os.environ and time.monotonic() - _since <= REPEATED_WITHIN:
         return  # torchrun has forwarded the first signal
     else:
         if _in_python_call and signum == signal.SIGINT:
             raise KeyboardInterrupt("aborted by SIGINT. Repeat the call with resume=True to continue.")
-        signal.signal(signum, signal.SIG_DFL)
+        signal.signal(signum, signal.SIG_DFL)  # end the process by the signal's default action
         os.kill(os.getpid(), signum)

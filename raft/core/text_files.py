@@ -40,14 +40,15 @@ def parse_json(text: str | bytes, where: str) -> Any:
         raise UserError(f"{where}: invalid JSON (nested too deeply).") from None
     except ValueError:  # an integer of more than 4,300 digits
         raise UserError(f"{where}: invalid JSON (a number with thousands of digits).") from None
-    if text.count("[") + text.count("{") > MAX_DEPTH and _is_deep(value):
+    may_be_deep = text.count("[") + text.count("{") > MAX_DEPTH
+    if may_be_deep and _is_deep(value):
         raise UserError(f"{where}: invalid JSON (nested too deeply).")
     return value
 
 
 def _is_deep(value: Any) -> bool:
     """Whether lists and objects are nested more than ``MAX_DEPTH`` levels deep."""
-    level = [value]
+    level = [value]  # the lists and objects at the current depth
     for _ in range(MAX_DEPTH):
         contents = (container.values() if isinstance(container, dict) else container for container in level)
         nested = (items for items in contents if not {list, dict}.isdisjoint(map(type, items)))  # fast for token IDs
@@ -105,6 +106,6 @@ def is_leftover(name: str) -> bool:
 
 
 def entries(directory: Path, pattern: str = "*") -> list[Path]:
-    """List the paths in a directory that match a glob pattern, sorted; none if it does not exist."""
+    """List the paths in a directory that match a glob pattern, sorted and without ``LEFTOVERS``; [] if missing."""
     matches = directory.glob(pattern)
     return sorted(path for path in matches if not any(map(is_leftover, path.relative_to(directory).parts)))

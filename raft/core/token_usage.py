@@ -20,7 +20,11 @@ _num_commands = 0  # commands in progress; they nest if a reward function calls 
 
 
 def count(model: str, **amounts: Any) -> None:
-    """Add to a model's usage in this process. All ranks call this without amounts when they load an endpoint."""
+    """Add to a model's usage in this process, as in ``count(model, requests=1, prompt_tokens=20)``.
+
+    A call without amounts registers the model. Every rank does that when it loads an endpoint, so that all ranks later
+    take part in :func:`_sum_over_ranks`, even those that have sent nothing.
+    """
     with _lock:
         for usage in (_total, _unlogged):
             usage.setdefault(model, Counter()).update(amounts)

@@ -8,8 +8,8 @@
     grpo            (r - mean) / (std + epsilon)
     dr-grpo         r - mean, with the ``constant`` aggregation of ``raft.functional.policy_loss``
 
-NaN (or None) marks a response that was discarded or not scored. It has no signal and is excluded from the statistics
-of its prompt, so k differs between prompts.
+NaN (or None) marks a response that was discarded or not scored. It is excluded from the statistics of its prompt, so k
+differs between prompts. A prompt has *signal* if any of its advantages is not 0.
 
 REINFORCE without a baseline depends on the zero point of the reward, unlike the last three estimators. For
 ``reinforce`` and ``reinforce-rej``, rewards of 0 (wrong) and 1 (correct) must therefore pass through :func:`signed`:
@@ -63,7 +63,7 @@ def advantages(estimator: str, rewards: Rewards, prompt_ids: Sequence[Hashable])
         raise ValueError(f"rewards: got {array[np.isinf(array)][0]}, expected finite numbers or NaN")
     groups = scored_by_prompt(array, prompt_ids).values()
     values, has_signal = np.zeros(len(array)), np.zeros(len(array), dtype=bool)
-    for indices in filter(None, groups):
+    for indices in filter(None, groups):  # skips the prompts without any reward
         values[indices] = ESTIMATORS[estimator](array[indices])
         has_signal[indices] = values[indices].any()
     num_without_signal = sum(not has_signal[indices].any() for indices in groups)

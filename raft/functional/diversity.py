@@ -7,6 +7,9 @@ N-grams never cross texts; counts are over the whole corpus. Falling distinct-2 
 sign of reward hacking. All metrics except MSTTR depend on the amount of text: compare equal numbers of responses of
 similar length. Entropies are in bits.
 
+*Distinct-n* is the number of different n-grams divided by the number of all n-grams. A *type* is a distinct token or
+n-gram, and an n-gram's *context* is its first n-1 tokens. *MSTTR* is the mean fraction of distinct tokens per window.
+
 Shapes: T texts, N tokens, P n-grams, V distinct tokens or n-grams.
 """
 
@@ -132,6 +135,7 @@ def ngram_orders(corpus: EncodedCorpus, max_n: int) -> Iterator[Ngrams]:
     """Yield the n-grams of every order 1..max_n, in O(N log N) per order."""
     tokens_left = corpus.tokens_left
     starts = np.arange(len(corpus.ids))
+    # Each order extends the previous one by a token. Order 0 has a single type, the empty n-gram, at every position.
     types, counts = np.zeros(len(corpus.ids), np.int64), np.array([len(corpus.ids)], np.int64)
     for n in range(1, max_n + 1):
         num_contexts = int(counts.sum())
@@ -163,7 +167,7 @@ def cond_entropy_n(ngrams: Ngrams) -> float:
     """
     p = ngrams.counts / max(ngrams.total, 1)
     p_context = ngrams.context_counts / max(ngrams.num_contexts, 1)
-    return 0.0 - float((p * np.log2(p / p_context)).sum())
+    return 0.0 - float((p * np.log2(p / p_context)).sum())  # a plain minus could give -0.0
 
 
 def msttr(corpus: EncodedCorpus, window: int) -> float:
@@ -231,12 +235,16 @@ def _clipped_matches(ngrams: Ngrams, text_ids: Integers, num_texts: int) -> Inte
     types, texts = np.divmod(pairs, num_texts)
     by_count = np.lexsort((counts, types))
     types, texts, counts = types[by_count], texts[by_count], counts[by_count]
-    last = np.flatnonzero(np.diff(types, append=-1))  # the text with the most occurrences of each n-gram
+
+    # Each n-gram's last pair has its top count. If several texts share it, the pair before has the second count.
+    last = np.flatnonzero(np.diff(types, append=-1))
     top_counts = np.zeros(len(ngrams.counts), dtype=np.int64)
     second_counts = np.zeros(len(ngrams.counts), dtype=np.int64)
     top_counts[types[last]] = counts[last]
     shared = last[(last > 0) & (types[last - 1] == types[last])]
     second_counts[types[shared]] = counts[shared - 1]
+
+    # Clip each pair's count, and sum by text.
     is_top = np.zeros(len(types), dtype=bool)
     is_top[last] = True
     max_in_others = np.where(is_top, second_counts[types], top_counts[types])
@@ -273,6 +281,7 @@ def _distinct_2(prompts: Sequence[Texts]) -> tuple[float, Floats]:
     bigrams = [[*chain.from_iterable(map(pairwise, texts))] for texts in prompts]
     num_prompts_with = Counter(chain.from_iterable(map(set, bigrams)))
     sizes = np.array([*map(len, bigrams)])
+    # Omitting a prompt removes the distinct bigrams that only this prompt has.
     num_exclusive = np.array(
         [sum(num_prompts_with[bigram] == 1 for bigram in set(prompt_bigrams)) for prompt_bigrams in bigrams]
     )
@@ -300,6 +309,8 @@ def gain_at_equal_length(gains: ArrayLike, before: ArrayLike, after: ArrayLike) 
     count = len(values)
     if count < MIN_PAIRS or min((new <= old).sum(), (new >= old).sum()) < MIN_PAIRS / 2:
         return math.nan, None, count
+
+    # Least squares, with the intercept as the first coefficient.
     design = np.stack([np.ones(count), np.log(new / old), (new - old) / old.mean()], axis=1)
     inverse = np.linalg.pinv(design)
     coefficients = inverse @ values
@@ -317,5 +328,5 @@ def _jackknife_interval(estimate: float, leave_one_out: Floats) -> Interval:
     error = math.sqrt((count - 1) * leave_one_out.var()) if count >= MIN_PAIRS else 0.0
     if error < 1e-9:
         return None
-    t = Z_95 + (Z_95**3 + Z_95) / (4 * (count - 1))  # the first term of Fisher's expansion
+    t = Z_95 + (Z_95**3 + Z_95) / (4 * (count - 1))  # Student's quantile, from the first term of Fisher's expansion
     return estimate - t * error, estimate + t * error

@@ -9,7 +9,8 @@ words: both sides get pseudo-responses with the pooled frequency of the feature.
 
 - The z-score is the signed root of the likelihood ratio, not log-odds / standard error, which is too low for features
   that are rare at the start. For 25 of 128 against 5 of 128: 3.72 instead of 3.53; Fisher's exact test gives 3.81.
-- Counts are divided by the design effect, because responses to the same prompt are similar.
+- Counts are divided by the *design effect*, because responses to the same prompt are similar. It is
+  1 + correlation x (k - 1) for k responses per prompt, so k identical responses count as one.
 - Longer responses contain more of every feature; the z-score excludes this part of the increase.
 
 Shapes: F features, D prompts.
@@ -98,6 +99,7 @@ def response_features(text: str, finish_reason: str, lengths: Lengths) -> dict[s
 
 
 def _phrases(words: Sequence[str]) -> set[str]:
+    """Collect all runs of 1 to ``MAX_WORDS`` consecutive words."""
     phrases = set(words)
     for n in range(2, MAX_WORDS + 1):
         phrases.update(map(" ".join, zip(*(words[i:] for i in range(n)), strict=False)))
@@ -105,6 +107,7 @@ def _phrases(words: Sequence[str]) -> set[str]:
 
 
 def _shapes(text: str, length: int, finish_reason: str, words: Sequence[str], lengths: Lengths) -> set[str]:
+    """Name the properties of a response as a whole that apply to it, such as being empty or unusually long."""
     applies = {
         "empty": not text.strip(),
         "incomplete": finish_reason == "length",
@@ -138,7 +141,7 @@ def _character_feature(character: str) -> str | None:
 
 
 def feature_patterns(kind: str, name: str) -> list[str]:
-    """Build regular expressions that match a feature, for a discard rule, narrowest first. There may be none.
+    """Build regular expressions with which a user can discard responses with a feature, narrowest first; maybe none.
 
     Narrow patterns spare ordinary text: repeated '#' come before a single '#', which would match every heading.
     """
@@ -166,7 +169,7 @@ def _phrase_pattern(name: str) -> str:
     parts = [re.escape(words[0])]
     for previous, word in itertools.pairwise(words):
         parts += [r"[\W_]*" if is_unspaced(previous) or is_unspaced(word) else r"[\W_]+", re.escape(word)]
-    # The re module does not count a final vowel sign as a word character, so \b would not match after it.
+    # Scripts without spaces, such as Chinese, get no \b. Nor does a final vowel sign, after which \b would not match.
     begin = "" if is_unspaced(words[0]) else r"\b"
     end = "" if is_unspaced(words[-1]) or not words[-1][-1:].isalnum() else r"\b"
     return begin + "".join(parts) + end
@@ -248,20 +251,26 @@ def log_odds_increase(
             excludes the increase that longer responses explain. Values below 1 count as 1.
         prior_responses: pseudo-responses added to each side.
     """
+    # The prior: pseudo-responses with each feature, at its frequency in all tallies together.
     tallies = (now, *starts)
     pooled = sum(tally.total for tally in tallies) / sum(tally.size for tally in tallies)
     # At least half a pseudo-response with and without the feature keeps the odds finite.
     prior = np.clip(prior_responses * pooled, 0.5, prior_responses - 0.5)
+
+    # The frequencies now and at the start, from effective counts plus the prior.
     correlation = np.max([intraclass_correlation(tally) for tally in tallies], axis=0)
     count_now, n_now = _effective_counts([now], correlation)
     count_start, n_start = _effective_counts(starts, correlation)
     n_now, n_start = n_now + prior_responses, n_start + prior_responses
     p_now, p_start = (count_now + prior) / n_now, (count_start + prior) / n_start
+
+    # The increase, and the signed fraction of it that longer responses do not explain, which scales the z-score.
     log_odds = _logit(p_now) - _logit(p_start)
     explained_by_length = _logit_of_longer(p_start, max(1.0, lengthening)) - _logit(p_start)
     unexplained_fraction = np.divide(
         log_odds - explained_by_length, np.abs(log_odds), out=np.zeros_like(log_odds), where=log_odds != 0
     )
+
     ratio = p_now / p_start
     std_error = np.sqrt((1 - p_now) / (n_now * p_now) + (1 - p_start) / (n_start * p_start))  # of log(ratio)
     return Rise(

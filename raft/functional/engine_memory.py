@@ -1,6 +1,8 @@
 """Memory of a DeepSpeed engine, in bytes of one process, without activations.
 
-The coefficients are those of DeepSpeed 0.19 with torch's AdamW.
+The coefficients are those of DeepSpeed 0.19 with torch's AdamW. ZeRO stage 1 shards the optimizer state over the
+processes, stage 2 also the gradients, and stage 3 also the weights. To *reduce* gradients is to average them over the
+processes, which copies them into a buffer.
 """
 
 import math
@@ -78,11 +80,13 @@ def engine_bytes(
     gradient_sums = 0
     if fp32_sums and is_bf16:
         gradient_sums = _FP32 * (num_trained if stage < 2 else shard)
+
+    # Without ZeRO, a step holds all gradients, plus either the buffer or their fp32 copy.
     if stage == 0:
         step = width * num_trained + max(reduce_buffer, fp32_gradients)
         return EngineBytes(weights, optimizer, step, backward=gradient_sums)
 
-    # A step first reduces the gradients, and then updates the shard. The larger of the two is the peak.
+    # Under ZeRO, a step first reduces the gradients, and then updates the shard. The larger of the two is the peak.
     reducing = reduce_buffer + max(reduce_buffer, width * shard)
     updating = 0 if offloads else 2 * width * shard + fp32_gradients
     step = max(reducing, updating)
@@ -91,6 +95,7 @@ def engine_bytes(
     if stage == 2:
         return EngineBytes(weights, optimizer, step, backward=gradient_sums + reduce_buffer)
 
+    # Stage 3 holds a shard of the weights, and gathers the remote ones while it needs them.
     local_weights = width * math.ceil(num_parameters / num_processes)
     remote_weights = weights - local_weights
     gradient_buffers = (gradient_sums or width * shard) + reduce_buffer

@@ -44,7 +44,8 @@ def logprobs_without(
     logprobs, positions = token_logprobs(logits, tokens, temperature), where.nonzero(as_tuple=True)
     position_logprobs = torch.log_softmax(logits[positions].float() / temperature, dim=-1)
     log_excluded = torch.logsumexp(position_logprobs[:, excluded], dim=-1).clamp(max=-1e-6)  # keeps 1 - p above 0
-    return logprobs.index_put(positions, -(-log_excluded.exp()).log1p(), accumulate=True)
+    log_allowed = (-log_excluded.exp()).log1p()  # log(1 - p(excluded))
+    return logprobs.index_put(positions, -log_allowed, accumulate=True)
 
 
 def entropy(logits: torch.Tensor, temperature: float = 1.0) -> torch.Tensor:

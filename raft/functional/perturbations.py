@@ -5,7 +5,8 @@ Best-of-k selection exploits any bias of the reward. In RAFT's first published r
 training: a reliable reward does not prefer the changed response.
 
 ``KINDS`` are random changes, which give a reward model synthetic rejected responses in any language. Most of them
-replace text and keep the length. If all of them appended text, the model would learn that shorter is better.
+replace text and keep the length. If all of them appended text, the model would learn that shorter is better. *Padding*
+here is text without information, not pad tokens.
 """
 
 import re
@@ -95,7 +96,7 @@ def end_in_loop(text: str, other: str, random: Random) -> str:
     start = _random_start(text, random)
     last_words = "".join(words(start)[-random.randint(1, 6) :])
     pieces = _sentences_and_lines(start)
-    loop = random.choice(([start], pieces, pieces[-1:], [last_words]))
+    loop = random.choice(([start], pieces, pieces[-1:], [last_words]))  # the start repeats whole or by sentence
     return _fill_to_length(start, cycle(loop), len(text))
 
 
@@ -150,7 +151,8 @@ def _fill_to_length(start: str, pieces: Iterable[str], length: int) -> str:
     """Append pieces to ``start``, at least one, until the text is as close to ``length`` characters as possible."""
     text = start
     for piece in map(_space_before, pieces):
-        if text != start and len(text) + len(piece) / 2 > length:
+        would_overshoot = len(text) + len(piece) / 2 > length  # the piece would end farther from the length
+        if text != start and would_overshoot:
             break
         text += piece
     return text

@@ -59,14 +59,16 @@ def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor)
         which a token is always included. The dtype is fp32, which is exact for IDs up to 16 million.
     """
     vocab_size, targets = logits.shape[-1], targets.clamp(min=0)
-    # Each position reads V random numbers from one fixed array. The prime 7919 spreads the offsets of neighbours.
+    # A token's priority is its log-probability plus exponential noise; the C highest are kept, the target always.
+    # Each position reads its V noise values from one fixed array. The prime 7919 spreads the offsets of neighbours.
     noise_windows = _noise(2 * vocab_size).to(logits.device).unfold(0, vocab_size, 1)
     offsets = (targets + 7919 * positions) % vocab_size
     logprobs = torch.log_softmax(logits.float(), -1).clamp_(min=_MIN_LOGPROB)
     priorities = noise_windows[offsets].add_(logprobs).scatter_(-1, targets[..., None], torch.inf)
     highest = priorities.topk(min(NUM_COMPARED + 1, vocab_size))
     tokens = highest.indices[..., :-1]
-    return torch.cat([tokens.float(), logprobs.gather(-1, tokens), highest.values[..., -1:]], -1)
+    threshold = highest.values[..., -1:]  # the priority of the best token that is not kept
+    return torch.cat([tokens.float(), logprobs.gather(-1, tokens), threshold], -1)
 
 
 @cache
@@ -76,10 +78,11 @@ def _noise(size: int) -> torch.Tensor:
 
 def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
     """Compute the log-probability of the target and the KL in nats, both (...), from the policy's logits (..., V)."""
-    tokens, reference = sketches[..., :-1].chunk(2, -1)
+    tokens, reference = sketches[..., :-1].chunk(2, -1)  # ``reference`` and ``policy`` are log-probabilities
+    threshold = sketches[..., -1:]
     policy = torch.log_softmax(logits.float(), -1).gather(-1, tokens.long()).clamp(min=_MIN_LOGPROB)
-    weights = (sketches[..., -1:] - reference).clamp(min=0).exp()  # 1 over the chance of being chosen
-    weights[..., 0] = 1
+    weights = (threshold - reference).clamp(min=0).exp()  # 1 over the chance of being in the sketch
+    weights[..., 0] = 1  # the target is always in it
     # Adding p_policy - p_reference changes nothing over the vocabulary, but makes each term >= 0, with 0 if equal.
     terms = reference.exp() * (reference - policy - 1) + policy.exp()
     return policy[..., 0], (weights * terms).sum(-1)
@@ -218,7 +221,7 @@ def policy_metrics(
     if dual_clip is not None:
         per_token["dual_clip"] = (advantages < 0) & (ratio > dual_clip)
     sums = {name: values.double().where(loss_mask, 0.0).sum() for name, values in per_token.items()}
-    ratios = {"ratio_max": ratio, "ratio_min": -ratio}
+    ratios = {"ratio_max": ratio, "ratio_min": -ratio}  # negated, so that a maximum over ranks finds the minimum
     return sums, {name: values.where(loss_mask, -torch.inf).amax() for name, values in ratios.items()}
 
 
@@ -249,7 +252,8 @@ def shaped_rewards(
     """
     penalty = -kl_coefficient * (logprobs - reference_logprobs)
     num_remaining = mask.long().flip(1).cumsum(1).flip(1)
-    return torch.where(num_remaining == 1, penalty + scores[:, None], penalty).where(mask, 0.0)
+    is_last_token = num_remaining == 1
+    return torch.where(is_last_token, penalty + scores[:, None], penalty).where(mask, 0.0)
 
 
 def gae(

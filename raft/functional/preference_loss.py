@@ -2,6 +2,10 @@
 
 Every loss returns a sum over pairs, which the engine divides by the number of pairs in the optimizer step.
 
+A reward model's *score head* is its last linear layer. :func:`fit_head` refits it on the hidden states that training
+has collected. A pair is *labelled* if it comes from the data, and *synthetic* if its rejected response was made by
+perturbing a text.
+
 In DPO, the *implicit reward* of a response is beta x (log pi - log pi_ref), with log-probabilities summed over its
 tokens. h is the implicit reward of the chosen response minus that of the rejected one. IPO, SimPO, ORPO and the SFT
 term use token means instead of sums.
@@ -78,21 +82,25 @@ def fit_head(
     # Corrections are measured in units of each feature's typical difference, so that one penalty suits all features.
     mean = sums[is_labelled].mean(0) / 2
     scale = (differences[is_labelled].square().mean(0) + (_BF16_RESOLUTION * mean).square()).sqrt()
-    scale = scale.where(scale > 0, torch.inf)
+    scale = scale.where(scale > 0, torch.inf)  # a feature that is always 0 gets no correction
     mean_direction = normalize(mean / scale, dim=0)
 
     def corrected_heads(corrections: torch.Tensor) -> torch.Tensor:
-        # Keep the mean score unchanged, because bf16 scores far from 0 would tie.
+        """Apply each column of corrections (H, F) to the head."""
+        # Remove the part that would shift the mean score, because bf16 scores far from 0 would tie.
         projected = corrections - torch.outer(mean_direction, mean_direction @ corrections)
         return head[:, None] + projected / scale[:, None]
 
     def losses(corrections: torch.Tensor) -> torch.Tensor:
+        """Compute the loss (N, F) of every pair under every corrected head."""
         logits = differences @ corrected_heads(corrections) - comparisons.margins[:, None]
         off_centre = centering * (sums @ corrected_heads(corrections)).square() if centering else 0.0
         labelled_losses = softplus(-logits) + label_smoothing * logits + off_centre
         return labelled_losses.where(is_labelled[:, None], softplus(-logits, beta=_SYNTHETIC_SHARPNESS))
 
-    fitted = corrected_heads(_cross_validated(losses, comparisons, mean.new_zeros(len(head), NUM_FOLDS + 1)))[:, -1]
+    no_corrections = mean.new_zeros(len(head), NUM_FOLDS + 1)
+    corrections = _cross_validated(losses, comparisons, no_corrections)
+    fitted = corrected_heads(corrections)[:, -1]  # the last column is fitted to all pairs
     return _limit_score_growth(head.double(), fitted, comparisons).to(head.dtype)
 
 
@@ -110,13 +118,15 @@ def _cross_validated(
     folds = comparisons.groups.unique(return_inverse=True)[1] % NUM_FOLDS  # type: ignore[no-untyped-call]
     is_held_out = folds[:, None] == torch.arange(NUM_FOLDS + 1)
     validation_mask = is_held_out & comparisons.is_labelled[:, None]
+
+    # Fit 0 is the unchanged head. Each later fit has the next lower penalty, and starts from the previous fit.
     fits, validation_losses, best = [zeros], [losses(zeros)[validation_mask]], 0
     for index, penalty in enumerate(PENALTIES, 1):
         fits.append(_minimised(losses, ~is_held_out, penalty * len(zeros), fits[-1]))
         validation_losses.append(losses(fits[-1])[validation_mask])
         if validation_losses[-1].sum() < validation_losses[best].sum():
             best = index
-        elif best and index - best == PATIENCE:  # at first, synthetic pairs can make the loss rise
+        elif best and index - best == PATIENCE:  # only after a first gain: synthetic pairs can raise the loss at first
             break
     # Inputs from early in training vary less than the final model's, so the penalty with the best loss is too low.
     # Choose the highest penalty within one standard error of the best.

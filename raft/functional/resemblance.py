@@ -44,6 +44,7 @@ def _ngrams(words: Sequence[str], n: int) -> list[tuple[str, ...]]:
     """List the n-grams of a text. In a script without spaces, each has as many characters as about n words."""
     if all(map(str.isascii, words)):
         return [tuple(words[i : i + n]) for i in range(len(words) - n + 1)]
+    # Each character of such a script is an item that counts as a fraction of a word. An n-gram sums to n words.
     totals = [*accumulate(map(fraction_of_word, words), initial=0.0)]
     ends = (bisect_left(totals, total + n - 0.01) for total in totals)  # thirds do not add up exactly
     return [tuple(words[start:end]) for start, end in enumerate(ends) if end <= len(words)]
@@ -99,12 +100,17 @@ class CommonText:
     """
 
     def __init__(self, texts: Sequence[str]) -> None:
+        # Count the clauses, and find those that nearly all texts have.
         clauses_by_text = [*map(_clauses, texts)]
         self._clause_counts = Counter(clause for clauses in clauses_by_text for clause in clauses)
         self._min_shared_count = max(_MIN_SHARED_TEXTS, _MIN_SHARED_FRACTION * len(texts))
         self._boilerplate_clauses = boilerplate([*map(frozenset, clauses_by_text)])
+
+        # Find the words that nearly all texts have in their variable clauses, such as "what is" in "What is 2 + 3?".
         variable_words = (self._variable_and_shared_words(clauses)[0] for clauses in clauses_by_text)
         self._template_words = boilerplate([frozenset(_numbered(words)) for words in variable_words])
+
+        # Do most texts have enough words of their own? If not, wording() counts the shared words as own words too.
         num_questions = sum(len(self._wording(clauses).own) >= _MIN_OWN_WORDS for clauses in clauses_by_text)
         self._has_questions = num_questions >= len(texts) / 2
 
@@ -115,8 +121,9 @@ class CommonText:
 
     def _wording(self, clauses: Sequence[_Clause]) -> Wording:
         variable, shared = self._variable_and_shared_words(clauses)
-        own = {word for word, _ in {*_numbered(variable)} - self._template_words}
-        if (_NUMBER, 1) in self._template_words:  # a longer list of numbers is not another kind of question
+        own = {word for word, occurrence in _numbered(variable) if (word, occurrence) not in self._template_words}
+        # If nearly all texts have a number, ignore all numbers: a longer list of them is not another kind of question.
+        if (_NUMBER, 1) in self._template_words:
             own.discard(_NUMBER)
         return Wording(frozenset(own or shared), frozenset(shared))
 

@@ -17,7 +17,10 @@ import torch
 
 BF16_STEP, FP16_STEP = 1 << 16, 1 << 13  # in units of the last bit of fp32
 NUM_LANDMARKS = 16
-"""Number of values per tensor by which a model is recognised. They always round to nearest, so they stay comparable."""
+"""Number of *landmarks* per tensor: evenly spaced values by which a model is recognised in any dtype.
+
+They always round to nearest, so that they stay comparable, and they seed the noise of the other values.
+"""
 _MULTIPLIERS = (0x2C1B3C6D, 0x297A2D39, 0x61C88647)  # odd, so each permutes the 32-bit integers
 _MAX_SAMPLE = 1 << 16  # weights that has_small_update examines
 
@@ -43,7 +46,7 @@ def dither(weights: torch.Tensor, seed: int, *, start: int = 0) -> torch.Tensor:
         noise = _hashed_noise(seed, start, len(chunk), chunk.device)
         magnitude = chunk.abs()
         is_normal = magnitude.clamp(limits.tiny, limits.max) == magnitude
-        chunk.view(torch.int32).add_(noise * is_normal)
+        chunk.view(torch.int32).add_(noise * is_normal)  # adding to the bits scales the noise to each value's step
         start += len(chunk)
     return noisy
 
@@ -66,10 +69,12 @@ def has_small_update(weights: torch.Tensor) -> bool:
     if weights.dtype != torch.float32 or weights.is_meta:
         return False
     bits = weights.detach().reshape(-1).view(torch.int32)
-    if not any((chunk & (FP16_STEP - 1)).any() for chunk in torch.split(bits, 1 << 20)):
+    uses_low_bits = any((chunk & (FP16_STEP - 1)).any() for chunk in torch.split(bits, 1 << 20))
+    if not uses_low_bits:
         return False  # a 16-bit checkpoint, unchanged
     sample = bits[evenly_spaced(bits, _MAX_SAMPLE)] if len(bits) > _MAX_SAMPLE else bits
-    # The mean cosine of the position within a step is 1 on the grid, and 0 with variance 1 / 2N for spread weights.
+    # Treat each weight's position between two grid points as an angle. The mean cosine is 1 for weights on the grid.
+    # For N evenly spread weights it is 0, with variance 1 / 2N.
     cosines = (((sample & (step - 1)) * (2 * math.pi / step)).cos().mean() for step in (BF16_STEP, FP16_STEP))
     five_sigma = 5 / math.sqrt(2 * len(sample))
     return any(cosine > five_sigma for cosine in cosines)
@@ -87,6 +92,7 @@ def narrow(weights: torch.Tensor, dtype: torch.dtype = torch.bfloat16) -> torch.
     noisy = dither(weights, seed=int(landmarks.view(torch.int16).sum()))
     if dtype == torch.float16:  # scale the noise to fp16's step; below 6e-5 that step is fixed, so some bias remains
         bits = weights.detach().view(torch.int32)
+        # In place, on the bit patterns: noisy = weights + (noisy - weights) / 8.
         noisy.view(torch.int32).sub_(bits).div_(BF16_STEP // FP16_STEP, rounding_mode="trunc").add_(bits)
     rounded = noisy.to(dtype)
     rounded.view(-1)[indices] = landmarks

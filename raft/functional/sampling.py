@@ -4,7 +4,8 @@ Sampling is by inverse transform, from one uniform random number per token. A to
 the batch, so finished rows can leave the batch, and a run is reproducible on any device. One cumulative sum is also
 cheaper than one random number per vocabulary entry.
 
-Training uses :func:`as_sampled`, which is differentiable and takes separate settings for each token.
+Training uses :func:`as_sampled`, which is differentiable and takes separate settings for each token. It finds
+each position's *cutoff*, the lowest logit that top-k and top-p keep.
 
 Shapes: B rows, N tokens, V vocabulary, ... any leading dimensions.
 """
@@ -80,10 +81,11 @@ def _search_in_sections(probabilities: torch.Tensor, uniforms: torch.Tensor) -> 
     vocab_size = probabilities.shape[-1]
     padded = pad(probabilities, (0, -vocab_size % SECTION)) if vocab_size % SECTION else probabilities
     sections = padded.view(len(padded), -1, SECTION)
-    ends = sections.sum(-1).double().cumsum(-1)
+    ends = sections.sum(-1).double().cumsum(-1)  # the cumulative probability at the end of each section
     points = uniforms[:, None] * ends[:, -1:]
     section = _search(ends, points).clamp_(max=ends.shape[1] - 1)
     within_section = sections[torch.arange(len(sections)), section[:, 0]].double().cumsum(-1)
+    # Continue the search from the section's start, which is the end of the previous section.
     tokens = SECTION * section + _search(within_section, points - pad(ends, (1, 0)).gather(1, section))
     return tokens[:, 0].where(ends[:, -1].isfinite(), vocab_size)
 
@@ -127,20 +129,23 @@ def as_sampled(
     if top_p is None and top_k is None:
         return logits
 
+    # One setting per position. A top_p of 1 and a top_k of 0 exclude nothing.
     top_p = torch.ones_like(labels) if top_p is None else top_p
     top_k = torch.zeros_like(labels) if top_k is None else top_k.long()
     top_p, top_k, label_ids = top_p.flatten(), top_k.flatten(), labels.clamp(min=0).reshape(-1, 1)
     top_p, top_k = top_p.where(loss_mask.flatten(), 1), top_k.where(loss_mask.flatten(), 0)
-    # The softmax gives an excluded logit no gradient, so autograd need not know of the exclusion.
+
+    # Exclude tokens in place, through the detached view ``flat``, which changes ``logits``. The softmax gives an
+    # excluded logit no gradient, so autograd need not know. Clone first, unless the division has made a copy.
     logits = logits.clone(memory_format=torch.contiguous_format) if temperature is None else logits.contiguous()
     flat = logits.detach().view(-1, logits.shape[-1])
     num_rows = _TOKENS_ON_GPU if flat.is_cuda else max(1, CPU_BLOCK_LOGITS // flat.shape[-1])
     blocks = zip(*(torch.split(part, num_rows) for part in (flat, top_p, top_k, label_ids)), strict=True)
     limits = [] if limits is None else limits
     for i, (rows, p, k, label) in enumerate(blocks):
-        if i == len(limits):
+        if i == len(limits):  # this block's cutoffs are not cached yet
             limits.append(_cutoffs(rows.float(), p, k)[:, None])
-        # Arithmetic is faster than a mask: the ceiling is -inf below the cutoff, and otherwise inf.
+        # Arithmetic is faster than a mask: the ceiling is -inf below the cutoff, and inf elsewhere and at the label.
         ceiling = (rows - limits[i]).sign_().add_(0.5).mul_(torch.inf).scatter_(1, label, torch.inf)
         rows.clamp_(max=ceiling.to(rows.dtype))
     return logits
@@ -152,7 +157,7 @@ def _cutoffs(logits: torch.Tensor, top_p: torch.Tensor, top_k: torch.Tensor) -> 
     if top_k.any():
         ordered = logits.topk(min(int(top_k.max()), logits.shape[-1])).values
         ordered.masked_fill_(torch.arange(ordered.shape[-1], device=logits.device) >= top_k[:, None], -torch.inf)
-        mass = top_p.float().where(top_p < 1, 2)  # with a mass of 1, rounding could exclude the last tokens
+        mass = top_p.float().where(top_p < 1, 2)  # 2 means no limit; with 1, rounding could exclude the last tokens
         cutoffs = _last_within(ordered, ordered.softmax(-1), mass).where(top_k > 0, cutoffs)
     has_only_top_p = (top_k == 0) & (top_p < 1)
     if has_only_top_p.any():
@@ -175,10 +180,12 @@ def _top_p_cutoffs(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
 
     # Collect the tokens of each row's cutoff bin in a padded matrix. A token's slot is its column there.
     rows, columns = (bins == cutoff_bin[:, None]).nonzero().T.contiguous()
-    slots = torch.arange(len(rows), device=rows.device) - torch.searchsorted(rows, rows)
+    row_starts = torch.searchsorted(rows, rows)  # ``rows`` is sorted, so this is the first entry of each token's row
+    slots = torch.arange(len(rows), device=rows.device) - row_starts
     padded = logits.new_full((len(logits), int(slots.max()) + 1), -torch.inf)
     ordered, order = padded.index_put((rows, slots), logits[rows, columns]).sort(descending=True)
-    sorted_probs = padded.zero_().index_put_((rows, slots), probabilities[rows, columns]).gather(1, order)
+    padded.zero_().index_put_((rows, slots), probabilities[rows, columns])  # reuse the matrix for the probabilities
+    sorted_probs = padded.gather(1, order)
     return _last_within(ordered, sorted_probs.double(), top_p - mass_before.flatten()[cutoff_bin])
 
 

@@ -5,7 +5,7 @@ prompt need not be adjacent. A reward of NaN (or None) marks a discarded respons
 no statistic. Ties go to the lower index, so a selection depends only on the rewards and can be replayed.
 
 Statistics are NaN where they are undefined. Every interval treats prompts as the independent units, because the
-responses to one prompt are correlated.
+responses to one prompt are correlated. With fewer than ``MIN_PAIRS`` prompts, there is no interval.
 
 Shapes: N scored responses, P prompts.
 """
@@ -74,7 +74,7 @@ def select(
         order = scored[np.argsort(-values[scored], kind="stable")]
     indices, prompt_counts, seen_texts = list[int](), Counter[Hashable](), set[Hashable]()
     for index in order.tolist():
-        text = index if texts is None else texts[index]
+        text = index if texts is None else texts[index]  # without texts, every sample counts as unique
         is_within_limit = strategy == "top" or prompt_counts[prompt_ids[index]] < per_prompt
         if is_within_limit and text not in seen_texts:
             prompt_counts[prompt_ids[index]] += 1
@@ -187,6 +187,7 @@ def reward_stds(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> tuple[flo
     if num_prompts == 1:
         return within**0.5, float("nan")
     between_mean_square = float((counts * (means - values.mean()) ** 2).sum() / (num_prompts - 1))
+    # The effective group size of the analysis of variance. It equals k if every prompt has k responses.
     responses_per_prompt = (num_samples - (counts**2).sum() / num_samples) / (num_prompts - 1)
     between = max(0.0, (between_mean_square - within) / float(responses_per_prompt))
     return within**0.5, between**0.5
@@ -275,8 +276,10 @@ def best_of(k: int, keys: ArrayLike, values: ArrayLike) -> float:
     k = min(k, len(scores))
     _, tie_group, counts = np.unique(rank_keys, return_inverse=True, return_counts=True)
     total = math.comb(len(scores), k)
+    # The winner is among the lowest m responses in C(m, k) subsets. Evaluate that after each group of equal keys.
     win_cdf = np.array([math.comb(count, k) / total for count in [0, *np.cumsum(counts).tolist()]])
-    return float(np.diff(win_cdf) @ (np.bincount(tie_group, weights=scores) / counts))
+    group_means = np.bincount(tie_group, weights=scores) / counts
+    return float(np.diff(win_cdf) @ group_means)
 
 
 def mean_estimate(per_prompt: ArrayLike) -> Estimate:
@@ -311,11 +314,9 @@ def share_estimate(per_prompt: ArrayLike, max_trials_per_prompt: float = 1) -> E
     trials_per_prompt = 1.0
     if variance > _ROUNDING_ERROR:
         trials_per_prompt = min(max(1.0, max_trials_per_prompt), mean * (1 - mean) / variance)
-    # Fewer trials widen a normal interval to Student's.
+    # Wilson's interval uses the normal quantile. Reduce the trials so that it becomes as wide as Student's.
     trials = len(values) * trials_per_prompt * (Z_95 / _t_quantile(len(values) - 1)) ** 2
     return Estimate(mean, *wilson_interval(mean * trials, trials))
-
-
 
 
 def _is_constant(values: Floats) -> bool:

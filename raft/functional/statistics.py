@@ -86,7 +86,9 @@ def _resampled_means(values: Floats) -> Floats:
 
 
 def mean_interval(differences: ArrayLike, *, num_candidates: int = 1) -> tuple[float, float] | None:
-    """Compute the 95% bootstrap interval of a mean, widened for few pairs and for the best of several candidates.
+    """Compute the 95% bootstrap interval of a mean.
+
+    It is widened for few pairs, and if the model was chosen as the best of ``num_candidates``, such as checkpoints.
 
     None for fewer than ``MIN_PAIRS`` pairs, and for equal differences, whose resamples would all have the same mean.
     """
@@ -112,7 +114,7 @@ def _bootstrap_confidence(count: int, num_candidates: int) -> float:
         return confidence
     normal = NormalDist()
     z = normal.inv_cdf((1 + confidence) / 2)
-    t = z + (z**3 + z) / (4 * (count - 2))  # slightly more than Fisher's expansion
+    t = z + (z**3 + z) / (4 * (count - 2))  # Student's quantile; count - 2 makes up for the terms that are omitted
     return min(2 * normal.cdf(t * math.sqrt(count / (count - 1))) - 1, 0.9999)
 
 
@@ -139,7 +141,7 @@ def difference_per_prompt(differences: Iterable[tuple[Hashable, float]]) -> list
     """
     clusters = _clusters(differences)
     means = [*map(fmean, clusters)]
-    if len({*means}) <= 1:
+    if len({*means}) <= 1:  # weighting equal means by their sizes would create a false variance
         return means
     mean_size = fmean(map(len, clusters))
     return [sum(cluster) / mean_size for cluster in clusters]

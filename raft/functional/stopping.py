@@ -5,6 +5,9 @@
 * :func:`divergence_reason`: does the held-out reward fall while the training reward rises, a sign of overfitting?
 * :func:`falling_scores`: have the scores of the training prompts fallen by more than chance explains?
 
+The *start* is the evaluation before training, or for :func:`falling_scores` the first iterations. *Distinct-2* measures
+diversity, as the fraction of bigrams that are distinct. A test such as ``not kl <= limit`` is meant to be true for NaN.
+
 Each returns its finding, or None. For SFT, reward models and DPO, :func:`best_step` and :func:`reasons_to_stop` apply
 the same rules to the negated held-out loss.
 """
@@ -105,7 +108,8 @@ def plateau_reason(
 
     An improvement is a result within the limits that beats the last improvement (or the start) by over ``min_gain``.
     """
-    best, num_since, rewards_beyond_limits = history[0], 0, list[float]()
+    best, num_since = history[0], 0  # the last improvement, and the evaluations since then
+    rewards_beyond_limits = list[float]()  # higher rewards since then, of policies that violated a limit
     for result in history[1:]:
         is_first_number = math.isnan(best.reward) and not math.isnan(result.reward)
         is_higher = is_first_number or result.reward > best.reward + min_gain
@@ -175,6 +179,7 @@ def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
     * The recent iterations, split at any point, to detect a collapse after a gain. Check t gets the fraction
       1 / (t (t - 1)) of this test's false alarm rate.
     """
+    # First test. The start is the fewest first iterations that have MIN_PAIRS prompts together.
     start_sizes = (size for size in range(1, len(history)) if _span(history[:size]).num >= MIN_PAIRS)
     size = next(start_sizes, None)
     if size is None:
@@ -184,6 +189,7 @@ def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
     if not has_recovered and _z_of_fall(start, since) > _Z_SINCE_START:
         return _span(start), _span(since)
 
+    # Second test, on the split with the clearest fall.
     recent = history[-_RECENT_ITERATIONS:]
     splits = [(recent[:cut], recent[cut:]) for cut in range(1, len(recent))]
     max_p_value = _RECENT_FALSE_ALARMS / (len(history) * (len(history) - 1)) / len(splits)
@@ -214,7 +220,8 @@ def _z_of_fall(before: Sequence[PromptScores], after: Sequence[PromptScores]) ->
     pooled = _variance([*before, *after])
     if pooled == 0:
         return math.inf
-    # Where few responses are correct, a lucky start also has a higher variance, which pooling would hide.
+    # The earlier span keeps its own variance if that is higher. Where few responses are correct, a lucky start also
+    # has a higher variance, which pooling would hide.
     t_squared = fall**2 / (max(pooled, _variance(before)) / earlier.num + pooled / later.num)
     degrees = sum(scores.num - 1 for scores in (*before, *after))
     # Wallace's approximation of the normal deviate with the same tail probability.
@@ -232,7 +239,10 @@ def has_risen(earlier: float, later: float) -> bool:
 
 
 def reasons_to_stop(losses: Losses, *, patience: int, min_gain: float) -> dict[str, str]:
-    """Map each rule of ``--early_stopping`` that applies to its reason."""
+    """Map each rule of ``--early_stopping`` that applies to its reason.
+
+    The rules are named for a reward: "falling" means here that the loss rises, and "level" that it has plateaued.
+    """
     if len(losses) < 2:
         return {}
     best, last, reasons = best_step(losses), losses[max(losses)], {}

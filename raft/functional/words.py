@@ -15,6 +15,7 @@ from itertools import pairwise
 
 import regex
 
+# The patterns use the set operations of the package regex, which (?V1) enables: && intersects, and -- subtracts.
 # Chinese characters, kana, and the scripts that need a dictionary to break lines: Thai, Lao, Khmer, Burmese ...
 _UNSPACED = r"[[\p{L}\p{Nl}]&&[\p{Ideographic}\p{scx=Han}\p{scx=Hiragana}\p{scx=Katakana}\p{Line_Break=SA}]]"
 _MARK = r"[\p{Word_Break=Extend}\p{Word_Break=ZWJ}]"  # an accent, a vowel sign or a joiner
@@ -47,6 +48,7 @@ def composed(text: str) -> str:
 
 def folded(text: str) -> str:
     """Normalise and case-fold a text, as a key for counting. To compare two texts, use :func:`same_text`."""
+    # casefold() would turn İ into two characters, and can decompose others, which are therefore composed again.
     return composed(composed(text).replace("İ", "i").casefold())
 
 
@@ -109,6 +111,8 @@ def fraction_of_word(word: str) -> float:
         return 1.0
     return 1 / 2 if _IDEOGRAPH.match(word) else 1 / 3
 
+
+# The rest of this module implements tokenize().
 
 # The Treebank's quotation marks and dashes, written as escapes because they look alike in print.
 _LEFT_QUOTES = "\u00ab\u201c\u2018\u201e"

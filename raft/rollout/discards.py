@@ -6,7 +6,12 @@
   plain reward function that returns 0 or 1 does not, but ties at a low score reveal them.
 * A sample is *aborted* if the model wrote something that prevents continuing or encoding it. It counts as truncated.
 
-A discarded sample has its reason in ``discarded``, and its reward in ``low_reward``.
+A *checker* is a reward that says whether a response is correct. A *group* is the samples that compete for selection:
+those of one prompt, or the whole batch under ``--collection_strategy top``.
+
+A discarded sample has its reason in ``discarded``, and its reward moves from ``reward`` to ``low_reward``. Truncated
+samples are handled in two steps. :func:`set_aside_truncated` discards them all, with the reason ``NO_EOS``, and
+:func:`resolve_cut_off` later restores some.
 """
 
 import math
@@ -32,7 +37,9 @@ UNREAD = "a turn that cannot be read"
 REJECTED = "a turn that the chat template rejects"
 UNANSWERED = "a turn that the server rejects"
 
-_MIN_GAIN = 0.5  # the fraction of the selection's gain over the mean reward that the finished responses must keep
+_MIN_GAIN = 0.5  # see _required_reward
+
+# Thresholds of favours_cut_off.
 MANY_CUT_OFF = 0.25  # fraction of the responses
 MIN_EXCESS = 0.1  # truncation rate of the selected responses minus the truncation rate of all responses
 MIN_CUT_OFF_COUNT = 2
@@ -44,13 +51,15 @@ def is_cut_off(sample: Sample) -> bool:
 
 
 def _is_cut_in_thoughts(sample: Sample) -> bool:
+    """Whether a limit truncated the model's reasoning, before any answer."""
     return is_cut_off(sample) and sample.as_candidate().lacks_answer
 
 
 def rewards_for_pairs(samples: Sequence[Sample], prompts: Sequence[Hashable], rewards: Rewards) -> Rewards:
-    """Remove the reward of a response truncated during its thoughts if it ties or beats its prompt's best answer.
+    """Return the rewards from which to build preference pairs, so that unfinished reasoning never beats an answer.
 
-    Such a response is then never the chosen side of a pair with an answer. With a lower reward, it can be rejected.
+    A response that was truncated during its thoughts gets None if it ties or beats its prompt's best answer. With a
+    lower reward, it keeps that reward, and can be the rejected side of a pair.
     """
     are_cut = [*map(_is_cut_in_thoughts, samples)]
     best: dict[Hashable, float] = {}
@@ -122,17 +131,23 @@ def resolve_cut_off(
         by_group.setdefault(None if strategy == "top" else prompt, []).append(sample)
 
     for group in by_group.values():
-        _restore(sample for sample in group if sample.discarded == OUTDONE)
+        _restore(sample for sample in group if sample.discarded == OUTDONE)  # from an earlier call; decided again below
+
+        # Samples that end during their thoughts compete only if there are no others, or in a random selection.
         competing = [sample for sample in group if not _is_cut_in_thoughts(sample)]
         if competing and strategy != "random":
             set_aside_truncated(filter(_is_cut_in_thoughts, group))
         else:
             competing = group
+
+        # Without finished samples, or in a random selection, the truncated samples come back.
         truncated = [sample for sample in competing if sample.discarded == NO_EOS and sample.low_reward is not None]
         finished_rewards = [sample.reward for sample in competing if sample.reward is not None]
         if strategy == "random" or not finished_rewards or not truncated:
             _restore(truncated)
             continue
+
+        # The truncated samples stay discarded, unless the finished ones are far worse and must not be skipped.
         required = _required_reward(competing, truncated, num_kept)
         if _reaches(_mean_of_best(finished_rewards, num_kept), required):
             continue
@@ -154,7 +169,11 @@ def _restore(samples: Iterable[Sample]) -> None:
 
 
 def _required_reward(members: Sequence[Sample], truncated: Sequence[Sample], num_kept: int) -> float:
-    """Compute the reward that finished responses need to keep ``_MIN_GAIN`` of the gain of selecting from all."""
+    """Compute the reward below which a finished response is far worse than the truncated ones.
+
+    It lies ``_MIN_GAIN`` of the way from the group's mean reward to the mean of its best ``num_kept``, truncated
+    responses included. With a mean of 2 and a best of 6, the required reward is 4.
+    """
     mean = fmean(sample.known_reward for sample in members if sample.known_reward is not None)
     competing = [*(sample.reward for sample in members), *(sample.low_reward for sample in truncated)]
     best_mean = _mean_of_best([reward for reward in competing if reward is not None], num_kept)
@@ -191,7 +210,7 @@ class LowTies:
 
     def __init__(self, samples: Sequence[Sample], scores: Iterable[float], groups: Sequence[Hashable]) -> None:
         self._by_group: dict[Hashable, list[float]] = {}
-        self._responses_by_score: dict[float, set[tuple[Hashable, str]]] = {}
+        self._responses_by_score: dict[float, set[tuple[Hashable, str]]] = {}  # the distinct (group, text) pairs
         for sample, score, group in zip(samples, scores, groups, strict=True):
             if not math.isnan(score):
                 self._by_group.setdefault(group, []).append(score)
@@ -269,6 +288,7 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 def has_malformed_call(sample: Sample) -> bool:
     """Whether a sample has a tool call that its text cannot reproduce: see ``raft.data.chat.sampled_responses``."""
-    if not (sample.episode or sample._called) and uses_tools(sample.prompt.messages):  # calls not parsed yet
+    has_parsed_calls = sample.episode or sample._called
+    if not has_parsed_calls and uses_tools(sample.prompt.messages):
         return is_malformed(*split_calls(sample.response))
     return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)

@@ -1,7 +1,8 @@
 """Generation from token IDs: its parameters, its results, the rules that end a response, and the backend interface.
 
 A *backend* turns prompt tokens into response tokens: the built-in sampler, or vLLM. A response's *random key* is the
-list of integers that seeds its random numbers. This module does not import torch.
+list of integers that seeds its random numbers. Its *exits* are likely tokens that it did not sample: see :class:`Exit`.
+This module does not import torch.
 """
 
 import sys
@@ -23,7 +24,7 @@ Step = Mapping[int, float]
 
 NUM_ALTERNATIVES = 8  # top tokens that a backend records per decode step
 MAX_EXITS = 16  # per response
-LONG_RESPONSE = 256  # tokens; the likeliest exits of a response nearly always come before this position
+LONG_RESPONSE = 256  # exits are sought only in the first N tokens, which nearly always have the likeliest ones
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ class GeneratedResponse:
     exits: list[Exit] = field(default_factory=list)  # only if ``Backend.notes_exits`` is set
 
     def as_json(self) -> list[Any]:
-        """Return the record that a run stores for a resume. Its third item is reserved for episodes."""
+        """Return the record that a run stores for a resume. Its third item is None; multi-turn episodes use it."""
         if self.exits:
             return [self.tokens, self.finish_reason, None, self.logprobs, [[*item] for item in self.exits]]
         if self.logprobs:
@@ -239,6 +240,7 @@ class StopStrings:
         """Whether the last token completes a stop string; few tokens can, and only these need decoding."""
         if not self._stop:
             return False
+        # A token may complete a stop string if it is blank, is part of a character, or has a stop's last character.
         if (last := tokens[-1]) not in self._may_complete_stop:
             text = self._tokenizer.decode([last, last], skip_special_tokens=True)  # twice: the first may lose its space
             self._may_complete_stop[last] = (
@@ -253,7 +255,12 @@ class StopStrings:
 def response_texts(
     generated: GeneratedResponse, sampling: SamplingParams, tokenizer: Any, tail: str | None = ""
 ) -> tuple[str, str | None]:
-    """Decode ``Sample.response`` and ``Sample.as_sampled``. ``tail`` is the template text that ends the prompt."""
+    """Decode a response up to its stop string. ``tail`` is the template text that ends the prompt.
+
+    Returns:
+        The stripped text (``Sample.response``), and the text with its white space and any thoughts from a separate
+        channel (``Sample.as_sampled``). The second is None if it adds nothing.
+    """
     text, full_text = sampled_texts(tokenizer, generated.tokens, tail, is_cut=generated.finish_reason == "length")
     stops = sampling.stop if generated.finish_reason == "stop" else ()
     response = before_stop(text, stops).strip()

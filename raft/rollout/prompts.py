@@ -1,4 +1,8 @@
-"""Encode prompts, and order them by a seeded permutation per epoch."""
+"""Encode prompts, and order them by a seeded permutation per epoch.
+
+A *guided* prompt has extra context that only sampling sees, such as few-shot examples: see :class:`Guide`. A template's
+*remarks* are notes for the user on how it renders a prompt. A ``Tally`` counts them, and the skipped rows.
+"""
 
 import json
 from array import array
@@ -57,7 +61,10 @@ class Prompt:
         return replace(self, tokens=tokens, guided_tokens=guided_tokens, tail=tail)
 
     def extended(self, text: str, template: ConversationTemplate | None) -> Prompt:
-        """Append a text to the last message, and remove the ``PROMPT_PLACEHOLDER`` placeholder from that message."""
+        """Return a re-encoded copy with a text appended to the last message, such as an environment's first text.
+
+        The text replaces ``PROMPT_PLACEHOLDER``, which stands in for the prompt of a row that has none.
+        """
 
         def with_text(messages: tuple[Message, ...]) -> tuple[Message, ...]:
             if not messages:
@@ -70,7 +77,7 @@ class Prompt:
 
 def prompt_of(row: Row, template: ConversationTemplate | None = None) -> Prompt:
     """Convert a row to a prompt, without a length limit. Without a template, the prompt has no tokens."""
-    with row.named():
+    with row.named():  # errors name the row's file and line
         tokens = template.encode_prompt(row.messages) if template else []
         tail = prompt_tail(template, row.messages) if template else ""
     return Prompt(str(row.extra.get("prompt_id", row.source)), row.messages, tokens, dict(row.extra), tail, row.source)
@@ -141,16 +148,21 @@ def encode_prompts(
         return tokens, [*template.remarks(row.messages, rendered=text)], prompt_tail(template, row.messages)
 
     def encode(part: Sequence[Row]) -> list[Parts | None]:
-        return encode_each(part, encode_row)[0]
+        results, _ = encode_each(part, encode_row)  # encode_row counts nothing in its tally
+        return results
 
+    # Skip the rows that the template rejects, which is_rejected adds to ``counts``, and encode the others.
     prompts, counts = [], Tally()
-    rows = [row for row in (row.with_system(system) for row in rows) if not is_rejected(row, template, counts)]
+    rows_with_system = (row.with_system(system) for row in rows)
+    rows = [row for row in rows_with_system if not is_rejected(row, template, counts)]
     if together:
         from raft.core import distributed  # imports torch, which raft preview must not
 
         encoded = distributed.map_shares(encode, rows)
     else:
         encoded = encode(rows)
+
+    # Build the prompts, and count those that are too long.
     for row, parts in zip(rows, encoded, strict=True):
         if parts is None:
             counts.add(TOO_LONG, row.source)
@@ -160,6 +172,7 @@ def encode_prompts(
         prompt_id = str(row.extra.get("prompt_id", row.source))
         prompt = Prompt(prompt_id, row.messages, [*tokens], dict(row.extra), tail, row.source)
         prompts.append(compacted(prompt, compact))
+
     if not prompts and counts and not counts[TOO_LONG]:
         raise UserError(f"{flag}: the chat template rejects every prompt. Remove --invalid_rows skip to see why.")
     if not prompts:
@@ -174,13 +187,17 @@ def prompt_tail(template: ConversationTemplate, messages: Sequence[Message]) -> 
 
     The last message is replaced by a marker text that no template contains, and the result is what follows the marker.
     """
-    return _tail(template, json.dumps([*messages[:-1], {**messages[-1], "content": PROBE}]), run_time())
+    with_marker = [*messages[:-1], {**messages[-1], "content": PROBE}]
+    return _tail(template, json.dumps(with_marker), run_time())  # as JSON, because the cache needs hashable arguments
 
 
 @lru_cache(maxsize=8)
-def _tail(template: ConversationTemplate, probed: str, *cache_key: object) -> str:
-    """Render once for all prompts that differ only in their last message. ``cache_key`` has the templates' date."""
-    return template.render_prompt(json.loads(probed)).rpartition(PROBE)[2]
+def _tail(template: ConversationTemplate, messages_json: str, *cache_key: object) -> str:
+    """Render once for all prompts that differ only in their last message.
+
+    ``cache_key`` only separates cache entries. It has the run's date, which some templates print.
+    """
+    return template.render_prompt(json.loads(messages_json)).rpartition(PROBE)[2]
 
 
 def draw_prompts(num_prompts: int, *, seed: int, cursor: int, count: int) -> list[int]:

@@ -1,7 +1,9 @@
 """``Sample``, the record of one response: its fields, its row in samples.jsonl, and statistics over samples.
 
 A *reward source* is whatever scores responses, such as a reward model or a function. A *checker* is a reward source
-that says whether a response is correct. This module does not import torch.
+that says whether a response is correct. That *verdict* is ``Sample.correct``; ``Verdicts`` are instead an LLM judge's
+decisions on the criteria of a rubric. A *reading* is a text split into thoughts (the reasoning) and answer.
+``Sample.source`` is unrelated to reward sources: it says who wrote the response. This module does not import torch.
 """
 
 import json
@@ -60,7 +62,8 @@ class Turn:
 
 def turns_as_json(turns: Iterable[Turn]) -> list[dict[str, Any]]:
     """Convert turns to messages in the form of transformers, with ``tool_calls``."""
-    turns = [*turns]  # a stray tag in a text could swallow the calls after it, so the two are converted separately
+    turns = [*turns]
+    # Convert a turn's calls without its text, and put the text back afterwards: a stray tag in it could hide the calls.
     messages = structured([(Turn("", turn.calls) if turn.calls else turn).as_message() for turn in turns])
     return [
         message | {"content": turn.content.rstrip()} if turn.calls else message
@@ -232,7 +235,8 @@ class Sample:
         columns = prompt.extra
         if episode:
             columns = {"environment_reward": None} | columns | self.environment_columns()
-        has_tokens = self.response_tokens or (self.aborted and prompt.tokens)  # an aborted candidate has zero tokens
+        # Tokens are None if only the text is known. An aborted sample of a tokenized prompt keeps even an empty list.
+        has_tokens = self.response_tokens or (self.aborted and prompt.tokens)
         return Candidate(
             messages=prompt.messages,
             response=self.response,
@@ -280,6 +284,8 @@ class Sample:
             "discarded": self.discarded,
             "selected": self.selected,
         }
+
+        # Add what the checkers and judges found.
         row |= verdict_as_json(self.correct, self.failures)
         if self.judged:
             row["judged"] = self.judged
@@ -288,7 +294,9 @@ class Sample:
         if self.aborted:
             row["aborted"] = self.aborted
         if whole_floats := [name for name, cell in columns.items() if isinstance(cell, WholeFloat)]:
-            row["whole_floats"] = whole_floats
+            row["whole_floats"] = whole_floats  # columns with a text such as "4.0" that may also mean 4
+
+        # Add how the sample was drawn, if that was unusual.
         if self.is_retry:
             row["retry"] = True
         if self.example_ids:
@@ -299,6 +307,8 @@ class Sample:
             row[token_rows.SAMPLED_WITH_KEY] = self.sampled_with.as_json()
         if self.source != POLICY:
             row["source"] = self.source
+
+        # Add its turns and tool calls, and the logs of reward functions.
         if self.episode:
             row["episode"] = turns_as_json(self.episode.turns)
             row["response_mask"] = self.episode.loss_mask
@@ -306,6 +316,8 @@ class Sample:
             row["episode"] = [called.as_json()]
         if "extra" in self.logs:
             row["logged"] = self.logs["extra"]
+
+        # Add what a reader needs to find the thoughts, unless the response's text suffices.
         if standalone or not self.as_candidate().response_gives_reading:
             row["prompt_tail"] = prompt.tail
             if self.as_sampled is not None:
@@ -329,7 +341,7 @@ class Sample:
         if names := get("whole_floats"):
             columns = {name: WholeFloat(cell) if name in names else cell for name, cell in columns.items()}
         prompt = Prompt(str(get("prompt_id", "")), stored.messages(), [], columns, get("prompt_tail"), where)
-        called = Called.from_stored_sample(row)
+        called = Called.from_stored_sample(row)  # a single response's tool calls are stored under "episode" too
         return cls(
             sample_id=get("sample_id", 0),
             prompt_index=get("prompt_index", 0),
@@ -525,7 +537,7 @@ def observation_key(sample: Sample) -> Hashable:
 
 
 def per_prompt(samples: Iterable[Sample], score: Score) -> list[float]:
-    """Return one value for each distinct prompt with a score. The values have the same mean as the scores."""
+    """Combine the scores into one value per distinct prompt, for statistics. The mean stays that of the scores."""
     scored = ((sample, score(sample)) for sample in samples)
     return value_per_cluster([(observation_key(sample), value) for sample, value in scored if value is not None])
 
@@ -552,6 +564,7 @@ def reward_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
     levels, by_prompt = {reward for _, reward in rewards}, value_per_cluster(rewards)
     if len(by_prompt) < MIN_PAIRS or len(levels) != 2:
         return mean_interval(by_prompt)
+    # Estimate the fraction of the better reward, and map that interval to the two reward values.
     worse, better = sorted(levels)
     low, high = share_interval([(unit, reward == better) for unit, reward in rewards])
     return worse + (better - worse) * low, worse + (better - worse) * high

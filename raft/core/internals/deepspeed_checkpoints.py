@@ -8,6 +8,8 @@ stages shard differently. With the weights ``AAAA`` and ``BB``, and two ranks:
 
 DeepSpeed loads these files only on the same number of ranks. Its "universal checkpoints" lift that limit, but would
 write every checkpoint two more times. Here, each rank memory-maps all files and copies its new shard out of them.
+
+A *flat* is a 1D tensor that holds the values of several weights, one after the other.
 """
 
 import math
@@ -54,6 +56,7 @@ def allow_any_folder_name(engine: Any) -> None:
     The other versions escape the name themselves, and find nothing if the name is already escaped.
     """
     find = engine._get_all_ckpt_names
+    # Try the escaped name first, and then the plain name.
     engine._get_all_ckpt_names = lambda directory, tag: find(escape(str(directory)), tag) or find(directory, tag)
 
 
@@ -104,7 +107,7 @@ def save_states(engine: Any, directory: Path, client_state: dict[str, Any]) -> C
 
     DeepSpeed would write those files between two barriers. A full disk would then stop one rank while the others wait.
     """
-    folders: list[str] = []
+    folders: list[str] = []  # where DeepSpeed wants to copy its script zero_to_fp32.py; the copy is postponed
     with patched(engine, {"_copy_recovery_script": folders.append}):
         engine.save_checkpoint(
             str(directory), tag=TAG, client_state=client_state, save_latest=False, exclude_frozen_parameters=True
@@ -194,7 +197,7 @@ def reshard_stage_1_2(optimizer: Any, shards: Sequence[Shard]) -> dict[str, Any]
 
 def reshard_stage_3(optimizer: Any, shards: Sequence[Shard]) -> dict[str, Any]:
     """Build this rank's new shard under ZeRO 3, where each weight is padded and split into equal pieces."""
-    groups = optimizer.fp16_groups
+    groups = optimizer.fp16_groups  # the parameters, whatever their dtype; ``ds_numel`` is the full size of each
     saved_masters = [shard["fp32_flat_groups"] for shard in shards]
     shard_length = sum(math.ceil(weight.ds_numel / len(shards)) for group in groups for weight in group)
     for flats in saved_masters:
@@ -288,7 +291,7 @@ def read_trained_weights(directory: Path) -> dict[str, torch.Tensor]:
 
 def read_trained_names(directory: Path) -> list[str]:
     """List the names of the trained weights, without reading a tensor. Without ZeRO, buffers are listed too."""
-    model = _read(min(entries(directory, "*model_states.pt")))
+    model = _read(min(entries(directory, "*model_states.pt")))  # the first file by name is that of rank 0
     return [name for group in model["param_shapes"] or [model["module"]] for name in group]
 
 
@@ -400,7 +403,7 @@ def load_other_stage(engine: Any, trained: Sequence[nn.Parameter], directory: Pa
         engine.empty_partition_cache()
 
     _load_moments(engine.optimizer, trained, saved)  # first, because it overwrites the weights
-    set_master_weights(engine.optimizer, trained, _copy_to_parameters(trained, saved, MASTER))
+    _load_into_weights(engine.optimizer, trained, saved, MASTER)
 
     for name, buffer in engine.module.named_buffers():
         buffer.copy_(saved.model["module"].get(name, buffer))
@@ -422,10 +425,16 @@ def _load_moments(optimizer: Any, trained: Sequence[nn.Parameter], saved: SavedS
     adam = getattr(optimizer, "optimizer", optimizer)
     masters = getattr(optimizer, "fp32_partitioned_groups_flat", None) or adam.param_groups[0]["params"]
     for moment in MOMENTS:
-        set_master_weights(optimizer, trained, _copy_to_parameters(trained, saved, moment))
+        _load_into_weights(optimizer, trained, saved, moment)
         for master in masters:
             step = max(step_counts).to(master.device, copy=True)
             adam.state[master] |= {moment: master.detach().clone(), "step": step}
+
+
+def _load_into_weights(optimizer: Any, trained: Sequence[nn.Parameter], saved: SavedState, kind: str) -> None:
+    """Write the saved tensors of one kind to both the parameters and their master weights."""
+    values = _copy_to_parameters(trained, saved, kind)  # lazy, so that the tensors are assembled one at a time
+    set_master_weights(optimizer, trained, values)
 
 
 def _copy_to_parameters(trained: Sequence[nn.Parameter], saved: SavedState, kind: str) -> Iterator[torch.Tensor]:

@@ -58,7 +58,10 @@ def encoded(backend: Any, texts: Sequence[str]) -> list[list[int]]:
 
 
 class _WordEncoder:
-    """An encoder of texts word by word. A text's first word has no space before it, and so has a separate cache."""
+    """An encoder of texts word by word. A text's first word has no space before it, and so has a separate cache.
+
+    ``backend``, here and below, is the ``tokenizers.Tokenizer`` inside a tokenizer of transformers.
+    """
 
     def __init__(self, backend: Any) -> None:
         self.boundary = _word_boundary(backend)
@@ -97,11 +100,11 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     pre_tokenizers = _steps(backend.pre_tokenizer)
     # The characters after which a space is a boundary: at most the visible ones of ASCII.
     safe_ends = {chr(code) for code in range(ord("!"), ord("~") + 1)}
-    if _only_marks_spaces(normalizers, pre_tokenizers):
+    if _only_marks_spaces(normalizers, pre_tokenizers):  # SentencePiece, whose merges may cross a space
         if model.ignore_merges or model.continuing_subword_prefix or model.end_of_word_suffix:
             return None
         safe_ends &= _unmerged_ends(backend)
-    elif normalizers or not _splits_at_spaces(pre_tokenizers):
+    elif normalizers or not _splits_at_spaces(pre_tokenizers):  # not a known byte-level BPE either
         return None
     for token in added_tokens:  # an added token may contain a space, or swallow the next space
         content = token.content + " " if token.rstrip else token.content
@@ -146,7 +149,8 @@ def _unmerged_ends(backend: Any) -> set[str]:
     """Find the characters that are tokens, and that no token joins with a following space."""
     vocabulary = backend.get_vocab(with_added_tokens=False)
     merged = set(re.findall(f".(?={_SPACE})", "\n".join(vocabulary)))
-    return {token for token in vocabulary if len(token) == 1} - merged if _SPACE in vocabulary else set()
+    characters = {token for token in vocabulary if len(token) == 1}
+    return characters - merged if _SPACE in vocabulary else set()
 
 
 _NUM_CHECKED = 20  # the first N outputs are compared with apply_chat_template
@@ -197,6 +201,7 @@ class _CompiledTemplate:
             self.template = _compile_jinja_template(self.tokenizer.chat_template)
             self.names = {**self.template.globals, **self.tokenizer.special_tokens_map}
         options = {"tools": None, "documents": None, "add_generation_prompt": add_generation_prompt}
+        # Call Jinja's compiled function directly: Template.render would copy all variables again.
         context = self.template.new_context({**self.names, **options, "messages": messages}, shared=True)
         text = "".join(self.template.root_render_func(context))
         if self.num_checked < _NUM_CHECKED:

@@ -38,8 +38,8 @@ def import_deepspeed() -> Any:
         raise UserError("DS_ACCELERATOR is cpu, but torch uses a GPU. Unset it, or set CUDA_VISIBLE_DEVICES= too.")
     deepspeed = import_silently()
 
-    # On CPUs, DeepSpeed would compile a shared-memory all-reduce, which takes a minute and needs a compiler.
-    # Reading its table of ops prints a warning for every optional op that this machine cannot compile.
+    # Disable the shared-memory all-reduce for CPUs, whose compilation takes a minute and needs a compiler.
+    # Reading DeepSpeed's table of ops prints a warning for every optional op that this machine cannot compile.
     with ignore_warnings(), _silenced():
         deepspeed.ops.__compatible_ops__["deepspeed_shm_comm"] = False
     import_muon_uncompiled()
@@ -72,7 +72,7 @@ def import_muon_uncompiled() -> None:
     from deepspeed.runtime import compiler
 
     original = compiler.compile
-    compiler.compile = lambda: lambda function: function
+    compiler.compile = lambda: lambda function: function  # makes @compile() leave a function as it is
     try:
         with suppress(ImportError):
             import deepspeed.runtime.zero.muon.muon_optimizer  # noqa: F401
@@ -168,7 +168,7 @@ def clear_offloaded_sums(optimizer: Any) -> None:
     DeepSpeed keeps these sums, and would add them to the gradient of the next step.
     """
     if getattr(optimizer, "cpu_offload", False):
-        optimizer.averaged_gradients = dict.fromkeys(optimizer.averaged_gradients)
+        optimizer.averaged_gradients = dict.fromkeys(optimizer.averaged_gradients)  # sets every sum to None
 
 
 def abandon_backward(optimizer: Any) -> None:
@@ -176,7 +176,7 @@ def abandon_backward(optimizer: Any) -> None:
 
     Dropping the step does not do this. The next pass would find half-filled buckets, and gradients marked as reduced.
     """
-    if not hasattr(optimizer, "ipg_buckets"):  # without ZeRO
+    if not hasattr(optimizer, "ipg_buckets"):  # without ZeRO, which collects gradients in these buckets to reduce them
         return
     optimizer._backward_hook_state.backward_active_depth = 0
     optimizer.clear_backward_seen_flag()
@@ -188,6 +188,7 @@ def abandon_backward(optimizer: Any) -> None:
         optimizer.parameter_offload.release_backward_leftovers()
         optimizer.parameter_offload.empty_partition_cache()
         return
+    # ZeRO 1 and 2.
     for bucket in optimizer.ipg_buckets.values():
         bucket.clear()
     optimizer.params_already_reduced = [False] * len(optimizer.params_already_reduced)
@@ -213,7 +214,7 @@ def without_zero3_hooks(engine: Any) -> Iterator[None]:
     try:
         yield
     finally:
-        # DeepSpeed's setup_zero_stage3_hooks does the same, but it also appends to a global stack at every call.
+        # Register the hooks again. DeepSpeed's setup_zero_stage3_hooks would also grow a global stack at every call.
         offload.fwd_pre_hook = offload.module.register_forward_pre_hook(reset_step)
         offload._register_deepspeed_module(offload.module)
 

@@ -1,5 +1,12 @@
 """Speed up, merge and inspect peft's adapters, using non-public parts of peft.
 
+Three functions replace the forward pass of LoRA layers: :func:`add_adapters_before_rounding` for precision in bf16,
+:func:`fuse_adapters` for faster training in fp32, and :func:`merged_copies` for faster sampling. Below, ``adapted`` is
+a PEFT model, and ``down`` and ``up`` are LoRA's matrices A and B. *Trainable tokens* are single rows of the embeddings
+that peft trains, such as those of added tokens.
+
+The non-public parts are:
+
 * ``lora.Linear`` and its dictionaries by adapter name are needed to add an adapter's output before rounding to bf16.
 * The classes of peft's wrappers are needed to merge sharded weights layer by layer, and to see which of two tied
   embeddings has an adapter.
@@ -115,9 +122,9 @@ def matrix_of(base: Any) -> Any:
 def merged_copies(model: nn.Module, *, fp16_cache: Fp16Cache | None = None) -> Iterator[None]:
     """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change.
 
-    On a CPU, the merged copy is packed for oneDNN, and replaces the packed copy of the base layer. If ``fp16_cache``
-    has a copy of the base layer, the adapter's output is added to that copy's output instead. This is faster, because
-    merged weights need 32 bits.
+    On a CPU, the merged copy is stored in oneDNN's faster layout. If ``fp16_cache`` can provide an fp16 copy of a large
+    base layer, that layer is not merged: the adapter's output is added to the output of the copy. This is faster,
+    because merged weights need 32 bits.
     """
     from peft.tuners.lora import Linear
 
@@ -275,11 +282,13 @@ def fuse_adapters(model: nn.Module) -> None:
 
     layers: list[Any] = [layer for layer in model.modules() if type(layer) is Linear]
     for layer in layers:
-        if type(layer.base_layer) is nn.Linear and "forward" not in vars(layer):
+        is_patched = "forward" in vars(layer)
+        if type(layer.base_layer) is nn.Linear and not is_patched:
             layer.forward = MethodType(_fused_forward, layer)
 
 
 def _fused_forward(layer: Any, inputs: torch.Tensor, *arguments: Any, **options: Any) -> Any:
+    """Add the adapters' outputs in place while training a plain LoRA layer in fp32. Otherwise run peft's forward."""
     is_plain = not (layer.lora_variant or any(layer.lora_bias.values()) or arguments or options)
     is_plain &= inputs.dtype == torch.float32 and not torch.is_autocast_enabled(inputs.device.type)
     if not (is_plain and torch.is_grad_enabled()) or layer.disable_adapters or layer.merged:
@@ -310,7 +319,7 @@ def merged_experts(model: nn.Module) -> Iterator[None]:
         merged = [(layer, _merged_parameter(layer)) for layer in wrapped_parameters(model)]
         for layer, weight in merged:
             stack.enter_context(patched(layer.get_base_layer(), {layer.parameter_name: weight}))
-            stack.enter_context(patched(layer, {"forward": layer.base_layer}))
+            stack.enter_context(patched(layer, {"forward": layer.base_layer}))  # bypasses the wrapper
         yield
 
 
@@ -351,7 +360,10 @@ def spell_out_all_linear(settings: Any, model: nn.Module) -> None:
 
 
 def without_gathering() -> AbstractContextManager[None]:
-    """Let peft copy the initial rows from weights that the caller has gathered. peft's own gathering needs CUDA."""
+    """Keep peft from gathering ZeRO-3's embeddings when it creates trainable tokens, because its code needs CUDA.
+
+    The caller must have gathered these weights already.
+    """
     from peft.tuners.trainable_tokens import layer
 
     return patched(layer, {"check_deepspeed_zero3_enabled": lambda: False})
@@ -375,6 +387,7 @@ def patch_trainable_tokens(adapted: Any) -> None:
         row_of_token = torch.full(full_shape(weight)[:1], -1).index_copy(0, tokens, torch.arange(len(tokens)))
         wrapper.register_buffer("raft_tokens", tokens.to(weight.device), persistent=False)
         wrapper.register_buffer("raft_row_of_token", row_of_token.to(weight.device), persistent=False)
+        # vars() bypasses nn.Module.__setattr__, which would register the weight as another parameter.
         vars(wrapper).update(weight=weight, forward=partial(_trainable_tokens_forward, wrapper, name))
         if is_partitioned(weight):
             import deepspeed
@@ -394,9 +407,10 @@ def _trainable_tokens_forward(wrapper: Any, name: str, inputs: torch.Tensor) -> 
     if adapter.disable_adapters or name not in adapter.active_adapters:
         return outputs
     trained_rows = adapter.trainable_tokens_delta[name].to(outputs.dtype)
-    if isinstance(frozen, nn.Linear):
+    if isinstance(frozen, nn.Linear):  # the output head: replace the logits of the trained tokens
         bias = None if frozen.bias is None else frozen.bias[tokens]
         return outputs.index_copy_(-1, tokens, nn.functional.linear(inputs, trained_rows, bias))
+    # The input embeddings: replace the vectors of the trained tokens.
     if (scale := adapter._get_embed_scale()) is not None:  # as in Gemma
         trained_rows = trained_rows * scale.to(trained_rows.dtype)
     row_indices = wrapper.raft_row_of_token[inputs]  # -1 for a token that is not trained

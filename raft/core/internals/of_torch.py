@@ -9,7 +9,7 @@
 * The CPU kernel of ``scaled_dot_product_attention`` also returns the normaliser of its softmax.
 * The settings of the GPU's allocator can be read and written.
 * cuDNN's attention kernel has a bug in its backward pass.
-* Tensor wrapper subclasses let a weight compute its values on demand.
+* Tensor wrapper subclasses let a weight compute its values on demand, from a function that is called its *source*.
 * torchrun's ``SubprocessHandler`` gives access to the process of each rank.
 """
 
@@ -49,7 +49,8 @@ def avoid_cudnn_attention() -> None:
 
 def allocator_settings() -> str:
     """Return the settings of the GPU's allocator, as in ``PYTORCH_ALLOC_CONF``; "" with a torch too old for vLLM."""
-    return str(getattr(torch._C, "_accelerator_getAllocatorSettings", str)())
+    get_settings = getattr(torch._C, "_accelerator_getAllocatorSettings", lambda: "")
+    return str(get_settings())
 
 
 def set_allocator_settings(settings: str) -> None:
@@ -138,7 +139,7 @@ def layers_to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
     """List the layers to pack in a process that has ``memory`` bytes. The list is empty if the copies do not fit."""
     layers = []
     for layer in model.modules():
-        if type(layer) is not nn.Linear or "forward" in vars(layer):  # it may compute more than a plain product
+        if type(layer) is not nn.Linear or "forward" in vars(layer):  # a subclass or a patch may compute something else
             continue
         if gains_from_packing(layer.weight):
             layers.append(layer)
@@ -180,7 +181,9 @@ _BITS_THAT_FP16_LACKS = 0x1FFF  # the 13 lowest mantissa bits of an fp32 value
 def fp16_product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product | None:
     """Return a linear function for inference on an fp16 copy of the weights; None if results would differ from fp32."""
     is_supported = weight.device.type == "cpu" and weight.dtype == torch.float32 and weight.is_contiguous()
-    return _product(weight, bias) if is_supported and has_kernel() and _fits_fp16(weight.detach()) else None
+    if is_supported and has_kernel() and _fits_fp16(weight.detach()):
+        return _product(weight, bias)
+    return None
 
 
 class Fp16Cache:
@@ -200,6 +203,7 @@ class Fp16Cache:
 
 
 def _product(weight: torch.Tensor, bias: torch.Tensor | None) -> Product:
+    """Build a linear function on FBGEMM's fp16 copy of the weights, without checking that fp16 can store them."""
     packed = torch.ops.quantized.linear_prepack_fp16(weight.detach(), None if bias is None else bias.detach())
     multiply = torch.ops.quantized.linear_dynamic_fp16
     return lambda inputs: multiply(inputs, packed)
@@ -212,7 +216,11 @@ def has_kernel() -> bool:
 
 
 def _fits_fp16(weight: torch.Tensor) -> bool:
-    """Whether fp16 can store a matrix. fp16 rounds values near 0 by up to 2**-25, so most must be far larger."""
+    """Whether fp16 can store an fp32 matrix almost exactly.
+
+    No value may use the mantissa bits that fp16 lacks, or be too large for it. Typical values must also be far above
+    2**-25, the rounding error of fp16 near 0.
+    """
     if any((chunk.view(torch.int32) & _BITS_THAT_FP16_LACKS).max() for chunk in weight.split(_ROWS_PER_CHUNK)):
         return False
     lowest, highest = weight.aminmax()
@@ -248,6 +256,7 @@ class OnDemand(torch.Tensor):
 
     @classmethod
     def __torch_dispatch__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
+        """Run an operator on the computed values. Aliasing and writing to the weight need special handling."""
         weight = args[0] if args else None
         if isinstance(weight, OnDemand):
             if function is torch.ops.aten.detach.default:
@@ -256,7 +265,9 @@ class OnDemand(torch.Tensor):
                 weight.data = args[1]
                 return weight
             if (alias := function._schema.arguments[0].alias_info) and alias.is_write:
-                weight.data = result = weight.shared.source().clone()
+                # An in-place operator: store the values in memory, and let it change them there.
+                result = weight.shared.source().clone()
+                weight.data = result
                 function(result, *_materialised(args[1:]), **_materialised(kwargs or {}))
                 return weight
         return function(*_materialised(args), **_materialised(kwargs or {}))
@@ -274,7 +285,8 @@ class OnDemand(torch.Tensor):
             set_values(self, values)
 
     def __setitem__(self, index: Any, values: Any) -> None:
-        self.data = changed = self.shared.source().clone()
+        changed = self.shared.source().clone()
+        self.data = changed  # shares the memory of ``changed``, so the write below changes the weight
         changed[index] = values
 
     def data_ptr(self) -> int:
@@ -291,7 +303,7 @@ def _materialised(arguments: Any) -> Any:
 
 def source_of(weight: torch.Tensor) -> Source:
     """Return a function that gives the present values of any weight in fp32. Do not write to its result."""
-    return weight.shared.source if isinstance(weight, OnDemand) else weight.detach().float
+    return weight.shared.source if isinstance(weight, OnDemand) else weight.detach().float  # the method, not called
 
 
 def set_source(weight: nn.Parameter, source: Source) -> None:
@@ -312,6 +324,7 @@ def postpone(change: Callable[[], object], weights: Iterable[nn.Parameter]) -> N
     original_sources = {weight: source_of(weight) for weight in weights}
 
     def compute_changed(weight: nn.Parameter) -> torch.Tensor:
+        """Rewind all weights to their original values, apply the change, read this weight, and restore all."""
         current_sources = {parameter: source_of(parameter) for parameter in original_sources}
         try:
             for parameter, source in original_sources.items():

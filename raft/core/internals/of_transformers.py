@@ -1,5 +1,11 @@
 """Everything that depends on non-public or renamed parts of transformers. Importing it does not import torch.
 
+The functions are independent of each other. A *conversion* is a renaming or reshaping that transformers applies to a
+file's tensors when it loads them, such as stacking the experts of a layer. A *layout* is the names and shapes that the
+tensors have in the files. *Hub kernels* are compiled kernels that transformers downloads with the package ``kernels``.
+
+The non-public parts, and why they are needed:
+
 * ``config._attn_implementation`` has no public getter, and its public setter validates the model at every call.
 * The KV cache has several names and kinds of layers. The sampler joins, repeats and removes the rows of a cache.
 * ``load_balancing_loss_func`` is called directly, because a model adds it only to its own next-token loss.
@@ -71,7 +77,7 @@ def without_downloaded_kernels(attention: str | None = None) -> Iterator[None]:
     Args:
         attention: the requested attention implementation. A repository name asks for that hub kernel.
     """
-    # A first import without the package would also disable it for the user's own models.
+    # Hide the package only after transformers has looked for it. Otherwise the user's own models would lose it too.
     can_hide = "transformers.integrations.hub_kernels" in sys.modules
     with hub_kernels_off():
         if wants_hub_kernels() or "/" in (attention or "") or not can_hide:
@@ -116,6 +122,7 @@ def cache_argument(model: Any, value: Any) -> dict[str, Any]:
     """
     from transformers.modeling_outputs import CausalLMOutputWithPast
 
+    # Prefer the model's own parameter, and fall back to the name that the installed transformers uses.
     names = [*_forward_parameters(unwrapped(model).__class__), *CausalLMOutputWithPast.__dataclass_fields__]
     return {next(name for name in names if name in CACHE_NAMES): value}
 
@@ -259,7 +266,7 @@ def without_deepspeed_settings() -> Iterator[None]:
 
 @cache
 def avoid_quadratic_attention() -> None:
-    """Make transformers copy grouped keys for each query head where CUDA has no FlashAttention.
+    """Make transformers copy grouped keys for each query head where CUDA has no FlashAttention. Patches only once.
 
     That is the case in fp32, and on cards before Ampere. torch's memory-efficient kernel does not accept grouped keys,
     so torch would use its plain kernel, which stores a matrix of tokens x tokens for every head of every layer.
@@ -388,7 +395,7 @@ def import_remote_code[T](load: Callable[[], T]) -> T:
     Raises:
         ImportError: with a remedy, if the code needs anything else that transformers lacks.
     """
-    while True:
+    while True:  # each failure defines one missing constant
         try:
             return load()
         except ImportError as error:

@@ -24,7 +24,7 @@ def hidden_package(package: str) -> Iterator[None]:
     """Make a package look as if it were not installed, inside the ``with`` block."""
     modules: dict[str, Any] = sys.modules
     originals = {package: modules[package]} if package in modules else {}
-    modules[package] = None
+    modules[package] = None  # makes an import raise ImportError
     try:
         yield
     finally:

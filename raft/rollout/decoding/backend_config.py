@@ -1,4 +1,7 @@
-"""Flags of the rollout backend."""
+"""Flags of the rollout backend, which generates the responses: the built-in ("native") sampler, or vLLM.
+
+vLLM has its own copy of the policy. The *weight sync* updates that copy before each rollout.
+"""
 
 import json
 from collections.abc import Mapping
@@ -100,11 +103,12 @@ class BackendConfig(Group):
             "--vllm_tensor_parallel_size.",
         )
         size = self.vllm_tensor_parallel_size
-        is_explicit = self.rollout_backend != "auto"  # native ignores the vLLM flags, so one flag switches off vLLM
+        # The vLLM flags are refused only with auto. Native ignores them, so that a user can turn vLLM off by one flag.
+        is_explicit = self.rollout_backend != "auto"
         require(is_explicit or size == 1, "--vllm_tensor_parallel_size requires --rollout_backend vllm.")
         require(is_explicit or not self.vllm_options, "--vllm_options requires --rollout_backend vllm.")
         require(is_explicit or not self.vllm_adapter_only, "--vllm_adapter_only requires --rollout_backend vllm.")
-        self.llm_arguments()
+        self.llm_arguments()  # raises UserError for an invalid option
 
     @property
     def reads_by_layer(self) -> bool:

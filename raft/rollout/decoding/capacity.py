@@ -1,7 +1,8 @@
 """Memory budget of sampling: how many responses are decoded together, and how much of a GPU vLLM gets.
 
 A run measures the memory in use, and ``raft plan`` estimates it. Both then apply the rules below. A *slot* is the
-place of one response in the decoding batch.
+place of one response in the decoding batch. With continuous batching, a slot starts a new response when its response
+ends. Otherwise, responses are sampled in fixed batches, called *chunks*. *Width* counts tokens of prompt plus response.
 """
 
 from copy import replace
@@ -20,9 +21,7 @@ from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.decoders import ROWS_STEP
 from raft.rollout.decoding.slots import NUM_GROUPS
 
-MAX_FILLED_FRACTION = (
-    0.8  # sampling fills a GPU up to this fraction; the rest is for fragmentation and errors of the estimate
-)
+MAX_FILLED_FRACTION = 0.8  # of a GPU, while sampling; the rest is for fragmentation and errors of the estimate
 MAX_SLOTS = 1024
 MAX_SLOTS_ON_CPU = 256
 BYTES_PER_LOGIT = 40  # a token is drawn from several copies of the logits in fp32, which top-p also sorts
@@ -73,10 +72,12 @@ def slot_bytes(model: Any, width: int, prompt_length: int) -> int:
         mlp_size = 4 * config.hidden_size
     activations = prompt_length * (3 * mlp_size + 4 * config.hidden_size) * model.dtype.itemsize  # of one layer
     prefill = prompt_cache + activations
-    # Continuous batching prefills some slots while the others decode. A fixed batch prefills all, then copies caches.
-    return int(
-        max(row_cache + prefill // NUM_GROUPS, prefill, row_cache + prompt_cache) + BYTES_PER_LOGIT * config.vocab_size
+    peak = max(
+        row_cache + prefill // NUM_GROUPS,  # continuous batching prefills 1/NUM_GROUPS of the slots while others decode
+        prefill,  # a fixed batch first prefills all rows,
+        row_cache + prompt_cache,  # and then copies each prompt's KV cache into a full-width one
     )
+    return int(peak + BYTES_PER_LOGIT * config.vocab_size)
 
 
 def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: int, num_processes: int) -> int:
@@ -91,7 +92,7 @@ def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: 
     if num_processes == 1:
         return limit
     per_rank = ceil(num_samples / num_processes)
-    if may_pack(model.config):
+    if may_pack(model.config):  # a model that can run without padding can also use continuous batching
         return min(limit, per_rank)
     num_batches = ceil(per_rank / limit)  # this model needs fixed batches: equally many for each rank
     return ceil(per_rank / num_batches)
@@ -99,6 +100,7 @@ def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: 
 
 def vllm_weights(backend: BackendConfig, model: Any, dtype: torch.dtype) -> int:
     """Count the bytes of vLLM's copy of a model on one GPU. vLLM receives 4-bit weights dequantised."""
+    # A uint8 element holds two 4-bit weights.
     sizes = (full_shape(weight).numel() * (2 if weight.dtype == torch.uint8 else 1) for weight in model.parameters())
     return int(sum(sizes)) * dtype.itemsize // backend.vllm_tensor_parallel_size
 

@@ -5,10 +5,14 @@ All give the same results up to rounding. The model and the device decide which 
 * :class:`EagerDecoder` appends to a preallocated KV cache and attends to its filled part.
 * :class:`CudaGraphDecoder` runs the step as one CUDA graph over fixed-width, masked buffers. A step of a small model
   is a thousand kernels of microseconds; launched individually, they leave the GPU launch-bound.
-* :func:`decoder_kind` chooses one of three decoders for models with more state than a KV cache, such as recurrent ones.
+* :class:`JoinedDecoder`, :class:`GroupedDecoder` and :class:`UncachedDecoder` are for models with more state than a KV
+  cache, such as recurrent ones. :func:`decoder_kind` chooses the fastest that works.
 * :class:`LongRopeDecoder` is for responses that cross the original context of a model with LongRoPE.
 
 ``raft.rollout.decoding.shared_prompts`` has two more decoders for several responses per prompt on a CPU.
+
+A *row* is one response in the batch. A constructor's ``rows`` lists the prompt that each row continues, such as
+[0, 0, 1, 1] for two responses to each of two prompts. In ``keep(rows)``, it lists the rows that stay in the batch.
 
 Shapes: R rows, P prompts, L cache length, V vocabulary.
 """
@@ -111,7 +115,8 @@ class CudaGraphDecoder:
         self, graphs: CudaGraphs, cache: Cache, rows: torch.Tensor, mask: torch.Tensor, max_new_tokens: int
     ) -> None:
         prompt_width = mask.shape[1]
-        self._graphs, self._num_rows, self._size = graphs, len(rows), round_up(len(rows), ROWS_STEP)
+        self._graphs, self._num_rows = graphs, len(rows)
+        self._size = round_up(len(rows), ROWS_STEP)  # the rows that the graph computes, idle rows included
         graphs.allocate(self._size, round_up(prompt_width + max_new_tokens, WIDTH_STEP))
         layers: list[Any] = cache.layers
         for static, layer in zip(graphs.layers, layers, strict=True):
@@ -134,6 +139,9 @@ class CudaGraphs:
     """Decoding buffers of a model, and one CUDA graph of its decode step per number of rows.
 
     Valid while the model's weights do not move in memory. Without CUDA a step runs eagerly.
+
+    The outcome of the first capture is stored on the model, for later rollouts: the attribute ``raft_has_graphs`` after
+    a success, or ``raft_graph_fault`` with the reason for a failure.
     """
 
     def __init__(self, model: Any) -> None:
@@ -158,7 +166,7 @@ class CudaGraphs:
         self._column = torch.zeros(1, dtype=torch.long, **options)  # where the next token goes in the KV cache
         self._tokens = torch.zeros(num_rows, 1, dtype=torch.long, **options)
         self._position = torch.zeros(num_rows, 1, dtype=torch.long, **options)
-        # Additive, -inf where masked. Idle rows also see the newest position: a fully masked softmax would be NaN.
+        # The attention mask is additive. step() unmasks its column in idle rows too: a fully masked softmax is NaN.
         self._mask = torch.empty(num_rows, 1, 1, width, dtype=weight.dtype, **options)
         shape = (num_rows, heads, width, head_size)
         self.layers += [StaticLayer(shape, weight.dtype, self._column) for _ in range(config.num_hidden_layers)]
@@ -348,13 +356,15 @@ class HostSyncs(TorchDispatchMode):
 
 
 def _causes_sync(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], tensors: Sequence[torch.Tensor]) -> bool:
+    """Whether a call of the operator ``name`` makes the host wait. ``tensors`` are its inputs and outputs."""
+    # Mixing CPU and GPU tensors needs a transfer, except for a CPU scalar that is only an operand.
     mixes_devices = len({tensor.is_cuda for tensor in tensors if tensor.dim() or "copy" in name}) > 1
-    # A value that is read from a host tensor would be frozen in the graph.
+    # Reading a value counts on any device: a value from a CPU tensor would be frozen in the graph.
     if name in VALUE_READING_OPS or mixes_devices:
         return True
     if name == "where":
-        return len(args) == 1
-    if name in INDEXING:
+        return len(args) == 1  # where(condition) is nonzero()
+    if name in INDEXING:  # with a boolean index, the size of the selection depends on the data
         return any(index is not None and index.dtype == torch.bool for index in args[1])
     if name == "_grouped_mm":  # without its kernel, torch loops over the experts on the host
         return torch.cuda.get_device_capability()[0] not in (9, 10) or args[0].dtype != torch.bfloat16
@@ -364,7 +374,7 @@ def _causes_sync(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], tens
 
 
 def check_drawn(largest: int, num_ids: int) -> None:
-    """Raise UserError if logits were not finite: ``draw_tokens`` then returns ``num_ids``, which is not a token ID."""
+    """Raise UserError if the ``largest`` sampled token is invalid: ``draw_tokens`` marks non-finite logits that way."""
     if largest >= num_ids:
         raise UserError(
             "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
@@ -441,6 +451,7 @@ class GroupedDecoder:
     def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
         self._groups = _groups_by_length(model, [prompts[i] for i in rows.tolist()], use_cache=self.use_cache)
         self._active = torch.arange(len(rows), device=rows.device)
+        # ``members`` are the row numbers of a group. argsort() undoes the grouping.
         order = torch.tensor([i for members, _ in self._groups for i in members], device=rows.device)
         self.logits = torch.cat([group.logits for _, group in self._groups])[order.argsort()]
 
@@ -479,7 +490,8 @@ def decoder_kind(model: Any) -> DecoderClass:
         expected = _trial_logits(model, UncachedDecoder)
         fastest_first: list[DecoderClass] = [JoinedDecoder, GroupedDecoder]
         correct = (kind for kind in fastest_first if _matches_expected(model, kind, expected))
-        kind = _DECODER_OF_MODEL[model] = next(correct, UncachedDecoder)
+        kind = next(correct, UncachedDecoder)
+        _DECODER_OF_MODEL[model] = kind
         if kind is not JoinedDecoder and distributed.is_main():
             how = "without a cache" if kind is UncachedDecoder else "in one batch per prompt length"
             print(f"{model.config.model_type} is sampled {how}, which is slower", file=sys.stderr)
@@ -499,11 +511,14 @@ def _matches_expected(model: Any, kind: DecoderClass, expected: torch.Tensor) ->
 
 
 def _trial_logits(model: Any, kind: DecoderClass) -> torch.Tensor:
-    """Decode three steps of arbitrary tokens, in which most rows are padded, one is repeated and one ends."""
+    """Return the logits of three decode steps on a small test batch. All token IDs below are arbitrary.
+
+    The batch has prompts of different lengths, two rows with the same prompt, and a row that ends after the first step.
+    """
     rows = torch.tensor([0, 1, 2, 0], device=model.get_input_embeddings().weight.device)
     decoder = kind(model, [[9, 5], [*range(4, 15)], [8, 7, 6, 12, 4]], rows)
     first = decoder.step(rows.flip(0) + 4)
-    decoder.keep(rows[:3] + 1)
+    decoder.keep(rows[:3] + 1)  # rows 1, 2 and 3
     return torch.cat([first, decoder.step(rows[:3] + 7), decoder.step(rows[:3] + 10)]).float()
 
 
@@ -531,13 +546,16 @@ class LongRopeDecoder:
         self._batches: list[tuple[list[int], EagerDecoder]] = []
         short = [i for i in self._active if len(self._texts[i]) <= switch]
         long = [i for i in self._active if len(self._texts[i]) > switch]
-        self.logits = self._stacked(self._start(short) | self._start(long))
+        short_logits = self._start(short)
+        long_logits = self._start(long)
+        self.logits = self._stacked(short_logits | long_logits)
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""
         for i, token in zip(self._active, tokens.tolist(), strict=True):
             self._texts[i].append(token)
         self._capacity -= 1
+        # Rows that have just become long leave their batches, and _start() prefills them as a new batch.
         crossing = [i for i in self._active if len(self._texts[i]) == self._switch + 1]
         self._keep_only({*self._active} - {*crossing})
         logits: dict[int, torch.Tensor] = {}

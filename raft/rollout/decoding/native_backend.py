@@ -3,6 +3,10 @@
 Unlike in transformers' ``generate``, the responses to a prompt share its prefill, finished rows leave the batch, and
 one uniform random number from the caller decides each token.
 
+A backend samples either a fixed batch (``generate``), or by continuous batching (``stream``), in which each *slot* of
+the batch starts a new response when its response ends. A response's *random key* seeds its random numbers. Its *exits*
+are likely tokens that it did not sample, from which a later search can continue.
+
 Shapes: R rows (responses), V vocabulary.
 """
 
@@ -50,7 +54,7 @@ from raft.rollout.generation import (
 )
 
 NO_TOKEN = -1  # the response has ended
-SYNC_EVERY = {False: 1, True: 8}  # decode steps between host syncs, without and with CUDA: a sync stalls the GPU
+SYNC_EVERY = {False: 1, True: 8}  # uses CUDA -> decode steps between host syncs, each of which stalls the GPU
 
 
 class NativeBackend(Backend):
@@ -63,13 +67,13 @@ class NativeBackend(Backend):
     """
 
     def __init__(self, tokenizer: Any, *, merges: bool = False, merges_experts: bool = False) -> None:
-        self.identity = []  # empty, so that the journal keys of stored runs stay valid
+        self.identity = []  # part of the keys of saved samples; empty, so that stored runs can still resume
         self._tokenizer, self._merges = tokenizer, merges
         self._merges_experts = merges or merges_experts
         self._fp16_cache = Fp16Cache() if merges else None  # weight copies that later rollouts reuse
         self._model: Any = None
         self._graphs: CudaGraphs | None = None
-        self._takes_slots: dict[bool, bool] = {}  # the result of the self-test, by whether a sliding window is ignored
+        self._takes_slots: dict[bool, bool] = {}  # cached answers of streams(), by its ``ignores_window``
 
     @property
     def model(self) -> Any:
@@ -82,7 +86,7 @@ class NativeBackend(Backend):
             policy as model,
             merged_copies(model, fp16_cache=self._fp16_cache) if self._merges else nullcontext(),
             merged_experts(model) if self._merges_experts else nullcontext(),
-            packed_weights(model, fp16_cache=self._fp16_cache),
+            packed_weights(model, fp16_cache=self._fp16_cache),  # weight layouts for faster matmuls on a CPU
         ):
             self._model, self._graphs = model, CudaGraphs(model)
             try:
@@ -139,8 +143,9 @@ class NativeBackend(Backend):
         return end_tokens(self._tokenizer, self._model, sampling.stop)
 
     def streams(self, length: int | None = None) -> bool:
+        """See :class:`Backend`. The answer comes from a self-test of the model in slots, and is cached."""
         config = self._model.config
-        # A sliding window rules out slots, unless it is longer than every row.
+        # A sliding window rules out slots, but can be ignored if it covers all ``length`` tokens of a row.
         ignores_window = length is not None and not has_full_attention(config) and has_full_attention(config, length)
         if ignores_window not in self._takes_slots:
             self._takes_slots[ignores_window] = takes_slots(self._model, length if ignores_window else None)
@@ -156,7 +161,8 @@ class NativeBackend(Backend):
         on_tokens: Callable[[int], None] = lambda num_tokens: None,
     ) -> Iterator[dict[int, GeneratedResponse]]:
         """See :class:`Backend`. Halves the slots on OOM, for later calls too."""
-        if crosses_rope_switch(self._model.config, max(map(len, prompts), default=0) + sampling.max_tokens):
+        width = max(map(len, prompts), default=0) + sampling.max_tokens
+        if crosses_rope_switch(self._model.config, width):  # LongRoPE needs separate batches for short and long rows
             yield from self._stream_in_batches(prompts, random_keys, sampling, known, num_slots, on_tokens)
             return
         known = dict(known)
@@ -258,24 +264,31 @@ def generate(
     running = torch.ones(len(rows), dtype=torch.bool, device=device)  # and whether that response is unfinished
     alternatives = _Alternatives(drawn, num_ids) if notes_exits else None
     stops = StopStrings(tokenizer, sampling.stop)
-    stopped, reported = set[int](), set[int]()  # the responses that a stop string has ended, and that on_ended has got
-    num_counted = 0  # tokens that on_tokens has got
+    stopped = set[int]()  # the responses that a stop string has ended
+    reported = set[int]()  # the responses already passed to on_ended
+    num_counted = 0  # the tokens already passed to on_tokens
 
     for step in range(sampling.max_tokens):
+        # 1. Sample one token per row.
         if step < sampling.min_tokens:
             logits[:, end_tensor] = -torch.inf
         tokens = draw(logits[:, :num_ids], uniforms[active, step])
         drawn[active, step] = tokens.where(running, NO_TOKEN)
         if alternatives and step < LONG_RESPONSE:
             alternatives.add(step, active, logits[:, :num_ids], tokens)
+
+        # 2. End responses at an end token, a stop string or their length limit.
         running = running & (tokens[:, None] != end_tensor).all(1)
         if sampling.stop:
-            running = running & ~_find_stops(stops, drawn[:, : step + 1], active, running, stopped)
+            has_stopped = _record_stops(stops, drawn[:, : step + 1], active, running, stopped)
+            running = running & ~has_stopped
         running = running & (max_lengths[active] > step + 1)
         if on_step:
             on_step(drawn[:, step])
         if step == sampling.max_tokens - 1:
             break
+
+        # 3. Every few steps, sync with the host: report progress and ended responses, and drop finished rows.
         if step % SYNC_EVERY[device.type == "cuda"] == 0:
             num_drawn, num_running = _counts(drawn, running, num_ids)
             on_tokens(num_drawn - num_counted)
@@ -290,13 +303,17 @@ def generate(
                 running_rows = running.nonzero().flatten()
                 decoder.keep(running_rows)
                 tokens, active, running = tokens[running_rows], active[running_rows], running[running_rows]
-        logits = decoder.step(tokens.clamp(max=num_ids - 1))  # an invalid token raises an error at the next sync
-    on_tokens(_counts(drawn, running, num_ids)[0] - num_counted)
+
+        # 4. Run the model. NaN logits give the invalid token ``num_ids``, for which _counts raises at the next sync.
+        logits = decoder.step(tokens.clamp(max=num_ids - 1))
+
+    num_drawn, _ = _counts(drawn, running, num_ids)
+    on_tokens(num_drawn - num_counted)
     responses = [_response(row, end_ids, i in stopped) for i, row in enumerate(drawn.tolist())]
     return alternatives.with_exits(responses) if alternatives else responses
 
 
-def _find_stops(
+def _record_stops(
     stops: StopStrings, drawn: torch.Tensor, active: torch.Tensor, running: torch.Tensor, stopped: set[int]
 ) -> torch.Tensor:
     """Mark the running rows (R,) whose last token completes a stop string, and add their responses to ``stopped``."""
@@ -331,7 +348,7 @@ class _Alternatives:
 
 
 def _counts(drawn: torch.Tensor, running: torch.Tensor, num_ids: int) -> tuple[int, int]:
-    """Count sampled tokens and unfinished responses, with a single host sync."""
+    """Count sampled tokens and unfinished responses, with a single host sync. Raise UserError for an invalid token."""
     num_drawn, num_running, largest = torch.stack([(drawn != NO_TOKEN).sum(), running.sum(), drawn.max()]).tolist()
     check_drawn(largest, num_ids)
     return num_drawn, num_running
@@ -346,7 +363,7 @@ def _start(
     graphs: CudaGraphs | None,
 ) -> tuple[torch.Tensor, Decoder]:
     """Run the prefill. Return the logits (R, V) of every row's first token, and a decoder for the later tokens."""
-    if not has_kv_cache(model):
+    if not has_kv_cache(model):  # such as a recurrent model; these decoders and LongRoPE's run their own prefill
         decoder = decoder_kind(model)(model, prompts, rows)
         return decoder.logits, decoder
     switch, length = rope_switch(model.config), max(map(len, prompts)) + sampling.max_tokens
@@ -359,7 +376,7 @@ def _start(
     shares_prompts = len(rows) > 1 and can_share_prompts(model, length)
     decoder_class = SharedPromptDecoder if shares_prompts else EagerDecoder
     kv_decoder = decoder_class(model, cache, rows, mask, sampling.max_tokens)
-    if len(rows) > len(prompts) and rows.is_cpu:
+    if len(rows) > len(prompts) and rows.is_cpu:  # responses to one prompt share a row until their tokens differ
         return logits[rows], BranchingDecoder(kv_decoder, rows)
     return logits[rows], kv_decoder
 

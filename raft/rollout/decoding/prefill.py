@@ -1,7 +1,11 @@
 """Prefill: run prompts through the model, for their next-token logits and the KV cache that decoding continues.
 
 :func:`prefill` packs the prompts as a prefix tree if the model allows it. Otherwise it encodes their common prefix
-once, or pads them. On a CPU, the prefill can take longer than decoding, so it reports its progress to a listener.
+once, or pads them. To *pack* is to join the prompts into one sequence without padding, in which a shared prefix appears
+once: "a b c" and "a b d" become the *pieces* "a b", "c" and "d".
+
+On a CPU, a large prefill is split into *parts* of a few prompts each. The prefill can take longer than decoding there,
+so it reports its progress to a *listener*, such as a progress bar.
 
 Shapes: P prompts, L length of the longest prompt, V vocabulary.
 """
@@ -38,7 +42,7 @@ Listener = Callable[[Prompts], Callable[[float], None]]
 """Called with the token rows of a forward pass. Returns a callback that takes the completed fraction of that pass."""
 
 _TOKENS_PER_PART = 2048  # with more, the activations no longer stay in a CPU's cache
-_MIN_PART_PER_PREFIX_TOKEN = 32  # a split encodes a shared prefix again, so a part must be N times as long
+_MIN_PART_PER_PREFIX_TOKEN = 32  # a part ends only once it is N times the prefix that the next part would encode again
 _TOKENS_PER_PASS = 128  # the overhead of one more forward pass costs about as much as encoding N tokens
 _CAN_SHARE_PREFIX: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # the result of each model's self-test
 _LISTENER: ContextVar[Listener | None] = ContextVar("listener", default=None)
@@ -89,7 +93,8 @@ def _prefill_in_parts(model: Any, prompts: Sequence[Sequence[int]], parts: Seque
             part_logits, cache, _ = _prefill_packed(model, [prompts[i] for i in part])
             logits |= dict(zip(part, part_logits, strict=True))
             layers: list[Any] = cache.layers
-            full_cache.layers = full_cache.layers or [_empty_like(layer, *mask.shape) for layer in layers]
+            if not full_cache.layers:  # the first part shows the heads and dtype of each layer
+                full_cache.layers = [_empty_like(layer, *mask.shape) for layer in layers]
             for target, layer in zip(list[Any](full_cache.layers), layers, strict=True):
                 length = layer.keys.shape[2]
                 target.keys[part, :, -length:], target.values[part, :, -length:] = layer.keys, layer.values
@@ -113,16 +118,20 @@ def _cache_layer(keys: torch.Tensor, values: torch.Tensor) -> DynamicLayer:
 def _prefill_packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
     """Prefill the prompts as one packed row without padding, in which shared prefixes are encoded once."""
     device = model.get_input_embeddings().weight.device
+    # Build the packed row from the pieces of the tree. A piece is a slice of one of the sorted prompts.
     order = sorted(range(len(prompts)), key=lambda i: [*prompts[i]])
     pieces = prefix_tree([prompts[i] for i in order], [len(prompts[i]) - 1 for i in order])
     tokens, positions = list[int](), list[int]()
-    paths = paths_of([piece.segment for piece in pieces])
+    paths = paths_of([piece.segment for piece in pieces])  # per piece, the row's columns from the root to its end
     for piece in pieces:
         tokens += prompts[order[piece.row]][piece.start : piece.end]
         positions += range(piece.start, piece.end)
-    # The last piece of a prompt completes it.
+
+    # Find each prompt's columns (P, L) in the packed row: the path of its last piece, which overwrites earlier ones.
     path_of_prompt = {order[piece.row]: path for piece, path in zip(pieces, paths, strict=True)}
     columns, mask = (tensor.to(device) for tensor in pad_left([path_of_prompt[i] for i in range(len(prompts))], 0))
+
+    # Run the model, with each token attending only to its own path.
     with attention_along(model, [piece.segment for piece in pieces]), reporting_progress(model, prompts):
         output = model(
             input_ids=torch.tensor([tokens], device=device),
@@ -150,7 +159,8 @@ def shared_prefix_length(model: Any, prompts: Prompts) -> int:
         return 0
     num_common = common_prefix_length([[*prompt[:-1]] for prompt in prompts])  # the last token must give the logits
     num_passes = len({*map(len, prompts)})
-    if num_common * (len(prompts) - 1) < _TOKENS_PER_PASS * num_passes:
+    num_saved_tokens = num_common * (len(prompts) - 1)
+    if num_saved_tokens < _TOKENS_PER_PASS * num_passes:
         return 0
     if model not in _CAN_SHARE_PREFIX:
         _CAN_SHARE_PREFIX[model] = passes_self_test(
@@ -181,7 +191,7 @@ def prefill_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[to
     for length in sorted({*map(len, prompts)}, reverse=True):
         members = [i for i, prompt in enumerate(prompts) if len(prompt) == length]
         cache = deepcopy(prefix_cache)
-        if cache is not None:
+        if cache is not None:  # repeat the prefix's only row for each member
             cache.reorder_cache(torch.zeros(len(members), dtype=torch.long, device=device))
         rest = torch.tensor([[*prompts[i][num_shared:]] for i in members], device=device)
         with reporting_progress(model, [prompts[i] for i in members]):
@@ -189,8 +199,9 @@ def prefill_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[to
         order += members
         logits.append(group_logits)
         caches.append(cache)
+    # Join the groups, and restore the order of the prompts.
     inverse, full_cache = torch.tensor(order, device=device).argsort(), join_caches(caches)
-    del caches, cache  # before the next copy
+    del caches, cache  # free them before reorder_cache makes another copy
     full_cache.reorder_cache(inverse)
     return torch.cat(logits)[inverse], full_cache, pad_left(prompts, 0)[1].to(device)
 
@@ -209,7 +220,8 @@ def _forward_from(model: Any, ids: torch.Tensor, cache: Any = None, start: int =
 def _prefix_sharing_fault(model: Any) -> str:
     """Describe how prefix sharing changes the model's logits; "" if it does not.
 
-    Some recurrent layers reset their state whenever they get several tokens. The error is clearest after two tokens.
+    The test uses three arbitrary prompts that share eight tokens and then have one or two more. Two tokens expose the
+    recurrent layers that reset their state whenever they get several tokens.
     """
     texts = ordinary_tokens(model, [[*range(4, 12), *rest] for rest in ([13, 5], [7], [9, 14])])
     logits = prefill_by_length(model, texts, 8)[0]

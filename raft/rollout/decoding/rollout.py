@@ -2,7 +2,8 @@
 
 With continuous batching (a *stream*), each rank samples a fixed share and writes every response to the *journal*, the
 on-disk record from which a run resumes. Policies and backends that cannot stream sample in *chunks*: fixed batches that
-the ranks pull from a shared counter, one at a time.
+the ranks pull from a shared counter, one at a time. The journal calls each stored piece of work a *unit*: here a chunk,
+or a single response of a stream. A ``Draw`` identifies one sampling call, and ``draw.key`` gives a sample's seed.
 
 The random numbers of a sample depend only on (run seed, purpose, iteration, sample). Ranks and chunk sizes therefore
 do not change the samples, except through rounding.
@@ -86,24 +87,26 @@ def rollout(
     length = max(map(len, prompts), default=0) + sampling.max_tokens
     streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams(length)))
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
-    sharing = shared_chunks(chunks, prompts, sampling, draw, backend.identity)
-    with_exits = patched(backend, {"notes_exits": notes_exits})
-    with with_exits, sharing as (units, on_tokens), _reporting(backend, draw, total, on_ended) as report:
+    with (
+        patched(backend, {"notes_exits": notes_exits}),
+        shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, on_tokens),
+        _reporting(backend, draw, total, on_ended) as report,
+    ):
         if streams:  # every chunk is then one response, so that the journal stores each as soon as it ends
             rank_chunks = share_of_rank(total, num_samples)
             rank_prompts = [prompts[chunks[number].prompt_indices[0]] for number in rank_chunks]
             keys = [draw.key(chunks[number].sample_ids[0]) for number in rank_chunks]
-            finished = {
+            finished = {  # responses that the journal has from before a resume
                 i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(rank_chunks) if n in units.known
             }
             for ended in backend.stream(rank_prompts, keys, sampling, finished, rollout_batch_size, on_tokens):
                 for i, response in ended.items():
                     units.finish(rank_chunks[i], [response.as_json()])
                     report(keys[i], response)
-                if signals.requested():
+                if signals.requested():  # the run was asked to stop
                     break
         else:
-            for number in units:
+            for number in units:  # each turn of the loop claims a chunk that no other rank has taken
                 chunk = chunks[number]
                 keys = [*map(draw.key, chunk.sample_ids)]
                 generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, on_tokens)
@@ -117,7 +120,7 @@ def rollout(
 def _reporting(
     backend: Backend, draw: Draw, total: int, on_ended: Callable[[int, GeneratedResponse], None] | None
 ) -> Iterator[Callable[[Sequence[int], GeneratedResponse], None]]:
-    """Yield a function that passes a response to ``on_ended``, unless the backend has already reported it."""
+    """Yield a function that passes each response to ``on_ended`` once. The backend gets it too, to report earlier."""
     unreported = {draw.key(number)[-1]: number for number in range(total)}  # a key ends with its sample's number
 
     def report(key: Sequence[int], response: GeneratedResponse) -> None:
@@ -171,6 +174,7 @@ def in_sample_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -
 def share_of_rank(total: int, num_samples: int) -> list[int]:
     """Choose this rank's responses. Ranks get equal counts and mixed prompt lengths, and rarely split a prompt."""
     rank, num_ranks = distributed.rank(), distributed.world_size()
+    # Deal the prompts to the ranks in turn, and then cut that order into equal slices.
     by_rank = sorted(range(total), key=lambda number: number // num_samples % num_ranks)
     return by_rank[total * rank // num_ranks : total * (rank + 1) // num_ranks]
 
@@ -184,7 +188,8 @@ class _SamplingBar:
     def __init__(self, bar: Any, max_tokens: int, costs: dict[int, int]) -> None:
         self._bar, self._max_tokens = bar, max_tokens
         self._num_tokens, self._num_unfinished = 0, 0  # all sampled tokens, and those of running responses
-        self._num_prefilled, self._uncounted = 0, dict(costs)  # _unread: costs of prompts not yet counted
+        self._num_prefilled = 0
+        self._uncounted = dict(costs)  # the _prefill_costs of the prompts that the bar has not counted yet
 
     def start_prefill(self, texts: Prompts) -> Callable[[float], None]:
         """Start counting a prefill, and return the callback for its progress: see ``prefill.Listener``."""
@@ -204,13 +209,13 @@ class _SamplingBar:
         self._advance(num_tokens)
 
     def finish(self, prompts: Prompts) -> None:
-        """Count ended responses, given the prompt of each."""
+        """Advance the bar to the full ``max_tokens`` of each ended response. ``prompts`` has the prompt of each."""
         counted = min(self._num_unfinished, len(prompts) * self._max_tokens)
         self._num_unfinished -= counted
         self._advance(len(prompts) * self._max_tokens - counted + self._take_cost(prompts))
 
     def _take_cost(self, prompts: Prompts) -> int:
-        """Return the cost of the prompts that have not been counted yet."""
+        """Mark the prompts as counted, and return the cost of those that were not counted before."""
         return sum(self._uncounted.pop(_prompt_hash(prompt), 0) for prompt in prompts if self._uncounted)
 
     def _advance(self, num_tokens: int) -> None:

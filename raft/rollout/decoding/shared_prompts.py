@@ -3,10 +3,14 @@
 :class:`SharedPromptDecoder` shares the KV cache through :class:`PromptAttention`. :class:`BranchingDecoder` wraps a
 decoder to share rows.
 
-Attention in a decode step is memory-bound. With a copy of the prompt per response, a step reads the same data k times.
-In dialogues, the longest prompt also has two to three times the mean length, so prompts are stored in *bands* of
-similar length, to save padding. Each prompt of a band has S *seats*, which hold the queries of the rows that continue
-it. A row's *owner* is the prompt that the row continues.
+Attention in a decode step is memory-bound. With a copy of the prompt for each of k responses, a step reads the same
+data k times. Here, a row attends separately to its prompt's single KV cache and to its own tokens. The two outputs are
+then merged by their log-sum-exp (``lse``), which ``attention_with_mass`` returns with each.
+
+* A row's *owner* is the prompt that the row continues.
+* A *band* stores prompts of similar length together, to save padding.
+* Each prompt of a band has S *seats*, which hold the queries of its rows. With the owners [0, 0, 1], prompt 0 seats
+  rows 0 and 1, and prompt 1 seats row 2 and has one empty seat.
 
 Shapes: R rows, P prompts, S the most rows of one prompt, L prompt length, T new tokens, H key heads, G query heads per
 key head, D head size.
@@ -84,6 +88,7 @@ def can_share_prompts(model: Any, length: int | None = None) -> bool:
 
 @torch.no_grad()
 def _matches_plain_pass(model: Any, length: int | None) -> bool:
+    """Prefill three tokens of an arbitrary text, decode its last two, and compare the logits with a plain pass."""
     text, other = ordinary_tokens(model, [[4, 5, 6, 7, 8], [9, 10, 11, 12]])
     _, cache, mask = prefill(model, [text[:3], other], 0, length)
     if not (is_plain_kv(cache) and has_usual_heads(model.config.get_text_config(), cache)):
@@ -91,6 +96,7 @@ def _matches_plain_pass(model: Any, length: int | None) -> bool:
     decoder = SharedPromptDecoder(model, cache, torch.tensor([1, 0, 0]), mask, 2)
 
     def test() -> str:
+        # The last row continues ``text``. The first two rows get arbitrary tokens, which must not affect it.
         logits = [decoder.step(torch.tensor([*other[:2], token]))[-1] for token in text[3:]]
         return describe_difference(
             torch.stack(logits), model(input_ids=torch.tensor([text]), use_cache=False).logits[0, -2:]
@@ -215,11 +221,11 @@ class PromptAttention:
         seats = {band: rows for band in self._bands if (rows := band.seats(owners)).numel()}
         num_heads = self._bands[0].layers[0][0].shape[1]
         heads = torch.arange(num_heads)[:, None]
-        indices = [(rows[:, None] * num_heads + heads).flatten() for rows in seats.values()]  # negative if empty
+        indices = [(rows[:, None] * num_heads + heads).flatten() for rows in seats.values()]  # empty seat: < 0
         self._active_bands, self._sizes = [*seats], [*map(len, indices)]
         seated = torch.cat(indices)
-        self._to_seats = seated.clamp(min=0)
-        self._from_seats = seated.argsort()[-len(owners) * num_heads :]
+        self._to_seats = seated.clamp(min=0)  # an empty seat gets query 0, and its output is ignored
+        self._from_seats = seated.argsort()[-len(owners) * num_heads :]  # empty seats sort first, and are cut off
 
     def _attend(
         self,
@@ -233,7 +239,10 @@ class PromptAttention:
         scaling: float | None = None,
         **options: Any,
     ) -> tuple[torch.Tensor, None]:
-        """Attend with queries (R, H * G, 1, D) to the prompts and to each row's own cache (R, H, T, D), and merge."""
+        """Attend with queries (R, H * G, 1, D) to the prompts and to each row's own cache (R, H, T, D), and merge.
+
+        ``layers`` is a counter: the model calls this once per layer, in order.
+        """
         layer, (num_rows, num_heads, _, size) = next(layers), query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size)
         output, response_lse = attention_with_mass(query, key, value, response_mask, scaling)
@@ -268,6 +277,7 @@ class BranchingDecoder:
 
     def __init__(self, decoder: Decoder, rows: torch.Tensor) -> None:
         first_row: dict[int, int] = {}
+        # The decoder's row of each response. At the start, all responses to a prompt use the first of its rows.
         self._row_of = [first_row.setdefault(prompt, row) for row, prompt in enumerate(rows.tolist())]
         self._decoder, self._num_rows = decoder, len(rows)
 
@@ -277,7 +287,7 @@ class BranchingDecoder:
         branches = _order_to_avoid_copies(dict.fromkeys(chosen))
         parents, next_tokens = torch.tensor(branches).T
         if not torch.equal(parents, torch.arange(self._num_rows)):
-            self._decoder.keep(parents)
+            self._decoder.keep(parents)  # copies a row that branches, and drops unused rows
         row_of = {branch: row for row, branch in enumerate(branches)}
         self._row_of, self._num_rows = [row_of[branch] for branch in chosen], len(branches)
         return self._decoder.step(next_tokens.contiguous()).index_select(0, torch.tensor(self._row_of))

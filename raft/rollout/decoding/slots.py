@@ -1,11 +1,12 @@
 """Continuous batching: a fixed number of *slots*, each of which starts a new response as soon as its response ends.
 
 :class:`Slots` holds the KV cache of all slots. :class:`Stream` samples single responses in slots, and
-:class:`TurnSlots` samples the turns of episodes.
+:class:`TurnSlots` samples the turns of *episodes*: conversations in which tools or a user *reply* to the model. A
+*column* is a token position in the KV cache buffers.
 
 The schedule of the slots depends only on the lengths of the responses. A resumed run *replays* the schedule from the
 finished responses, without the model. The remaining responses then get the same batches and rounding as in an
-uninterrupted run.
+uninterrupted run. ``known`` always holds such finished work, which is only replayed.
 
 Shapes: S slots, V vocabulary.
 """
@@ -53,7 +54,7 @@ from raft.rollout.generation import (
 from raft.rollout.samplers.interface import LaterTurn, TurnRequest, sample_of
 from raft.rollout.samples import Sample
 
-NUM_GROUPS = 4  # filling all slots takes N prefills; the KV cache of one prefill waits outside the slots
+NUM_GROUPS = 4  # one prefill covers 1/N of the slots, which limits the extra memory for its KV cache
 MAX_PIECE = 512  # new tokens per slot and forward pass, limited because the attention mask has a row for each
 _MIN_SAVED = 64  # sharing prompts must save N cached tokens per row to pay for the separate attention call
 MAX_STEPS = 8  # decode steps that an episode waits for other turns to end, so that their replies share a forward pass
@@ -65,7 +66,7 @@ class _SlotLayer(StaticLayer):
     """A view of a layer's buffers in which each row writes at its own position (S, 1)."""
 
     def __init__(self, layer: StaticLayer, position: torch.Tensor, width: int) -> None:
-        self.__dict__.update(vars(layer))
+        self.__dict__.update(vars(layer))  # shares the layer's buffers; StaticLayer.__init__ would allocate new ones
         self.keys, self.values = (part[: len(position), :, :width] for part in (layer.keys, layer.values))
         self._column = position[:, None, :, None]
 
@@ -80,7 +81,7 @@ class _ExtendedLayer(StaticLayer):
     """A view of a layer's buffers in which some slots (R, 1) write several tokens each, at ``columns`` (R, T)."""
 
     def __init__(self, layer: StaticLayer, slots: torch.Tensor, columns: torch.Tensor, width: int) -> None:
-        self.__dict__.update(vars(layer))
+        self.__dict__.update(vars(layer))  # shares the layer's buffers, as in _SlotLayer
         self._slots, self._columns, self._width = slots, columns, width
 
     def update(
@@ -92,7 +93,11 @@ class _ExtendedLayer(StaticLayer):
 
 
 class Slots(CudaGraphs):
-    """Decoding buffers whose rows have different lengths. Each row starts at column 0, without left padding."""
+    """Decoding buffers whose rows have different lengths. Each row starts at column 0, without left padding.
+
+    The base class allocates the buffers and the KV cache ``layers``. Its ``_run`` calls :meth:`_forward`, through a
+    CUDA graph if possible.
+    """
 
     def put(self, slots: Sequence[int], cache: Cache, prompt: int, length: int) -> None:
         """Copy one left-padded prompt of a prefill to some slots."""
@@ -107,6 +112,7 @@ class Slots(CudaGraphs):
         Padding is written to the last column of the buffers, which the caller must keep unused.
         """
         pieces, starts = [*pieces], [*starts]
+        # Encode the starts of long pieces first, MAX_PIECE tokens at a time.
         while too_long := [i for i, piece in enumerate(pieces) if len(piece) > MAX_PIECE]:
             self.extend(
                 [slots[i] for i in too_long], [pieces[i][:MAX_PIECE] for i in too_long], [starts[i] for i in too_long]
@@ -172,6 +178,7 @@ def takes_slots(model: Any, length: int | None = None) -> bool:
     slots.allocate(len(rows), WIDTH_STEP)
 
     def test() -> str:
+        # Compute the logits after each row's last token in three ways: a decode step, extend(), and a plain pass.
         for i, row in enumerate(rows):
             slots.put([i], cache, i, len(row) - 1)
         stepped = slots.advance([row[-1] for row in rows], [len(row) - 1 for row in rows])
@@ -203,7 +210,9 @@ class _SharingSlots(Slots):
 
     def __init__(self, model: Any, num_slots: int) -> None:
         super().__init__(model)
-        self._prompts, self._owners, self._prompt_lengths = PromptAttention(), [0] * num_slots, [0] * num_slots
+        self._prompts = PromptAttention()  # holds the KV caches of the prompts, and numbers the prompts
+        self._owners = [0] * num_slots  # the number of the prompt that each slot continues
+        self._prompt_lengths = [0] * num_slots
         self._group: _PrefillGroup | None = None
 
     def assign(self, slots: Sequence[int], group: _PrefillGroup, index: int) -> None:
@@ -235,7 +244,7 @@ class _SharingSlots(Slots):
 
 def _gains_from_sharing(prompts: Sequence[Sequence[int]]) -> bool:
     """Whether :class:`_SharingSlots` would cache enough fewer prompt tokens per response than :class:`Slots`."""
-    when_copied = max(map(len, prompts))
+    when_copied = max(map(len, prompts))  # every slot is as wide as the longest prompt
     when_shared = sum(len(prompt) for prompt, _ in groupby(prompts)) / len(prompts)
     return when_copied - when_shared >= _MIN_SAVED
 
@@ -354,7 +363,8 @@ class Stream(_SlotSampler[_Response]):
     def __iter__(self) -> Iterator[dict[int, GeneratedResponse]]:
         """Yield the responses that end in each step, by number."""
         while self._refill():
-            yield self._append(self._draw())
+            drawn = self._draw()
+            yield self._append(drawn)
             if self._needs_model:
                 tokens = [response.tokens[-1] if response else 0 for response in self.running]
                 positions = [
@@ -495,13 +505,16 @@ class TurnSlots(_SlotSampler[_Episode]):
 
     @torch.no_grad()
     def ask(self, turns: Sequence[TurnRequest], finished: Sequence[int], *, is_last: bool) -> None:
-        """See :class:`TurnSampler`."""
+        """Start ``turns``, and forget the ``finished`` episodes. ``is_last`` says that no new episode will follow."""
+        # Free the slots of finished episodes, and index the others by their number.
         by_number = {}
         for slot, episode in enumerate(self.running):
             if episode and episode.request.number in finished:
                 self.running[slot] = None
             elif episode:
                 episode.slot, by_number[episode.request.number] = slot, episode  # the slot moves if the batch shrinks
+
+        # Start each turn: a first turn in a free slot, and a later turn in its episode's slot.
         free = (slot for slot, episode in enumerate(self.running) if episode is None)
         new, continued = list[_Episode](), list[_Episode]()
         for request in turns:
@@ -514,6 +527,8 @@ class TurnSlots(_SlotSampler[_Episode]):
                 continued.append(episode)
             episode.request, episode.is_writing, episode.tokens = request, True, []
             episode.uniforms, episode.limit = uniforms_of(request.key, sampling), sampling.limit(request.key)
+
+        # Bring the KV cache up to the start of each turn.
         self._prefill(new)
         self._encode_replies(continued)
         for episode in (*new, *continued):
@@ -523,10 +538,11 @@ class TurnSlots(_SlotSampler[_Episode]):
 
     @torch.no_grad()
     def advance(self) -> dict[int, Sample | None]:
-        """See :class:`TurnSampler`. Returns after ``MAX_STEPS`` steps, or once a quarter of the slots end a turn."""
+        """Decode up to ``MAX_STEPS`` steps, or until a quarter of the slots end a turn. Return the ended turns."""
         ended: dict[int, Sample | None] = {}
         for _ in range(MAX_STEPS):
-            ended |= self._append(self._draw())
+            drawn = self._draw()
+            ended |= self._append(drawn)
             if any(episode and episode.needs_model for episode in self.running):
                 tokens = [episode.tokens[-1] if episode and episode.is_writing else 0 for episode in self.running]
                 positions = [episode.num_cached if episode else 0 for episode in self.running]
@@ -557,7 +573,8 @@ class TurnSlots(_SlotSampler[_Episode]):
                 slots, starts = [episode.slot for episode in batch], [episode.num_cached for episode in batch]
                 replies = [episode.request.prompt.tokens[episode.num_cached :] for episode in batch]
                 with reporting_progress(self.model, replies):
-                    self._set_logits(slots, self.slots.extend(slots, replies, starts))
+                    logits = self.slots.extend(slots, replies, starts)
+                    self._set_logits(slots, logits)
 
     def _draw(self) -> list[int]:
         writing = {slot: episode for slot, episode in enumerate(self.running) if episode and episode.needs_model}
@@ -579,13 +596,15 @@ class TurnSlots(_SlotSampler[_Episode]):
             if request.known is not None:
                 episode.tokens.append(request.known[len(episode.tokens)])
                 if len(episode.tokens) == len(request.known):
-                    episode.is_writing, ended[request.number] = False, None
+                    episode.is_writing = False
+                    ended[request.number] = None
                 continue
             episode.tokens.append(token)
             if reason := finish_reason(episode.tokens, episode.limit, self.end_ids, self.stops):
                 response = GeneratedResponse(episode.tokens, reason)
                 texts = response_texts(response, self.sampling, self.tokenizer, request.prompt.tail)
-                episode.is_writing, ended[request.number] = False, sample_of(0, 0, request.prompt, response, texts)
+                episode.is_writing = False
+                ended[request.number] = sample_of(0, 0, request.prompt, response, texts)  # a turn needs no ID or index
         return ended
 
 
@@ -594,7 +613,8 @@ def _batches_of_similar_length(episodes: Sequence[_Episode]) -> Iterator[list[_E
     batch: list[_Episode] = []
     for episode in sorted(episodes, key=lambda episode: episode.num_uncached, reverse=True):
         lengths = [member.num_uncached for member in (*batch, episode)]
-        if batch and lengths[0] * len(lengths) > min(MAX_TOKENS, (1 + MAX_PADDING) * sum(lengths)):
+        padded_size = lengths[0] * len(lengths)  # the first member is the longest
+        if batch and padded_size > min(MAX_TOKENS, (1 + MAX_PADDING) * sum(lengths)):
             yield batch
             batch = []
         batch.append(episode)

@@ -5,6 +5,8 @@ log-probabilities of both models: after a partial sync, vLLM would still write p
 
 With tensor parallelism, a group of ranks shares one vLLM and calls it in lockstep with the requests of all its ranks.
 
+Every call to vLLM runs in ``VLLM.active()``, which swaps in vLLM's process-wide settings, such as its CUDA stream.
+
 Only this module and ``vllm_process`` import vLLM. They need these non-public parts: the workers' ``reload_weights``,
 which takes tensors from memory, ``current_platform``, which knows whether the device can sleep, the allocator of
 sleep mode, and the engine's ``shutdown``.
@@ -78,7 +80,8 @@ class VllmBackend(Backend):
         self._sampling_params = vllm.SamplingParams
         self.identity: list[Any] = ["vllm", vllm.__version__, config.llm_arguments()]
         self._with_logprobs = with_logprobs
-        self._adapter_folder, self._num_syncs = TemporaryDirectory(prefix="raft-") if lora_rank else None, 0
+        self._adapter_folder = TemporaryDirectory(prefix="raft-") if lora_rank else None
+        self._num_syncs = 0
         self._generate_options: dict[str, Any] = {"use_tqdm": False}  # passed to every generate call
         self._llm, self._can_sleep = start_vllm(
             config, model, width=width, with_logprobs=with_logprobs, lora_rank=lora_rank
@@ -91,6 +94,7 @@ class VllmBackend(Backend):
         try:
             with policy as module:
                 self._sync_weights(module)
+            # A rank that has finished must keep serving its group's vLLM, or the group's other ranks would hang.
             with distributed.before_each_collective(self._serve_other_ranks):
                 yield
         finally:
@@ -115,13 +119,16 @@ class VllmBackend(Backend):
         for response, output in zip(responses, outputs, strict=True):
             if self._with_logprobs:
                 response.logprobs = [output.logprobs[i][token].logprob for i, token in enumerate(response.tokens)]
-            if self.notes_exits:
+            if self.notes_exits:  # exits are likely tokens that the response did not sample
                 response.exits = likeliest_exits(response.tokens, self._top_tokens(output, sampling))
         on_tokens(sum(len(response.tokens) for response in responses))
         return responses
 
     def _top_tokens(self, output: Any, sampling: SamplingParams) -> Iterator[Step]:
-        """Yield the top tokens of each step, without masked tokens: vLLM lists the top tokens before it masks."""
+        """Yield the log-probabilities of the sampled token and the top tokens at each position.
+
+        vLLM also lists tokens that could not be sampled: padding IDs, and EOS before ``min_tokens``. These are removed.
+        """
         ends = self.end_tokens(sampling)
         for position, (drawn, top) in enumerate(zip(output.token_ids, output.logprobs, strict=True)):
             masked_ends = ends if position < sampling.min_tokens else ()
@@ -187,12 +194,13 @@ class VllmBackend(Backend):
         assert output.finish_reason in ("stop", "length"), f"vLLM ended a response by {output.finish_reason}"
         tokens = list(output.token_ids)
         # vLLM ignores stop strings before min_tokens; the built-in sampler does not.
+        # Search those first tokens here, and cut the response at a stop string.
         num_unchecked = min(sampling.min_tokens, len(tokens)) if sampling.stop else 0
         for length in range(1, num_unchecked + 1):
             text = self._tokenizer.decode(tokens[:length], skip_special_tokens=True)
             if any(stop in text for stop in sampling.stop):
                 return GeneratedResponse(tokens[:length], "stop")
-        if isinstance(output.stop_reason, str):
+        if isinstance(output.stop_reason, str):  # a stop string; an end token would be an int
             return GeneratedResponse(tokens, "stop")
         return GeneratedResponse(tokens, "eos" if tokens[-1] in self.end_tokens(sampling) else "length")
 
@@ -213,7 +221,7 @@ class VllmBackend(Backend):
             self._send_adapter(module, self._adapter_folder.name)
         self._wake("kv_cache")
         difference, limit = self._probe_difference(module), MAX_DIFFERENCE[self._dtype]
-        if not difference < limit:
+        if not difference < limit:  # also true for NaN
             raise UserError(
                 f"{FLAG}: after the weight sync, vLLM's log-probabilities differ by {difference:.2f} nats on average "
                 f"(limit {limit}): vLLM {self.identity[1]} does not support this model as is. {NATIVE}"
@@ -238,7 +246,7 @@ class VllmBackend(Backend):
         """Mean absolute difference, in nats, of both models' log-probabilities for the top tokens after a probe."""
         embedding = module.get_input_embeddings()
         length, vocabulary = min(PROBE_LENGTH, self._width - 1), embedding.num_embeddings
-        probe = [vocabulary * (i + 1) // (length + 1) for i in range(length)]
+        probe = [vocabulary * (i + 1) // (length + 1) for i in range(length)]  # evenly spaced token IDs
         logits = module(input_ids=torch.tensor([probe], device=embedding.weight.device)).logits[0, -1]
         expected = torch.log_softmax(logits.float(), -1).tolist()
         num_compared = min(NUM_COMPARED, vocabulary)
@@ -274,7 +282,7 @@ class _TensorParallelGroup:
         self, answer: Callable[[Sequence[Request]], list[Any]], requests: Sequence[Request]
     ) -> list[Any] | None:
         """Run the whole group's requests together. Return this rank's results, or None if no rank has requests."""
-        by_rank: list[Sequence[Request]] = [requests] * self.size
+        by_rank: list[Sequence[Request]] = [requests] * self.size  # the gather overwrites each entry
         if self._group is not None:
             dist.all_gather_object(by_rank, requests, group=self._group)
         if not any(by_rank):
@@ -284,7 +292,10 @@ class _TensorParallelGroup:
 
 
 def _end_settings(name: str) -> Any:
-    """Load the model's generation_config.json, which can name more end tokens; None if there is none."""
+    """Load the model's generation_config.json, which can name more end tokens; None if there is none.
+
+    The result stands in for the model in ``end_tokens``.
+    """
     from transformers import GenerationConfig
 
     name = adapter_base(name) if is_adapter(name) else name

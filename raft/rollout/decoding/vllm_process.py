@@ -2,7 +2,10 @@
 
 vLLM expects a process of its own. It makes another CUDA stream current, caps torch's allocator, and sets threads,
 matmul precision and environment variables. vLLM then relies on its values, and training relies on the original values.
-Every call to vLLM therefore runs in ``VLLM.active()``, which exchanges the two sets of values.
+Every call to vLLM therefore runs in ``VLLM.active()``, which exchanges the two sets of values. Training is the
+*host* of the process, and vLLM (also "the library") is its *guest*.
+
+While the policy trains, vLLM *sleeps*: it frees its GPU memory. The *weight sync* then sends it the new weights.
 """
 
 import gc
@@ -92,7 +95,7 @@ class GuestState:
                     gc.unfreeze()
 
     def from_host[T](self, items: Iterable[T]) -> Iterator[T]:
-        """Yield items to the library, within :meth:`active`. Each is computed with the settings of the process."""
+        """Yield items to the library, within :meth:`active`. Each is computed with the host's settings."""
         iterator = iter(items)
         while True:
             self._leave()
@@ -105,6 +108,7 @@ class GuestState:
             yield item
 
     def _enter(self) -> None:
+        """Save the host's state, and apply the guest's."""
         settings, tables = _settings(), _tables()
         self._host_values = {name: read() for name, (read, _) in settings.items()}
         self._host_entries = {name: dict(table) for name, table in tables.items()}
@@ -113,6 +117,7 @@ class GuestState:
             _update(tables[name], entries)
 
     def _leave(self) -> None:
+        """Save the guest's state, and restore the host's. In the tables, undo only the guest's own edits."""
         settings = _settings()
         self._guest_values = {name: read() for name, (read, _) in settings.items()}
         for name, table in _tables().items():
@@ -128,7 +133,8 @@ class GuestState:
 def _settings() -> dict[str, Setting]:
     """Return the getter and the setter of each setting, in the order in which they are applied."""
     settings: dict[str, Setting] = {
-        "threads": (torch.get_num_threads, lambda number: torch.set_num_threads(number)),  # late binding: see below
+        # The lambda looks up torch.set_num_threads only when called, because vLLM replaces that function.
+        "threads": (torch.get_num_threads, lambda number: torch.set_num_threads(number)),
         "default dtype": (torch.get_default_dtype, torch.set_default_dtype),
         "matmul precision": (_matmul_precision, _set_matmul_precision),
         "cuDNN's attention": (torch.backends.cuda.cudnn_sdp_enabled, torch.backends.cuda.enable_cudnn_sdp),
@@ -201,7 +207,8 @@ def _restoring_random_states() -> Iterator[None]:
 
 
 VLLM = GuestState()  # one per process
-_RUNNING: list[tuple[Any, bool]] = []  # keeps the LLM alive: when collected, it destroys the run's process group
+# The running LLM, if any, and whether it can sleep. A garbage-collected LLM would destroy the run's process group.
+_RUNNING: list[tuple[Any, bool]] = []
 
 
 def check_vllm(config: BackendConfig, model: ModelConfig, *, width: int = 0, lora_rank: int = 0) -> None:
@@ -214,6 +221,7 @@ def check_vllm(config: BackendConfig, model: ModelConfig, *, width: int = 0, lor
     if config.rollout_backend != "vllm":
         return
     name, size, policy = model.model_name_or_path, config.vllm_tensor_parallel_size, _policy_config(model)
+    # outside_layers() names a tensor that the adapter changes outside the transformer layers.
     if is_adapter(name) and (tensor := outside_layers(name)):
         raise UserError(
             f"{FLAG}: {name} changes embeddings or output layer ({tensor}), which vLLM does not support. Run "
@@ -237,7 +245,10 @@ def check_vllm(config: BackendConfig, model: ModelConfig, *, width: int = 0, lor
 
 
 def _rope_mismatch(policy: Any, width: int) -> str | None:
-    """Explain why vLLM's RoPE would differ from the policy's, or return None. The sync's short probe misses this."""
+    """Explain why vLLM's RoPE would differ from the policy's, or return None.
+
+    The check of log-probabilities after each weight sync uses a prompt that is too short to show such a difference.
+    """
     kind, limit = scaling_of(positions_of(policy)).get("rope_type"), vllm_position_limit(policy)
     if kind == "dynamic":
         return "dynamic RoPE, which vLLM does not compute as transformers does"
@@ -251,8 +262,9 @@ def _rope_mismatch(policy: Any, width: int) -> str | None:
 def vllm_position_limit(policy: Any) -> int | None:
     """Return the longest sequence for which vLLM's RoPE matches the model's config; None if there is no limit."""
     scaling = scaling_of(positions_of(policy))
-    if scaling.get("rope_type") == "yarn":
+    if scaling.get("rope_type") == "yarn":  # the original context length times YaRN's factor
         return int((scaling.get("factor") or 0) * scaling.get(ORIGINAL, 0)) or None
+    # LongRoPE switches from its short to its long factors at rope_switch(), which matters only if they differ.
     return rope_switch(policy) if scaling.get("short_factor") != scaling.get("long_factor") else None
 
 
@@ -269,11 +281,11 @@ def import_vllm() -> Any:
         defaults["VLLM_CONFIGURE_LOGGING"] = "0"  # vLLM's logging setup would close all log files of the process
         logging.getLogger("vllm").setLevel(logging.ERROR)
     with VLLM.active(starts_or_ends=True):
-        os.environ.update(defaults | dict(os.environ) | REQUIRED_ENVIRONMENT)
+        os.environ.update(defaults | dict(os.environ) | REQUIRED_ENVIRONMENT)  # the user's values beat the defaults
         try:
             import vllm
 
-            vllm.LLM, vllm.SamplingParams  # noqa: B018  # lazy: imports the rest
+            vllm.LLM, vllm.SamplingParams  # noqa: B018  # these lazy attributes import the rest of vLLM
         except ImportError as error:
             raise UserError(
                 f"{FLAG}: cannot import vLLM ({error}). Run {install_command('vllm')}, preferably in a separate "
@@ -318,6 +330,8 @@ def start_vllm(
         return _RUNNING[-1]
     except Exception as error:  # vLLM raises unrelated types
         reason, details = reason_of(error), traceback.format_exc()  # keep only text: frames hold the weights
+
+    # The start has failed: free the GPU memory that vLLM has taken, and then raise.
     with _guarded_cleanup():
         gc.collect()
         if can_sleep and (pool := _sleep_allocator()):
@@ -349,7 +363,12 @@ def shut_down_vllm() -> None:
 def _guarded_cleanup() -> Iterator[None]:
     """Guard vLLM's cleanup: a failure is only a warning, and vLLM cannot destroy the default process group."""
     destroy = dist.destroy_process_group
-    keep_default_group = {"destroy_process_group": lambda group=None: group is None or destroy(group)}
+
+    def destroy_unless_default(group: Any = None) -> None:
+        if group is not None:
+            destroy(group)
+
+    keep_default_group = {"destroy_process_group": destroy_unless_default}
     with extra("freeing vLLM's memory"), VLLM.active(starts_or_ends=True), patched(dist, keep_default_group):
         yield
 
@@ -402,5 +421,6 @@ def _position_overrides(policy: Any, base_config: Any) -> dict[str, Any]:
         positions[LENGTH] = max_context_length(policy)
     if positions == positions_of(base_config):
         return {}
+    # A multimodal config nests the text model's config under some key, and the overrides must be nested likewise.
     text_key = next((name for name, value in vars(base_config).items() if value is base_config.get_text_config()), None)
     return {text_key: positions} if text_key else positions

@@ -1,6 +1,13 @@
 """Run the user's tools, environments and reply function: everything that responds to the model in an episode.
 
 :class:`Agent` loads that code, :class:`Sessions` runs it in threads, and :func:`check_calls` detects a broken tool.
+
+An *episode* is a conversation in which that code answers the model's turns. An *environment* is an instance of the
+user's class, one per episode: ``reset`` starts it, ``get_reward`` scores it, and its other public methods are tools.
+A *session* holds one episode's environment, tools and thread.
+
+Some code works only in the main thread, for example with a SQLite connection that was opened there. After such an
+error, :class:`StartAgain` restarts the running episodes, and all of the user's code then runs in the main thread.
 """
 
 import inspect
@@ -41,7 +48,7 @@ MAX_RESULT_LENGTH = 100_000  # characters
 MAX_BLOCKED_SECONDS = 60.0  # for which an async tool may block all others
 CALLS_AT_ONCE = 64
 ERROR = "Error: "  # the start of a failed call's result
-_MAX_ERROR_LENGTH = 200  # characters; a longer result is not just an error message that the tool has caught
+_MAX_ERROR_LENGTH = 200  # characters; only a shorter result can be an error that the tool has caught and returned
 _NEARLY_ALL = 0.9
 _VARYING_ID = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # memory addresses and session IDs, which vary
 # The errors of a call that cannot be parsed, names no tool, or has wrong arguments. %s stands for the tools' names.
@@ -63,9 +70,11 @@ class Agent:
     def __init__(self, config: ActingConfig) -> None:
         self.config, self.functions, self.factories = config, config.functions(), config.factories()
         self.reply = load_function(config.reply, "--reply") if config.reply else None
+        # Create one throwaway instance of each environment, to check it and to read its tools.
         instances = {name: call_user_code("--environment", factory) for name, factory in self.factories.items()}
         if not all(hasattr(env, "reset") for env in instances.values()):
             raise UserError("--environment: got a class without reset, expected a method reset(self, **row).")
+        # These functions get the columns of a prompt's row as keyword arguments.
         self._row_readers = [*(env.reset for env in instances.values()), *filter(None, [self.reply])]
         self.has_reward = any(hasattr(env, "get_reward") for env in instances.values())
         declared = {declared_correct_score(env, "--environment") for env in instances.values()}
@@ -80,8 +89,9 @@ class Agent:
 
     def reads(self, column: str) -> bool:
         """Whether a column of the prompts chooses the environment, or ``reset`` or ``--reply`` reads it."""
-        is_choice = column == "environment" and "" not in self.schemas
-        return is_choice or any(function_reads(reader, column) for reader in self._row_readers)
+        has_named_environments = "" not in self.schemas
+        chooses_environment = column == "environment" and has_named_environments
+        return chooses_environment or any(function_reads(reader, column) for reader in self._row_readers)
 
     def _tools_of(self, environment: object) -> Tools:
         """Return the functions of ``--tools`` and the methods of an environment, by name."""
@@ -105,6 +115,7 @@ class Agent:
         if not self.factories:
             return session, ""
         factory, row = self.factories[self._environment_name(prompt.extra)], deepcopy(prompt.extra)
+        # reset gets the messages in the format of transformers, without the placeholder of a row that has no prompt.
         row["prompt"] = structured(
             [message | {"content": message["content"].replace(PROMPT_PLACEHOLDER, "")} for message in prompt.messages]
         )
@@ -147,13 +158,17 @@ class Agent:
 
     def connect(self, rewards: Rewards, *others: Rewards) -> Rewards:
         """Let all reward functions see the environments, and return ``rewards`` with ``get_reward`` among them."""
+        # Register the reward functions that read environments, so that they run before the environments are closed.
         for i, group in enumerate((rewards, *others)):
             for entry in group.sources:
                 if self.factories and isinstance(entry.source, FunctionSource) and entry.source.reads_environments:
                     key = f"{i}/{entry.name}"  # the same on all nodes; a reward and a judge may share a name
-                    entry.source.episode_key, self.scorers[key] = key, entry.source.score_finished_episodes
+                    entry.source.episode_key = key  # under which the source later finds its scores in an episode
+                    self.scorers[key] = entry.source.score_finished_episodes
         if not self.has_reward:
             return rewards
+
+        # Make get_reward a reward source. of_environment returns the value that an episode has stored.
         sources = [*rewards.sources]
         for i, entry in enumerate(sources):
             if entry.flag.endswith(ENVIRONMENT_REWARD):  # --reward lists it already
@@ -207,7 +222,8 @@ class Sessions:
     def __init__(self, timeout: float) -> None:
         self.timeout = timeout
         self.in_main_thread = False  # set once the user's code has failed in a worker thread
-        self._has_main_thread, self._last_async_result_time = True, 0.0
+        self._has_main_thread = True  # whether the episodes are scheduled from the main thread, so code can move there
+        self._last_async_result_time = 0.0
 
     def open(self, tools: Tools) -> Session:
         """Start the session of an episode."""
@@ -217,7 +233,9 @@ class Sessions:
     def answering(self) -> Iterator[Callable[[Callable[[], Any]], Future[Any]]]:
         """Yield a ``submit`` function for jobs that wait for episode code. Up to ``CALLS_AT_ONCE`` run in parallel."""
         self._has_main_thread = threading.current_thread() is threading.main_thread()
-        jobs, num_threads = SimpleQueue[Callable[[], None] | None](), 0
+        jobs = SimpleQueue[Callable[[], None] | None]()  # None tells a thread to end
+        num_threads = 0
+        runs_inline = self.in_main_thread
 
         def serve() -> None:
             while job := jobs.get():
@@ -234,7 +252,6 @@ class Sessions:
             jobs.put(partial(copy_context().run, run_into_future, future, job))
             return future
 
-        runs_inline = self.in_main_thread
         try:
             yield submit
         finally:
@@ -255,7 +272,9 @@ class Sessions:
 
     def run(self, session: Session, job: Callable[[], Any]) -> Any:
         """Run a job of an episode without a time limit, and return its result."""
-        return self._checked_for_main_thread(session, _submit(session, job)).result()
+        future = _submit(session, job)
+        self._restart_if_main_thread_needed(session, future)
+        return future.result()
 
     def as_text(self, value: Any) -> str:
         """Convert a result of the user's code to text. As in TRL, a list of text blocks is concatenated."""
@@ -263,14 +282,14 @@ class Sessions:
             return "".join(str(block.get("text")) for block in value)
         return str(value)
 
-    def _checked_for_main_thread(self, session: Session, future: Future[Any]) -> Future[Any]:
+    def _restart_if_main_thread_needed(self, session: Session, future: Future[Any]) -> None:
         """Wait for a job; raise StartAgain if it has failed because it needs the main thread."""
         if why := needs_main_thread(future.exception()):
             self.use_main_thread(session, why)
-        return future
 
     def use_main_thread(self, session: Session, why: str) -> None:
         """Raise StartAgain, unless the episode already has the main thread, or cannot get it."""
+        # A worker "has moved" to a new thread if a call that timed out still occupies its first thread.
         if session.worker and not session.worker.has_moved and self._has_main_thread:
             warn_once(
                 f"your code for tools needs the main thread, because {why}. The running episodes start again there, "
@@ -280,7 +299,11 @@ class Sessions:
             raise StartAgain
 
     def _wait(self, future: Future[str], *, is_async: bool) -> None:
-        """Wait for a call until the timeout. Time in which an ``async`` tool blocks other calls does not count."""
+        """Wait for a call, up to the timeout.
+
+        An ``async`` call enforces its own timeout, but may be queued behind other calls in a shared event loop. The
+        wait for it therefore continues as long as any ``async`` calls keep finishing.
+        """
         wait([future], self.timeout)
         if not is_async:
             return
@@ -303,7 +326,10 @@ class Sessions:
 
     def _result(self, session: Session, future: Future[str]) -> str:
         """Return a call's result as text. For a failed call, return the error message."""
-        error = self._checked_for_main_thread(session, future).exception() if future.done() else CallTimedOut()
+        error: BaseException | None = CallTimedOut()
+        if future.done():
+            self._restart_if_main_thread_needed(session, future)
+            error = future.exception()
         if not error and len(future.result()) < _MAX_ERROR_LENGTH and (why := needs_main_thread(future.result())):
             self.use_main_thread(session, why)  # the tool has caught its error, and returned the message
         if isinstance(error, CallTimedOut):
@@ -329,7 +355,8 @@ def _is_text_blocks(value: Any) -> bool:
 def check_calls(samples: Sequence[Sample], *draws: Draw) -> None:
     """Stop a command whose tool or chat template is broken, before it trains on episodes without any result.
 
-    The episodes of ``draws`` are removed from the journal, so that a resumed run plays them again.
+    ``draws`` are the sampling calls that produced the samples. Before the error, their episodes are removed from the
+    journal (the run's record of finished work), so that a resumed run plays them again.
 
     Raises:
         UserError: if there is a :func:`common_failure`.

@@ -1,4 +1,8 @@
-"""Flags for tools and environments, and the user's code that they name. Does not import torch."""
+"""Flags for tools and environments, and the user's code that they name. Does not import torch.
+
+With any of ``--tools``, ``--environment`` and ``--reply``, the model *acts*: each sample is then an *episode*, a
+conversation in which the user's code answers the model's turns.
+"""
 
 import inspect
 import os
@@ -20,7 +24,7 @@ from raft.rewards.spec import parse_options
 Tools = dict[str, Callable[..., Any]]
 OWN_PROMPTS = "raft:episodes"  # placeholder prompts, for an environment without a data set
 ENVIRONMENT_REWARD = "environment=raft.rewards.source:of_environment"  # the result of get_reward, as a --reward
-PYTHON_TOOL = "tool:python"  # the runner of rule:code as a tool
+PYTHON_TOOL = "tool:python"  # the built-in tool that runs Python, in the sandbox of the reward rule:code
 MAX_CHARACTERS = 2000  # of a program's printed output, since the model has to read that output
 _BETWEEN_TOOLS = re.compile(r",(?!\w+=)")  # a comma, unless an option follows it, as in tool:python,sandbox=monty
 
@@ -67,6 +71,7 @@ class ActingConfig(Group):
 
     def functions(self) -> Tools:
         """Load the tools of ``--tools``, by name."""
+        # The flag parser has split the value at every comma, also inside one tool's options. Split it correctly.
         targets = _BETWEEN_TOOLS.split(",".join(self.tools)) if self.tools else []
         loaded = [function for target in targets for function in _load_tools(target)]
         tools = {function.__name__: function for function in loaded}
@@ -123,6 +128,7 @@ def name_and_code(text: str) -> tuple[str, str]:
 
     Both parts may contain ``=``, so split at the first ``=`` that an existing file follows, or else at the last ``=``.
     """
+    # Try each possible start of CODE. Without a break, the loop leaves the last one in ``start`` and ``code``.
     starts = [0, *(offset + 1 for offset, character in enumerate(text) if character == "=")]
     for start in starts:
         code = text[start:]
@@ -133,13 +139,15 @@ def name_and_code(text: str) -> tuple[str, str]:
 
 def names_data(target: str) -> bool:
     """Whether a value of ``--tools`` is a data file with tool schemas, and not code that defines tools."""
-    return target.startswith(PREFIX) or bool(re.search(r"\.(json|jsonl|ndjson|parquet)(\.(gz|bz2|xz|zst))?\Z", target))
+    is_bundled_data = target.startswith(PREFIX)  # raft:NAME
+    return is_bundled_data or bool(re.search(r"\.(json|jsonl|ndjson|parquet)(\.(gz|bz2|xz|zst))?\Z", target))
 
 
 def load_python_tool(text: str) -> Callable[[str], str]:
     """Build the tool from ``tool:python[,option=value]``; raise UserError unless its sandbox works."""
     flag = f"--tools {text}"
-    runner = from_options(Runner, PYTHON_TOOL, parse_options(text.partition(",")[2], flag), flag)
+    options = parse_options(text.partition(",")[2], flag)
+    runner = from_options(Runner, PYTHON_TOOL, options, flag)
     try:
         runner.start()
     except UserError as error:

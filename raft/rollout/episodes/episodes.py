@@ -1,9 +1,15 @@
 """Sample multi-turn episodes: the sampler writes a turn, tools or the user's function reply, and the sampler continues.
 
 :class:`Episodes` wraps a sampler, :class:`Scheduler` plays the episodes of one rank, and :class:`RunningEpisode` is the
-state of one episode. A local model continues its own tokens, and a text-only sampler gets the conversation so far. Like
-other responses, episodes use continuous batching or chunks, and are stored in the journal: see
-``raft.rollout.decoding.rollout``.
+state of one episode. A local model continues its own tokens, and a text-only sampler gets the conversation so far.
+
+* The *agent* is the user's code: tools, environments and the reply function. An *answer* is a turn of the sampler, and
+  a *reply* is a turn of the agent.
+* Episodes run in fixed batches (*chunks*), or as a *stream*, in which a new episode starts whenever another ends.
+* A *slot* is a row of the decoding batch that keeps its episode's KV cache between turns.
+* The *journal* stores each finished *unit* of work, a chunk or one episode of a stream, so that a run can resume. A
+  resumed stream *replays* its finished episodes without the model, so that the others get the same slots as before.
+* A *draw* identifies one sampling call, and gives each episode its seed.
 """
 
 import time
@@ -148,7 +154,7 @@ class Episodes(Sampler):
         if self.template:
             params = params.for_model(self.template.tokenizer)
         limit = max((len(prompt.context) for prompt in prompts), default=0)
-        if self.agent.factories:
+        if self.agent.factories:  # there are environments, whose reset() may lengthen a prompt
             requested = self.max_prompt_length or limit + RESET_TOKENS
             limit = max(limit, min(requested, self.context - params.max_tokens))
         with self.sampler.ready_for_episodes(prompts, limit + params.max_tokens, len(prompts) * k) as setup:
@@ -161,6 +167,7 @@ class Episodes(Sampler):
             return call
         if not all(distributed.all_gather(backend.model is not None and backend.streams())):
             return call
+        # LongRoPE needs separate batches for short and long rows.
         if crosses_rope_switch(backend.model.config, call.limit + call.params.max_tokens):
             return call
         exceeds_slots = len(call.prompts) * call.k > call.setup.size
@@ -194,8 +201,8 @@ class Episodes(Sampler):
         Args:
             known: the turns of episodes that finished before a resume. They are replayed only to occupy their slots.
         """
-        remaining = dict.fromkeys(numbers)
-        while remaining.keys() - known.keys():
+        remaining = dict.fromkeys(numbers)  # an ordered set
+        while any(number not in known for number in remaining):  # repeats only after an OOM or StartAgain
             size = min(call.setup.size, len(numbers))
             if call.slots:
                 size = min(size, call.slots.max_rows)
@@ -236,9 +243,10 @@ class Episodes(Sampler):
         for just_ended in play(numbers, known):
             ended |= just_ended
             if ended and (call.streams or len(ended) == len(numbers)):
-                yield self._finish({number: ended[number] for number in numbers if number in ended})
+                records = self._finish({number: ended[number] for number in numbers if number in ended})
+                yield records
                 ended = {}
-            if call.streams and signals.requested():
+            if call.streams and signals.requested():  # the run was asked to stop
                 break
 
     def _start(self, call: _SamplingCall, number: int) -> RunningEpisode:
@@ -282,6 +290,7 @@ class Scheduler:
     A slow reply rejoins whenever it arrives, and the other episodes do not wait for it.
 
     Attributes:
+        turns: samples the turns.
         start: creates the episode with a given number.
         size: maximum concurrent episodes.
         patience: see ``PATIENCE``; None: the sampler waits for all replies.
@@ -309,6 +318,7 @@ class Scheduler:
         finished: list[int] = []
         with self.agent.sessions.answering() as submit:
             while waiting or running:
+                # 1. Start waiting episodes while there is room.
                 while waiting and len(running) < self.size:
                     number = waiting.popleft()
                     if number in known:
@@ -318,12 +328,15 @@ class Scheduler:
                         running[number] = episode = self.start(number)
                         requests.append(episode.request(number))
 
+                # 2. Sample for a while, and start the reply to each turn that has ended.
                 self.turns.ask(requests, finished, is_last=not waiting)
                 answers = self.turns.advance() if self.turns.is_busy else {}
                 for number, answer in answers.items():
                     replies[number] = self._start_reply(running[number], answer, submit)
-                self._wait([*filter(None, replies.values())], is_idle=all(replies.values()))
+                pending = [reply for reply in replies.values() if reply]
+                self._wait(pending, is_idle=len(pending) == len(replies))
 
+                # 3. Each episode whose reply has arrived, or that needs none, requests its next turn or ends.
                 requests, finished = [], []
                 for number in sorted(number for number, reply in replies.items() if reply is None or reply.done()):
                     if request := self._next_request(number, running[number], replies.pop(number)):
@@ -352,7 +365,11 @@ class Scheduler:
         return self.agent.replies(episode.session, episode.messages, episode.prompt.extra)
 
     def _wait(self, replies: Sequence[PendingReply], *, is_idle: bool) -> None:
-        """Wait up to ``patience`` for all replies. If the sampler is then idle, wait for the first reply."""
+        """Wait up to ``patience`` for all replies. If there is nothing else to do, then wait for the first reply.
+
+        Args:
+            is_idle: whether every episode whose turn has ended is waiting for a reply.
+        """
         if wait(replies, self.patience).not_done:
             self.patience = 0.0
             if is_idle and not self.turns.is_busy:
@@ -365,7 +382,10 @@ class Scheduler:
         """Return the request for an episode's next turn, or None if the episode has ended."""
         if not isinstance(episode, RunningEpisode):
             return episode.popleft() if episode else None
-        continues = reply and episode.continues(reply.result(), self.template, self.agent.config.max_turns)
+        if reply is None:
+            return None
+        # This call also appends the replies to the episode.
+        continues = episode.continues(reply.result(), self.template, self.agent.config.max_turns)
         return episode.request(number) if continues else None
 
 
@@ -404,11 +424,12 @@ class RunningEpisode:
     def as_prompt(self) -> Prompt:
         """Return the conversation so far as the prompt of the next turn."""
         prompt = self.prompt
+        # An endpoint needs some fields of its earlier messages back, such as its IDs of tool calls.
         sent = {i: {AS_SENT: answer.as_sent} for i, answer in self.answers.items() if answer.as_sent}
         turns = (turn.as_message() | sent.get(i, {}) for i, turn in enumerate(self.turns))
-        messages = (*(prompt.guided or prompt.messages), *turns)
-        tail = prompt.tail or ""
-        if self.turns:  # only the first answer has a prefilled start
+        messages = (*(prompt.guided or prompt.messages), *turns)  # guided: with extra context for sampling only
+        tail = prompt.tail or ""  # the template's text after the last message
+        if self.turns:  # only the first answer has a prefilled start, a text that the prompt dictates
             tail = tail.removesuffix(prompt.messages[-1].get(PREFILL, ""))
         return replace(
             prompt, messages=messages, tokens=[*prompt.context, *self.tokens], tail=tail, guided=(), guided_tokens=None
@@ -422,6 +443,7 @@ class RunningEpisode:
     def as_sample(self, reward: float | None) -> Sample:
         """Convert the finished episode to a sample."""
         answer = next((turn.content for turn in reversed(self.turns) if turn.role == "assistant"), "")
+        # Keep the reasoning that the sampler returned outside a turn's text.
         separate_thoughts = {
             i: sampled.reading.thoughts for i, sampled in self.answers.items() if not self.turns[i].reading.thoughts
         }
@@ -435,6 +457,7 @@ class RunningEpisode:
     def request(self, number: int) -> TurnRequest:
         """Return the request for the next turn."""
         turn = len(self.answers)
+        # A later turn's seed ends with the remaining token budget, which the sampler reads as its length limit.
         key = [*self.key, turn, self.budget - len(self.tokens)] if turn else self.key
         return TurnRequest(number, self.as_prompt(), key, self.choice, turn)
 
@@ -444,6 +467,7 @@ class RunningEpisode:
         content, calls = "", list[Call]()
         messages = self.prompt.messages
         prefill = "" if self.turns else messages[-1].get(PREFILL, "")
+        # Split the answer into text and tool calls: a local model's from its tokens, any other from its text.
         with self._aborting(UNREAD):
             if template:
                 content, calls = template.tool_turns.read(messages, answer.response_tokens, answer.prompt.tail, prefill)
@@ -470,7 +494,8 @@ class RunningEpisode:
             return False
         tokens, messages = list[int](), [turn.as_message() for turn in replies]
         if template and self.last:
-            # A stray tag in the text of a turn must not hide its calls.
+            # Encode the replies as the template writes them between two answers. The text of earlier answers is left
+            # out, because a stray tag in it could hide their calls.
             turns = [(Turn("", turn.calls) if turn.role == "assistant" else turn).as_message() for turn in self.turns]
             with self._aborting(REJECTED):
                 tokens = template.tool_turns.between(
@@ -491,7 +516,8 @@ def _replayed_turns(number: int, sample: Sample) -> list[TurnRequest]:
         start, end = end, end + len([*run])
         if is_sampled:
             prompt = replace(sample.prompt, tokens=[*sample.prompt.context, *tokens[:start]], guided_tokens=None)
-            turns.append(TurnRequest(number, prompt, [0], turn=len(turns), known=tokens[start:end]))
+            unused_seed = [0]
+            turns.append(TurnRequest(number, prompt, unused_seed, turn=len(turns), known=tokens[start:end]))
     return turns
 
 

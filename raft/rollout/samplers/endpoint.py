@@ -1,4 +1,11 @@
-"""A model at an OpenAI-compatible endpoint as a sampler."""
+"""A model at an OpenAI-compatible endpoint as a sampler.
+
+* A request is *lost* if it got no answer. ``Reply.lost`` then holds the reason.
+* A *prefill* is here a text with which the answer must start, stored in the prompt's last message.
+* A *draw* identifies one sampling call. The *journal* stores its answers, so that a resumed run does not ask again.
+* With ``--candidates``, the endpoint's responses compete with the policy's. :meth:`Endpoint.asking` then sends the
+  requests in the background while the policy samples, and :meth:`Endpoint.sample` collects the results.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -89,6 +96,7 @@ class Endpoint(Sampler):
         self.max_tokens = int(spec.options.get("max_tokens", 0))
         self.sends_stop = True
         self.unsent: set[str] = set()
+        # Variables for the server's chat template, such as enable_thinking.
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{SETTINGS_KEY}")
         self.chat = open_endpoint(spec, options.remote, is_judge=False)
         self._background: Prefetcher | None = None  # the requests that asking() has started
@@ -111,6 +119,7 @@ class Endpoint(Sampler):
             (request,) = batch
             return [request.messages, asdict(request.params), draw.seed, self.identity, *self.chat.extra_body.items()]
 
+        # map_batches distributes the requests, and journals each result. Every batch is a single request.
         task, batches = _journal_name(draw), [[request] for request in requests]
         stored = map_batches(task, batches, answer, key=journal_key, progress="asking", num_threads=self.num_threads)
         outcomes = [Outcome(*values) for values in stored]
@@ -124,7 +133,8 @@ class Endpoint(Sampler):
         with ThreadPoolExecutor(self.num_threads) as pool:
             replies = list(pool.map(self._send, requests))
         outcomes = [_outcome(request, reply) for request, reply in zip(requests, replies, strict=True)]
-        if draw.turn == 0:  # a later turn may consist of only the few episodes whose calls the server rejects
+        # Only a first turn can show that the endpoint is broken: a later turn may have only a few unusual episodes.
+        if draw.turn == 0:
             self._report_unanswered(outcomes, conversations, tasks=[])
 
         turns = []
@@ -149,7 +159,8 @@ class Endpoint(Sampler):
         """See :meth:`Sampler.asking`. Each rank sends its share of the requests."""
 
         def answer(batch: Sequence[Request]) -> list[Any]:
-            return [[*_outcome(request, self._send(request))[1:]] for request in batch]
+            outcomes = (_outcome(request, self._send(request)) for request in batch)
+            return [[*outcome[1:]] for outcome in outcomes]  # without prompt_index, which sample() adds again
 
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
         share = requests[distributed.rank() :: distributed.world_size()]
@@ -164,7 +175,7 @@ class Endpoint(Sampler):
     def ask(self, messages: Sequence[Message], params: SamplingParams, seed: int = 0) -> Reply:
         """Request one response."""
         fields: dict[str, Any] = {
-            **NEUTRAL,
+            **NEUTRAL,  # turns off other sampling settings that a server may apply by default
             "temperature": params.temperature,
             "top_p": params.top_p,
             "top_k": params.top_k,
@@ -178,7 +189,8 @@ class Endpoint(Sampler):
         turns = prompt_fields.pop("messages")
         tools = prompt_fields.pop("tools", [])
         reply = self.chat.answer(turns, fields | prompt_fields, tools)
-        if self._token_counts is not None and not self.chat.reuses:  # a stored count may be that of another server
+        # Record the count, unless replies can come from a cache, which another server may have filled.
+        if self._token_counts is not None and not self.chat.reuses:
             self._token_counts[digest(messages)] = _prompt_token_count(reply)
         prefill = messages[-1].get(PREFILL)
         if prefill and reply.text.startswith(prefill) and self._echoes_prefill:
@@ -233,10 +245,12 @@ class Endpoint(Sampler):
         for number, key in enumerate(random_keys):
             index = number // k
             seed = Random(json.dumps(key)).getrandbits(31)
-            requests.append(Request(index, prompts[index].guided or prompts[index].messages, params, seed))
+            messages = prompts[index].guided or prompts[index].messages  # guided: with extra context for sampling only
+            requests.append(Request(index, messages, params, seed))
         return requests
 
     def _samples(self, outcomes: Sequence[Outcome], prompts: Sequence[Prompt], draw: Draw) -> list[Sample]:
+        """Convert outcomes to samples, with their thoughts and tool calls."""
         answers = [(outcome.prompt_index, outcome.text, outcome.finish_reason) for outcome in outcomes]
         samples = text_samples(answers, prompts, draw, self.identity)
         for sample, outcome in zip(samples, outcomes, strict=True):
@@ -245,7 +259,8 @@ class Endpoint(Sampler):
                 sample.as_sampled = with_thoughts(outcome.thoughts, outcome.text)
             if calls := calls_in([*outcome.calls]):  # trust the server's parsed calls, whatever the text contains
                 full_text = outcome.text if isinstance(draw, TurnDraw) else sample.as_sampled or outcome.text
-                sample.called_in_tokens = Called(full_text.removesuffix(with_calls("", calls)).strip(), tuple(calls))
+                text_before_calls = full_text.removesuffix(with_calls("", calls)).strip()
+                sample.called_in_tokens = Called(text_before_calls, tuple(calls))
         return samples
 
     def _report_unanswered(self, outcomes: Sequence[Outcome], prompts: Sequence[Prompt], tasks: Sequence[str]) -> None:
@@ -257,7 +272,7 @@ class Endpoint(Sampler):
         lost = [outcome for outcome in outcomes if outcome.finish_reason == LOST]
         if not lost:
             return
-        sources = [prompts[outcome.prompt_index].source for outcome in lost]
+        sources = [prompts[outcome.prompt_index].source for outcome in lost]  # file and line of each prompt
         example = f"The first, for {sources[0] or 'a message'}: {lost[0].text}"
         if len(lost) == len(outcomes) and len(lost) >= MIN_FAILED and len(set(sources)) >= MIN_PROMPTS:
             for task in tasks:
@@ -311,10 +326,12 @@ def _outcome(request: Request, reply: Reply) -> Outcome:
         reason = "eos"
     if not request.messages[-1].get(PREFILL):  # after a prefilled start, a leading space belongs to the answer
         text = text.lstrip()
+
+    # A tool call that is still in the text is one that the server failed to parse. Mark it as unreadable.
     schemas, calls = schemas_of(request.messages), reply.calls
     may_hide_call = schemas and reason != "length" and not calls
     if may_hide_call and (called := called_in_text(text, schemas)):
-        calls = [Call(UNREADABLE, text)]  # the server's parser rejected this call, so clients would not get it
+        calls = [Call(UNREADABLE, text)]
         text = with_calls(called.content, calls)
     return Outcome(index, text.rstrip(), reason, reply.thoughts, calls=[*map(vars, calls)])
 
@@ -333,7 +350,7 @@ def as_openai(messages: Sequence[Message]) -> list[dict[str, Any]]:
     converted = _structured_messages(messages)
     server_ids: dict[str, str] = {}  # toolkit's call ID -> server's call ID
     for message in converted:
-        sent = json.loads(message.pop(AS_SENT, "{}"))
+        sent = json.loads(message.pop(AS_SENT, "{}"))  # what to_send_back() saved of the server's own message
         sent_calls = sent.pop("tool_calls", ())
         if message["role"] == "tool":
             message.pop("name", None)

@@ -1,7 +1,8 @@
 """The interface of a sampler (prompts in, samples out), and of sampling episodes turn by turn. Does not import torch.
 
 The *journal* is the on-disk record of finished work, from which a run resumes. An *episode* is a conversation in which
-tools or a user reply to the model.
+tools or a user reply to the model. A *draw* describes one call of a sampler. A *local* model runs in this process, on a
+*backend*: the built-in decoder or vLLM. A *text-only* sampler, such as an endpoint, returns texts without token IDs.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +20,8 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samples import Sample
 from raft.runs.provenance import digest
 
-PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}  # each number is part of the seeds
+PURPOSES = {"sampling": 0, "held_out": 1, "first_responses": 2, "second_try": 3}
+"""The reasons for which a run samples. Each number is part of the seeds, so the purposes get independent samples."""
 AS_SENT = "as_sent"
 """The key of a message that holds ``Sample.as_sent``, so that a sampler gets its own earlier turns back unchanged."""
 UNLIMITED = 10**9  # tokens of context
@@ -112,7 +114,7 @@ class EpisodeSetup:
 
 
 class Sampler:
-    """A source of responses to prompts: a model, an endpoint, a column, or an agent around any of them.
+    """A source of responses to prompts: a model, an endpoint, a data column, or any of them playing episodes.
 
     A sampler defines ``identity`` and :meth:`sample`. The defaults of all other members suit a text-only sampler, which
     has no tokenizer and no weights. Commands use only these members, and never check a sampler's class.
@@ -137,7 +139,7 @@ class Sampler:
         """Return k samples for each prompt, in the order of the prompts. All ranks call this, and get every sample.
 
         A sample's ``prompt_index`` is the place of its prompt in ``prompts``. IDs count from ``draw.first_id``. A
-        column returns as many answers as it has, and an endpoint as many as it got.
+        sampler that reads a data column returns as many answers as that column has, and an endpoint as many as it got.
         """
         raise NotImplementedError
 
@@ -176,6 +178,7 @@ class Sampler:
     @contextmanager
     def ready_for_episodes(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
         """Be ready to play episodes of up to ``width`` tokens within this context."""
+        # ``guided`` are the messages with extra context for sampling, if any, and ``extra`` are the other columns.
         prompts_digest = digest([prompt.guided or prompt.messages, prompt.extra] for prompt in prompts)
         yield EpisodeSetup(EPISODES_AT_ONCE, [self.identity, prompts_digest])
 
@@ -230,7 +233,10 @@ def text_samples(written: Sequence[Written], prompts: Sequence[Prompt], draw: Dr
 
 
 def count_missing_as_wrong(samples: Sequence[Sample]) -> None:
-    """Mark the empty responses of :func:`first_sample_per_prompt` as wrong, so that they never raise an accuracy."""
+    """Mark the placeholders that :func:`first_sample_per_prompt` adds for unanswered prompts as wrong.
+
+    Otherwise a sampler could improve its accuracy by not answering. Nothing changes if no sample was checked.
+    """
     if any(sample.correct is not None for sample in samples):
         for sample in samples:
             if sample.discarded == _NO_ANSWER:
@@ -289,7 +295,11 @@ class TurnSampler(Protocol):
 
 
 class LaterTurn(SamplingParams):
-    """Sampling parameters for turns after the first. The length limit is the last item of ``TurnRequest.key``."""
+    """Sampling parameters for turns after the first.
+
+    Each episode has a different number of tokens left, but a batch has only one set of parameters. A turn's length
+    limit therefore travels as the last item of its seed, ``TurnRequest.key``.
+    """
 
     @classmethod
     def after(cls, params: SamplingParams) -> LaterTurn:
@@ -326,6 +336,6 @@ class Rounds:
             draw = TurnDraw(keys=keys, choices=choices, turn=turn, on_tokens=self.on_tokens)
             params = LaterTurn.after(self.params) if turn else self.params
             answers = self.sampler.next_turn([request.prompt for request in batch], params, draw)
-            first_answer = {answer.prompt_index: answer for answer in reversed(answers)}
+            first_answer = {answer.prompt_index: answer for answer in reversed(answers)}  # reversed: the first wins
             ended |= {request.number: first_answer.get(i) for i, request in enumerate(batch)}
         return ended

@@ -41,7 +41,8 @@ def names_model(text: str) -> bool:
     """Whether a text names a model, an adapter or a run, and not another kind of sampler."""
     if text.startswith(tuple(KINDS)):
         return False
-    return not FUNCTION.fullmatch(text) or Path(text).exists()  # FILE.py:CLASS, unless a folder has that name
+    looks_like_code = FUNCTION.fullmatch(text)  # such as FILE.py:CLASS
+    return not looks_like_code or Path(text).exists()  # a model's folder may have such a name too
 
 
 def short_name(text: str) -> str:
@@ -54,7 +55,9 @@ def short_name(text: str) -> str:
 
 def load_sampler(text: str, flag: str, options: SamplerOptions) -> Sampler:
     """Load the sampler that a flag names; raise UserError if it does not exist."""
-    return as_sampler(resolve_name(_kind_of(text))(text, flag, options))
+    load = resolve_name(_kind_of(text))  # imports the sampler's module
+    sampler = load(text, flag, options)
+    return as_sampler(sampler)
 
 
 def _kind_of(text: str) -> str:

@@ -1,4 +1,10 @@
-"""A language model on this run's devices as a sampler: the policy in training, or a saved model."""
+"""A language model on this run's devices as a sampler: the policy in training, or a saved model.
+
+A *backend*, the built-in decoder or vLLM, generates token IDs. :class:`ModelSampler` starts it and turns its output
+into samples. A *draw* holds the seed and options of one sampling call. A prompt's ``context`` is the token IDs that the
+model continues, and its ``tail`` is the template's text after the last message. The ``context`` of a model or a sampler
+is its context length.
+"""
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
@@ -138,16 +144,18 @@ class ModelSampler(Sampler):
     def _continue_beginnings(
         self, running: ReadyBackend, contexts: Sequence[Sequence[int]], params: SamplingParams, draw: Draw
     ) -> list[GeneratedResponse]:
-        """Continue each forced prefix in ``draw.beginnings``, unless the prefix already ends the response."""
+        """Sample one response per prompt that starts with the forced tokens in ``draw.beginnings``."""
         end_ids = running.backend.end_tokens(params)
         stops = StopStrings(self.template.tokenizer, params.stop)
 
         def cut_at_end(tokens: list[int], min_length: int) -> GeneratedResponse | None:
+            """Cut the tokens where the response first ends, from ``min_length`` on; None if it does not end."""
             for length in range(min_length, len(tokens) + 1):
                 if reason := finish_reason(tokens[:length], params.max_tokens, end_ids, stops):
                     return GeneratedResponse(tokens[:length], reason)
             return None
 
+        # A beginning that ends with EOS, a stop string or the length limit is already a whole response.
         responses: dict[int, GeneratedResponse] = {}
         unfinished: dict[int, Sequence[int]] = {}
         for i, beginning in enumerate(draw.beginnings):
@@ -155,6 +163,8 @@ class ModelSampler(Sampler):
                 responses[i] = response
             else:
                 unfinished[i] = beginning
+
+        # Sample the rest of the others, with each beginning appended to its prompt.
         if unfinished:
             extended = [[*contexts[i], *beginning] for i, beginning in unfinished.items()]
             # All rows share one limit, so a row with a longer beginning may exceed max_tokens, and is cut afterwards.
@@ -163,6 +173,7 @@ class ModelSampler(Sampler):
             for (i, beginning), suffix in zip(unfinished.items(), suffixes, strict=True):
                 tokens = [*beginning, *suffix.tokens]
                 responses[i] = cut_at_end(tokens, len(beginning)) or GeneratedResponse(tokens, suffix.finish_reason)
+                # Exits are likely tokens that were not sampled. Count their positions from the start of the response.
                 exits = (item._replace(position=len(beginning) + item.position) for item in suffix.exits)
                 responses[i].exits = [item for item in exits if item.position < len(responses[i].tokens)]
         return [responses[i] for i in range(len(contexts))]
@@ -194,8 +205,9 @@ class ModelSampler(Sampler):
             yield self._running
             return
         try:
-            with self.model.start(width, num_samples) as self._running:
-                yield self._running
+            with self.model.start(width, num_samples) as ready:
+                self._running = ready
+                yield ready
         finally:
             self._running = None
 
@@ -275,8 +287,9 @@ class TextStream:
     def add(self, token: int) -> None:
         """Add the next token."""
         self._tokens.append(token)
-        if answer_start(self._tokenizer, self._tokens) is not None:
-            text = sampled_texts(self._tokenizer, self._tokens, self._tail)[0].rstrip(INCOMPLETE)
+        if answer_start(self._tokenizer, self._tokens) is not None:  # wait for the answer's marker, if it has one
+            text, _ = sampled_texts(self._tokenizer, self._tokens, self._tail)
+            text = text.rstrip(INCOMPLETE)  # the bytes of a character that is not complete yet
             self._show(text[: self._num_safe_characters(text)].strip())
 
     def add_first_row(self, tokens: Any) -> None:
@@ -315,7 +328,11 @@ def with_calls_parsed(sample: Sample, template: ConversationTemplate) -> Sample:
 
 
 def with_served_order(sample: Sample, template: ConversationTemplate) -> Sample:
-    """Re-encode a training sample's tool calls with their arguments in the only order that llama-server allows."""
+    """Re-encode a training sample's tool calls with their arguments in the only order that llama-server allows.
+
+    That order is the required arguments first, then the others as in the schema. A model that learns another order
+    loses arguments when it is served.
+    """
     prompt, sampled = sample.prompt, sample.response_tokens
     sampled_mask = sample.episode.loss_mask if sample.episode else [True] * len(sampled)
     tokens, loss_mask = with_sorted_turns(template, prompt.messages, prompt.tail, sampled, sampled_mask)

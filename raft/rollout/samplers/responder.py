@@ -60,14 +60,15 @@ class Responder:
     def __init__(self, name: str, model: Any, template: ConversationTemplate | None = None) -> None:
         self.name, self.model, self.template = name, model, template
         self.sampler: Sampler
-        self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple  # adds the schemas of tools
-        self.streams = True  # False if tool calls are only displayed, since they must be parsed first
+        # A caller with tools replaces this by a function that adds their schemas. The default changes no message.
+        self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple
+        self.streams = True  # a caller turns this off if the answer's tool calls must be parsed before they are shown
         self._started = ExitStack()  # never closed, so that all answers share their CUDA graphs
         if template:
             context = max_context_length(model.config)
             running = ReadyBackend(NativeBackend(template.tokenizer), batch_size=1)
-            self.sampler = sampler = ModelSampler(template, LiveModel(running, lambda: nullcontext(model), context))
-            self._started.enter_context(sampler.running(context, 1))
+            self.sampler = ModelSampler(template, LiveModel(running, lambda: nullcontext(model), context))
+            self._started.enter_context(self.sampler.running(width=context, num_samples=1))
         else:
             self.sampler = as_sampler(model)
 
@@ -92,31 +93,36 @@ class Responder:
         Raises:
             UserError: if the last message alone exceeds the model's context, or the template rejects it.
         """
-        prompt, shown = self._prompt(self.equip(messages), sampling), list[str]()
+        prompt = self._prompt(self.equip(messages), sampling)
+        shown = list[str]()  # the pieces that the sampler has streamed
 
         def show(piece: str) -> None:
             shown.append(piece)
             on_text(piece)
 
         draw = TurnDraw(keys=[seed], on_text=show if self.streams else None)
-        sample = next(iter(self.sampler.next_turn([prompt], sampling, draw)), None)
+        samples = self.sampler.next_turn([prompt], sampling, draw)
+        sample = next(iter(samples), None)
         if sample is None:
             raise UserError(f"{self.name} has no answer to this message.")
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
-        turns = [turn.as_message() for turn in sample.turns] if sample.episode or sample._called else ()
-        if sample.aborted or has_malformed_call(sample):  # the template might reject every later message
+        has_structure = sample.episode or sample._called  # an episode with tools, or a response with a tool call
+        turns = [turn.as_message() for turn in sample.turns] if has_structure else ()
+        # Keep a broken turn as plain text. As a tool call, it could make the template reject the rest of the chat.
+        if sample.aborted or has_malformed_call(sample):
             turns = [{"role": "assistant", "content": sample.response}]
         return Answer(sample.text, sample.response_tokens, sample.finish_reason, turns, sample.reading)
 
     def _prompt(self, messages: Sequence[Message], sampling: SamplingParams) -> Prompt:
         """Encode a conversation. A model drops the oldest turns if its context is too short."""
         if not self.template:
-            return Prompt("", tuple(messages), [], {}).encoded(self.sampler.template)
+            return Prompt(prompt_id="", messages=tuple(messages), tokens=[], extra={}).encoded(self.sampler.template)
         tokens = fit(messages, self.template, max_context_length(self.model.config), sampling.max_tokens)
         num_ids = len(self.model.get_input_embeddings().weight)
         refuse_unknown_tokens([tokens], num_ids, name=self.name, where="the message")
-        return Prompt("", tuple(messages), tokens, {}, prompt_tail(self.template, messages))
+        tail = prompt_tail(self.template, messages)  # the template's text after the last message
+        return Prompt(prompt_id="", messages=tuple(messages), tokens=tokens, extra={}, tail=tail)
 
 
 def fit(messages: Sequence[Message], template: ConversationTemplate, context: int, max_new_tokens: int) -> list[int]:
@@ -140,6 +146,7 @@ def fit(messages: Sequence[Message], template: ConversationTemplate, context: in
                 f"the message has {len(tokens)} tokens with its template, but the model's context is {context}, and "
                 f"--max_new_tokens reserves {max_new_tokens} of them. Shorten the message or lower --max_new_tokens."
             )
+        # Drop the turns before the next user message, or else all but the last turn.
         later_user_turns = (i for i in range(1, len(turns)) if turns[i]["role"] == "user")
         turns = turns[next(later_user_turns, len(turns) - 1) :]
 

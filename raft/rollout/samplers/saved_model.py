@@ -1,4 +1,9 @@
-"""Locate saved models, adapters and runs, load them as samplers, and check them against tokenizer and prompts."""
+"""Locate saved models, adapters and runs, load them as samplers, and check them against tokenizer and prompts.
+
+A *source* is the location of a model. A *guest* is a model that samples during a training run, and so shares its device
+with the policy. *Width* counts the tokens of prompt plus response. ``rope_switch`` gives the length beyond which a
+LongRoPE model, such as Phi-3, changes its rotary positions.
+"""
 
 import gc
 from collections.abc import Iterable, Iterator, Sequence
@@ -72,8 +77,8 @@ def find_sources(paths: Sequence[tuple[str, str]], adapter: str | None = None) -
     """
     sources = []
     for index, (flag, path) in enumerate(paths):
-        path, base = model_in(path), None
-        if adapter and index == 0:
+        path, base = model_in(path), None  # model_in resolves a run directory to its model
+        if adapter and index == 0:  # the adapter becomes the model, and the named model becomes its base
             flag, path, base = "--adapter", model_in(adapter), path
             if not is_adapter(path):
                 raise UserError(f"--adapter: {adapter} has no adapter_config.json, expected a LoRA adapter.")
@@ -81,7 +86,7 @@ def find_sources(paths: Sequence[tuple[str, str]], adapter: str | None = None) -
             base = adapter_base(path)
         if is_adapter(path) and adapter_task(path) == "SEQ_CLS":
             raise reward_model_error(flag, path)
-        sources.append(Source("", path, base, flag))
+        sources.append(Source("", path, base, flag))  # the name follows, once all paths are known
     names = short_names([source.path for source in sources])
     return [replace(source, name=name) for source, name in zip(sources, names, strict=True)]
 
@@ -169,13 +174,15 @@ class SavedModel:
         if warning := rope_warning(self.config, width, name=name, flags=length_flags):
             warn_once(warning.removeprefix("warning: "))
         check_vllm(options.backend, self.source.config(options.loading), width=width)
+
         gc.collect()  # frees any model that sampled earlier
         torch.cuda.empty_cache()
         loading = replace(options.loading, dtype=resolve_dtype(options.loading.dtype))
         model = load_model(self.source, loading)
         size, settings = self._choose_sizes(model, width, num_samples)
         backend = load_backend(settings, self.source.config(loading), self.tokenizer, width=width)
-        backend.identity += [name, loading.dtype, fingerprint(model)]  # never resume another model's samples
+        # Stored samples are keyed by the identity, so a resumed command never reuses those of another model.
+        backend.identity += [name, loading.dtype, fingerprint(model)]
         with backend.sampling_from(nullcontext(model)):
             yield ReadyBackend(backend, size)
         del model, backend
@@ -187,8 +194,8 @@ class SavedModel:
         size, backend = self.options.batch_size, self.options.backend
         if distributed.device().type != "cuda":
             return size or fitting_batch_size(model, width, num_samples), backend
-        room = GpuMemory.measured().tightest()
-        slot = slot_bytes(model, width, min(width, ASSUMED_PROMPT_LENGTH))
+        room = GpuMemory.measured().tightest()  # of the rank with the least spare memory
+        slot = slot_bytes(model, width, min(width, ASSUMED_PROMPT_LENGTH))  # memory per response in the batch
         size = size or num_slots(model, room, slot, num_samples=num_samples, num_processes=distributed.world_size())
         return size, with_vllm_memory(backend, room, model, model.dtype)
 
@@ -303,7 +310,8 @@ def refuse_crossing_responses(config: Any, prompts: Iterable[Sequence[int]], lim
     Training would give that response's first tokens other probabilities than sampling did.
     """
     context, rope = rope_switch(config), getattr(config.get_text_config(), "rope_parameters", None) or {}
-    if not context or rope.get("short_factor", ()) == rope.get("long_factor"):
+    switch_changes_nothing = rope.get("short_factor", ()) == rope.get("long_factor")  # false if both are missing
+    if not context or switch_changes_nothing:
         return
     longest = max((len(prompt) for prompt in prompts if len(prompt) <= context), default=None)
     if longest is not None and longest + limit > context:

@@ -1,6 +1,12 @@
 """Check that an inference server renders prompts, samples and returns tool calls as the model did in training.
 
-A *finding* is a message that describes one difference to the user. It refers to the server as "it".
+A *finding* is a message that describes one difference to the user. It refers to the server as "it". *Trained* values
+come from the model as the toolkit runs it, and *served* values come from the server. There are four checks:
+
+* :func:`decoding_finding`: the server's default sampling settings.
+* :class:`PromptCheck`: its chat template, tokenizer and context length.
+* :func:`parsing_finding`: whether it returns tool calls as ``tool_calls``.
+* :func:`order_finding`: whether it drops arguments of tool calls.
 """
 
 import json
@@ -42,15 +48,17 @@ def decoding_finding(
     Args:
         has_flags: whether the command has flags, such as ``--temperature``, for the settings that clients send.
     """
+    # Make a second client that sends the run's value for each setting that ``endpoint`` leaves to the server.
+    # ``endpoint.unsent`` names the fields that its requests omit, and NEUTRAL turns off all other sampling settings.
     run_settings = NEUTRAL | {"temperature": params.temperature, "top_p": params.top_p, "top_k": params.top_k}
     left_to_server = endpoint.unsent - {*endpoint.chat.extra_body}
     unsent = {name: value for name, value in run_settings.items() if name in left_to_server}
-    explicit = copy(endpoint)  # it sends the run's settings
+    explicit = copy(endpoint)
     explicit.unsent = endpoint.unsent - {*unsent}
     short_params = replace(params, max_tokens=min(params.max_tokens, _PROBE_TOKENS))
 
     def answer(client: Endpoint, seed: int) -> tuple[str, str] | None:
-        reply = client.ask(prompts[seed], short_params, seed)
+        reply = client.ask(prompts[seed], short_params, seed)  # a prompt's index serves as its seed
         return None if reply.lost else (reply.thoughts, reply.text)
 
     def answers_differ(seed: int) -> bool:
@@ -73,10 +81,12 @@ def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: 
     """Ask a server for its rendered prompt of a conversation; None if the server cannot show it."""
     chat_client = endpoint.chat.client
     request = endpoint.chat.with_extra_body(endpoint.request_for(messages) | {"model": endpoint.identity})
+    # The routes lie outside /v1, so they need a client for the server's root. It makes no retries.
     root = chat_client.address._replace(path=chat_client.address.path.removesuffix("/v1")).geturl()
     client = type(chat_client)(
         root, replace(chat_client.settings, retries=0), token=chat_client.token, flag=chat_client.flag
     )
+    # Try each server's way: the path, more fields for the request, and how to read the prompt from the reply.
     routes: Sequence[tuple[str, dict[str, Any], Callable[[Any], Any]]] = (
         ("/apply-template", {}, lambda body: body["prompt"]),  # llama.cpp
         ("/tokenize", {}, lambda body: template.tokenizer.decode(body["tokens"])),  # vLLM
@@ -110,7 +120,7 @@ class PromptCheck:
         self._template, self._show = template, show
         self._shows_prompts, self._text_finding = False, ""
         encoded = ((sent, in_training, template.encode_prompt(in_training)) for sent, in_training in prompts)
-        self._prompts = sorted(encoded, key=lambda prompt: len(prompt[2]))
+        self._prompts = sorted(encoded, key=lambda prompt: len(prompt[2]))  # fewest tokens first
 
     def compare_texts(self, endpoint: Endpoint) -> None:
         """Compare the text of the shortest prompts, and remember the first difference for :meth:`findings`."""
@@ -142,6 +152,7 @@ class PromptCheck:
     def findings(self, endpoint: Endpoint) -> Iterator[str]:
         """Yield a finding for each difference. Prompts that the endpoint has already counted are not sent again."""
         counts = [Count(len(tokens), endpoint.num_prompt_tokens_of(messages)) for messages, _, tokens in self._prompts]
+        # A served count is -1 if the server refused the prompt, and 0 if its reply had no count.
         failed = [count.trained for count in counts if count.served < 0]
         answered = [count.trained for count in counts if count.served >= 0]
         if failed and answered and min(failed) > max(answered):
@@ -158,9 +169,8 @@ class PromptCheck:
         if not (counts or self._shows_prompts):
             yield "its chat template could not be checked: it neither shows prompts nor counts tokens."
         has_bos = any(tokens[:1] == [self._template.tokenizer.bos_token_id] for *_, tokens in self._prompts)
-        yield from count_findings(
-            counts, has_bos=has_bos, is_same_text=not self._text_finding if self._shows_prompts else None
-        )
+        is_same_text = (not self._text_finding) if self._shows_prompts else None
+        yield from count_findings(counts, has_bos=has_bos, is_same_text=is_same_text)
 
     def _can_count(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
         """Whether the server's token counts are stable. Some omit cached tokens, as a repeated request shows."""
@@ -204,9 +214,11 @@ def split_off_cut(counts: Sequence[Count]) -> tuple[list[Count], list[Count]]:
     if not counts:
         return [], []
     max_served, usual_surplus = max(count.served for count in counts), counts[0].surplus
+    # All prompts are truncated if they get one count that is too low, despite different lengths or at a typical limit.
     is_constant = usual_surplus < 0 and all(count.served == max_served for count in counts)
     if is_constant and (counts[0].trained < counts[-1].trained or max_served % _CONTEXT_STEP == 0):
         return [], counts
+    # Otherwise, the prompts from the first unusual surplus on are truncated if each should exceed the largest count.
     num_complete = next((i for i, count in enumerate(counts) if count.surplus != usual_surplus), len(counts))
     if all(count.trained + usual_surplus > max_served for count in counts[num_complete:]):
         return counts[:num_complete], counts[num_complete:]
@@ -253,9 +265,8 @@ def parsing_finding(
     Args:
         prompts: the messages to send, one conversation for each sample in ``trained``.
     """
-    asked = [messages for messages, sample in zip(prompts, trained, strict=True) if _first_calls(sample)][
-        :_NUM_CALLS_REQUESTED
-    ]
+    expecting_calls = [messages for messages, sample in zip(prompts, trained, strict=True) if _first_calls(sample)]
+    asked = expecting_calls[:_NUM_CALLS_REQUESTED]
     replies = [(messages, endpoint.ask(messages, params)) for messages in asked]
     replies = [(messages, reply) for messages, reply in replies if not (reply.lost or reply.cut_off)]
     if not replies or any(reply.calls for _, reply in replies):
@@ -280,6 +291,7 @@ def order_finding(trained: Sequence[Sample], served: Sequence[Sample]) -> str | 
 
 
 def _argument_lost_to_order(trained: Sample, served: Sample) -> str | None:
+    """Name an argument that the served call lacks, if the trained call is out of llama.cpp's order; else None."""
     schemas = schemas_of(trained.prompt.messages)
     for expected, actual in zip(_first_calls(trained), _first_calls(served), strict=False):
         is_in_order = [*with_served_order(expected, schemas).arguments] == [*expected.arguments]

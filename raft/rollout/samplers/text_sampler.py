@@ -1,4 +1,8 @@
-"""Samplers without a model or tokens: a base class, the adapter for a user's class, and answers from a data column."""
+"""Samplers without a model or tokens: a base class, the adapter for a user's class, and answers from a data column.
+
+A *draw* identifies one sampling call; a ``TurnDraw`` asks for one turn of multi-turn conversations. The *journal* is
+the run's record of finished work, from which it resumes.
+"""
 
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -45,6 +49,7 @@ class TextSampler(Sampler):
         guided = _with_guidance(prompts)
         key = [[[prompt.messages, prompt.extra] for prompt in guided], k, asdict(params), draw.seed, self.identity]
         task = f"{draw.name}/{self.name}"
+        # A single unit of work: one rank calls write(), unless the journal has a result under this key.
         (written,) = map_units(task, 1, lambda _: self.write(guided, k, params, draw), key=lambda _: key)
         if len(written) < k * len(prompts):
             warn_once(f"{self.flag}: sample returned fewer than k = {k} responses to some prompts")
@@ -99,7 +104,7 @@ class Column(Sampler):
     is_recorded = True
 
     def __init__(self, text: str, flag: str, options: SamplerOptions) -> None:
-        self.identity = text.removeprefix("column:")
+        self.identity = text.removeprefix("column:")  # the column's name
         self.flag = flag
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
@@ -114,7 +119,8 @@ class Column(Sampler):
         """See :meth:`Sampler.next_turn`. A conversation gets no answer once its recorded turns are used up."""
         answers = []
         for index, conversation in enumerate(conversations):
-            responses, choice = self._responses(conversation), draw.choices[index]
+            responses = self._responses(conversation)
+            choice = draw.choices[index]  # which of the prompt's recorded responses this conversation replays
             if choice < len(responses) and draw.turn < len(responses[choice]):
                 answers.append((index, responses[choice][draw.turn], "eos"))
         return text_samples(answers, conversations, draw, self.identity)
@@ -133,12 +139,13 @@ class Column(Sampler):
         """Read the responses to a prompt, each as the texts of its turns."""
         value = prompt.extra.get(self.identity)
         if isinstance(value, str) and value.lstrip().startswith("["):
-            value = messages_in(value) or value
+            value = messages_in(value) or value  # the cell may hold messages written as text
         if _is_conversation(value):
             return [self._final_answers(value, prompt)]
         values = value if isinstance(value, list) else [value]
         if values and all(map(_is_conversation, values)):
             return [self._final_answers(item, prompt) for item in values]
+        # Each remaining value is a one-turn response: a text, or a single message.
         texts = [self._content(item, prompt) if isinstance(item, dict) else item for item in values]
         if any(isinstance(item, dict | list) for item in texts):
             where = f'{prompt.source}: field "{self.identity}"'
@@ -151,10 +158,9 @@ class Column(Sampler):
 
     def _final_answers(self, value: object, prompt: Prompt) -> list[str]:
         """Return the texts of a conversation's answers after its last user message."""
-        value = with_openai_messages(prompt.extra | {self.identity: value}, [self.identity], prompt.source)[
-            self.identity
-        ]
-        messages = parse_messages(value, prompt.source, self.identity)
+        column = self.identity
+        row = with_openai_messages(prompt.extra | {column: value}, [column], prompt.source)  # converts other formats
+        messages = parse_messages(row[column], prompt.source, column)
         if messages[-1]["role"] != "assistant":
             actual = f"a conversation that ends with a {messages[-1]['role']} message"
             raise UserError(f'{prompt.source}: field "{self.identity}": got {actual}, expected an answer at its end.')
@@ -163,6 +169,7 @@ class Column(Sampler):
 
 
 def _roles(value: object) -> list[object]:
+    """List the roles of a value's messages. ShareGPT data has the key "from" instead of "role"."""
     messages = value if isinstance(value, list) else []
     return [message.get("role", message.get("from")) for message in messages if isinstance(message, dict)]
 
