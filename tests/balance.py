@@ -8,17 +8,17 @@ TOGETHER = "tests/engine/"  # its files share one launch, which two workers woul
 LONGEST = [
     TOGETHER,
     *(f"tests/{name}.py" for name in (
-        "pairs/test_on_policy", "pairs/test_offline",
-        "second_device/test_second_device", "stages/test_as_trained", "stages/test_reward_stage", "docs/test_docs_run",
-        "benchmarks/test_benchmarks", "stages/test_align", "stages/test_large_runs", "runs/test_upgrade",
-        "models/test_sharding", "runs/test_kill", "benchmarks/test_compare_commits", "stages/test_ppo",
-        "stages/test_sft", "stages/test_rejection_sampling", "stages/test_reward_modeling",
-        "evaluation/test_page_browser",
+        "pairs/test_on_policy", "pairs/test_offline", "second_device/test_second_device", "stages/test_as_trained",
+        "stages/test_reward_stage", "docs/test_docs_run", "benchmarks/test_benchmarks", "algorithms/loop/test_align",
+        "algorithms/loop/test_large_runs", "runs/test_upgrade", "models/test_sharding", "runs/test_kill",
+        "benchmarks/test_compare_commits", "stages/test_ppo", "stages/test_sft",
+        "algorithms/loop/test_rejection_sampling", "stages/test_reward_modeling", "evaluation/test_page_browser",
         "stages/test_dpo", "algorithms/test_policy_gradient", "rewards/test_included_models", "models/test_families",
-        "other_programs/test_services", "models/test_foreign", "models/test_adapter_kinds", "stages/test_align_resume",
-        "stages/test_align_shared_base", "cli/test_other_tools", "rollout/test_slots", "stages/test_background",
-        "stages/test_align_backend", "commands/test_plan", "stages/test_align_rewards", "rollout/test_backends",
-        "rollout/test_sampler", "commands/test_evaluate_reward", "evaluation/test_curves", "runs/test_torchrun",
+        "other_programs/test_services", "models/test_foreign", "models/test_adapter_kinds",
+        "algorithms/loop/test_align_resume", "algorithms/loop/test_align_shared_base", "cli/test_other_tools",
+        "rollout/test_slots", "algorithms/loop/test_background_writes", "algorithms/loop/test_align_backend",
+        "commands/test_plan", "algorithms/loop/test_align_rewards", "rollout/test_backends", "rollout/test_sampler",
+        "commands/test_evaluate_reward", "evaluation/test_curves", "runs/test_torchrun",
     )),
 ]  # fmt: skip
 """These start first, in this order. By default, xdist starts with the files that have the most tests."""

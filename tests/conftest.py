@@ -280,7 +280,7 @@ def _earlier_files_are_not_collected_again():
 def _runs_use_libyaml(request):
     """Every run writes and reads its settings. The other folders and all forks test that with PyYAML's own code."""
     with pytest.MonkeyPatch.context() as patch:
-        folders = ("algorithms", "commands", "models", "pairs", "stages")
+        folders = ("algorithms", "commands", "loop", "models", "pairs", "stages")
         if yaml.__with_libyaml__ and request.path.parent.name in folders:
             patch.setattr(yaml, "SafeLoader", yaml.CSafeLoader)
             patch.setattr(yaml, "SafeDumper", yaml.CSafeDumper)

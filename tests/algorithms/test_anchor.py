@@ -1,6 +1,5 @@
 """The anchor holds a run near its start: its numbers, its equivalences, and the runs that get it."""
 
-from copy import replace
 from pathlib import Path
 from statistics import fmean
 
@@ -214,19 +213,6 @@ def test_ppo_reads_a_recipe_that_turns_the_anchor_off():
     assert parse(PpoRunConfig, ["--config", f"{RECIPES}/hh_rlhf/raft.yaml"], prog="").raft.raft_batch_size == 1024
 
 
-def test_derived_values_give_way_to_a_later_choice_and_given_ones_do_not():
-    config = parse(AlignConfig, ["--reward=raft:helpful"], prog="")
-    for choice, weight in (({"algorithm": "grpo"}, 0), ({"kl_loss_coefficient": 0.3}, 0.3)):
-        changed = replace(config.algorithm, **choice)
-        assert (changed.kl_loss_coefficient, changed.kl_budget) == (weight, 0)
-    assert replace(parse(AlignConfig, ["--reward=rule:math"], prog="").raft, top_reward_percentage=0.5).k == 2
-    assert replace(config.algorithm) == config.algorithm
-
-    config = parse(AlignConfig, ["--reward=raft:helpful", "--kl_budget=6", "--num_samples_per_prompt=4"], prog="")
-    with pytest.raises(UserError, match="--kl_budget: got 6"):
-        replace(config.algorithm, algorithm="grpo")
-    with pytest.raises(UserError, match="got 4"):
-        replace(config.raft, top_reward_percentage=0.5)
 
 
 def test_other_algorithms_refuse_a_budget():

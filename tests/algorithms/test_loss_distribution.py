@@ -13,7 +13,7 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.algorithms.test_policy_gradient import LEAN, rows_of, undrawn  # noqa: F401
-from tests.stages.test_moved_runs import change_weights
+from tests.runs.test_moved_runs import change_weights
 
 COLD = {"temperature": 0.6, "top_k": 20, "top_p": 0.8}
 

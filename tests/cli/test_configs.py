@@ -14,8 +14,8 @@ from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.cli.main import COMMANDS, Command
 from raft.runs.files import read_jsonl
+from tests.algorithms.loop.test_align import samples_of
 from tests.conftest import skip_reports
-from tests.stages.test_align import samples_of
 
 PAPER = Path(__file__).parents[2] / "scripts" / "configs" / "paper_hh_llama7b.yaml"
 CONFIGS = sorted((Path(__file__).parents[2] / "scripts" / "configs").glob("*.yaml"))

@@ -13,9 +13,9 @@ from raft.data.loading import load_rows
 from raft.data.tokens.encoding import encode_rows
 from raft.rollout.samples import read_samples
 from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.loop.test_episodes import WRITTEN_CALL
 from tests.conftest import run_raft
 from tests.other_programs.test_services import said, server  # noqa: F401
-from tests.stages.test_episodes import WRITTEN_CALL
 
 TOOLS, END = "--tools raft.examples.calculator", "<|im_end|>"
 CALL = {"id": "own-id", "type": "function", "function": {"name": "calc", "arguments": '{"expression": "2*3"}'}}

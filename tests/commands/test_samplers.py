@@ -12,10 +12,10 @@ from raft.cli.main import main
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.samples import Sample, read_samples
 from raft.runs.files import read_jsonl, write_jsonl
+from tests.algorithms.loop.test_episodes import WRITTEN_CALL
 from tests.other_programs.test_services import said, server  # noqa: F401
 from tests.processes import ROOT
 from tests.rollout import fake_vllm
-from tests.stages.test_episodes import WRITTEN_CALL
 
 TOOLS, END = "--tools raft.examples.calculator", "<|im_end|>"
 CALL = {"id": "1", "type": "function", "function": {"name": "calc", "arguments": '{"expression": "2*3"}'}}

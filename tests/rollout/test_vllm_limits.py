@@ -21,10 +21,10 @@ from raft.core.devices import BUILDS
 from raft.rollout.decoding import backend_config
 from raft.rollout.decoding.vllm_process import shut_down_vllm
 from raft.rollout.samplers import saved_model
+from tests.algorithms.loop.test_large_runs import BRIEF
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, align, raft, read_jsonl, samples, work  # noqa: F401
 from tests.conftest import ROOT
 from tests.rollout import fake_vllm
-from tests.stages.test_large_runs import BRIEF
-from tests.stages.test_rejection_sampling import ALIGN, align, raft, read_jsonl, samples, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports", "fake")
 VLLM = "--rollout_backend vllm"

@@ -10,7 +10,7 @@ import yaml
 from raft.cli.main import main
 from raft.stages import fitting
 from raft.stages.planning.machine import Machine
-from tests.stages.test_rejection_sampling import ALIGN, MODEL, assert_same, work  # noqa: F401
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, MODEL, assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

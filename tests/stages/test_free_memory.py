@@ -19,8 +19,8 @@ from raft.core.terminal import start_command
 from raft.engine import build
 from raft.rollout.decoding.capacity import GpuMemory
 from raft.stages.planning import estimate, meta_device
+from tests.algorithms.loop.test_rejection_sampling import assert_same, work  # noqa: F401
 from tests.stages.test_fitting import LEANEST, LOOP, NOTHING, chosen, gpu_of, plan, raft  # noqa: F401
-from tests.stages.test_rejection_sampling import assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 GIB = 2**30

@@ -11,7 +11,7 @@ from raft.data.tokens.token_rows import TokenRow
 from raft.models.forward import response_logprobs, split_at_rope_switch
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
-from tests.stages.test_rejection_sampling import raft, read_jsonl, work, write_jsonl  # noqa: F401
+from tests.algorithms.loop.test_rejection_sampling import raft, read_jsonl, work, write_jsonl  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 SWITCH = 64

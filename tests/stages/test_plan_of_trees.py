@@ -18,7 +18,7 @@ from raft.stages.offline_config import DPOConfig
 from raft.stages.planning.estimate import count_pass
 from raft.stages.planning.plans import describe_run
 from raft.stages.sft_config import SFTConfig
-from tests.stages.test_rejection_sampling import ALIGN, work  # noqa: F401
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, work  # noqa: F401
 from tests.stages.test_shared_beginnings import GPU, planned
 
 BEGINNING = [5] * 1000

@@ -26,9 +26,9 @@ from raft.rewards.config import RewardConfig
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.runs.files import read_jsonl, write_jsonl
 from tests.adapters import build_adapter
+from tests.algorithms.loop.test_align import samples_of
+from tests.algorithms.loop.test_align_resume import _die, counted
 from tests.conftest import build_model, skip_reports, two_words
-from tests.stages.test_align import samples_of
-from tests.stages.test_align_resume import _die, counted
 from tests.thinkers import END, teach
 
 Run = Callable[..., Path]

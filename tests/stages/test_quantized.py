@@ -8,8 +8,8 @@ import pytest
 
 from raft.cli.main import main
 from raft.runs.files import read_jsonl
+from tests.algorithms.loop.test_align import command_line, samples_of
 from tests.conftest import skip_reports
-from tests.stages.test_align import command_line, samples_of
 
 Flags = list[str]
 

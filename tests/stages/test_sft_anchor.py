@@ -13,10 +13,10 @@ from raft.cli.main import main
 from raft.runs.files import write_jsonl
 from raft.stages.offline.checks import GENERAL_TEXTS
 from tests.conftest import run_raft
-from tests.stages import test_offline_care
-from tests.stages.test_offline_care import LEAN, assert_same_weights, logged
+from tests.stages import test_offline_time_and_checkpoints
+from tests.stages.test_offline_time_and_checkpoints import LEAN, assert_same_weights, logged
 
-train = test_offline_care.train
+train = test_offline_time_and_checkpoints.train
 pytestmark = pytest.mark.usefixtures("no_reports")
 FORGETS = "sft --learning_rate 1e-2 --num_train_epochs 5 --dtype fp32 --export_rounding none"
 HELD = f"{FORGETS} --kl_loss_coefficient 1"
@@ -93,7 +93,7 @@ def test_two_ranks_under_zero_3_are_held_alike(train, tiny_model):
     run_raft(*line.split(), *flags.split(), *files, num_processes=2)
     assert logged("train/anchor_kl")
     torch.testing.assert_close(logged("train/anchor_kl", "two"), logged("train/anchor_kl"), rtol=1e-2, atol=0)
-    assert test_offline_care.summary_of("two")["verdict"]["notes"] == alone["notes"]
+    assert test_offline_time_and_checkpoints.summary_of("two")["verdict"]["notes"] == alone["notes"]
 
 
 def test_a_migrated_script_stays_plain_even_if_it_hides_its_steps(tmp_path, capsys):

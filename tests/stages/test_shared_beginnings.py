@@ -35,8 +35,8 @@ from raft.stages.planning.estimate import count_pass
 from raft.stages.planning.machine import Machine
 from raft.stages.planning.plans import describe_run
 from raft.stages.sft_config import SFTConfig
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, raft, read_jsonl, work, write_jsonl  # noqa: F401
 from tests.engine.test_out_of_memory import limit_memory, start
-from tests.stages.test_rejection_sampling import ALIGN, raft, read_jsonl, work, write_jsonl  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 GPU = Machine(2**40, on_gpu=True)

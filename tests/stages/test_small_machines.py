@@ -9,8 +9,8 @@ from raft.core.config_files import load_yaml
 from raft.runs.files import write_jsonl
 from raft.stages import fitting
 from raft.stages.planning.machine import Machine
+from tests.algorithms.loop.test_rejection_sampling import MODEL, assert_same, work  # noqa: F401
 from tests.stages.test_fitting import LOOP, raft
-from tests.stages.test_rejection_sampling import MODEL, assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

@@ -14,9 +14,9 @@ from raft.core.optional_work import STRICT
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.manifest import HashedFile, write_manifest
 from tests.conftest import run_ranks
-from tests.stages.test_offline_care import DPO, REWARD, assert_same_weights, crash, logged
-from tests.stages.test_offline_care import clock as clock
-from tests.stages.test_offline_care import train as train
+from tests.stages.test_offline_time_and_checkpoints import DPO, REWARD, assert_same_weights, crash, logged
+from tests.stages.test_offline_time_and_checkpoints import clock as clock
+from tests.stages.test_offline_time_and_checkpoints import train as train
 
 pytestmark = pytest.mark.usefixtures("no_curves")
 LEARNS = "--num_rows 8 --eval_dataset_path first.jsonl --num_train_epochs 6 --eval_steps 3 --learning_rate 1e-3"

@@ -9,10 +9,10 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
 from raft.runs.files import write_json, write_jsonl
+from tests.algorithms.loop.test_rejection_sampling import work  # noqa: F401
 from tests.data.test_templates import THINKING
 from tests.published import edit, raft, scores
 from tests.stages.test_long_rope import phi  # noqa: F401
-from tests.stages.test_rejection_sampling import work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports", "work")
 QUICK = "--validation_split_percentage 0 --max_steps 1 --dtype fp32 --skip checks report"

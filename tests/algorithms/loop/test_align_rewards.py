@@ -223,13 +223,13 @@ def test_a_run_resumes_after_its_scorer_was_down(
         def failing(number: int, path: str, body: bytes) -> tuple[int, bytes]:
             return (503, b"gone") if len(scored) > 5 else answers(number, path, body)
 
-        monkeypatch.setattr("tests.stages.test_align_rewards.by_length", failing)
+        monkeypatch.setattr("tests.algorithms.loop.test_align_rewards.by_length", failing)
         stopped = align(*flags, name="stopped", code=2)
         error = capsys.readouterr().err
         assert "no response to POST /score after 2 attempts: status 503" in error
         assert f"To continue: --output_dir {stopped} --resume." in error
         assert "Traceback" not in error
-        monkeypatch.setattr("tests.stages.test_align_rewards.by_length", answers)
+        monkeypatch.setattr("tests.algorithms.loop.test_align_rewards.by_length", answers)
         align(*flags, "--resume", name="stopped")
     for file in ("iterations/0002/samples.jsonl", "held_out/0002.jsonl"):
         assert (stopped / file).read_bytes() == (whole / file).read_bytes()

@@ -19,10 +19,10 @@ from raft.rollout.decoding.slots import Stream
 from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.runs.files import read_jsonl
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, align, assert_same, samples, work  # noqa: F401
 from tests.conftest import run_raft
 from tests.other_programs.test_services import said, server  # noqa: F401
 from tests.rewards.test_ranking_judges import judge
-from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, samples, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

@@ -1,6 +1,6 @@
 """Random combinations of the loop's features. Each is refused before it samples, or runs and resumes exactly.
 
-A few run with every test. All of them: ``pytest -m long tests/stages/test_combinations.py``.
+A few run with every test. All of them: ``pytest -m long tests/algorithms/loop/test_feature_combinations.py``.
 """
 
 import json

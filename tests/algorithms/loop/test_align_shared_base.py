@@ -12,9 +12,9 @@ import pytest
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
 from tests.adapters import build_adapter
+from tests.algorithms.loop.test_align import RANKS, assert_same_files, assert_same_run, command_line, samples_of
 from tests.conftest import run_ranks, skip_reports
 from tests.stages.runs import copied_after
-from tests.stages.test_align import RANKS, assert_same_files, assert_same_run, command_line, samples_of
 
 Run = Callable[..., Path]
 ZERO2 = ["--deepspeed", "scripts/deepspeed/zero2.json"]

@@ -14,8 +14,8 @@ from raft.core import distributed
 from raft.core.errors import UserError
 from raft.models.pretrained import check_model_available, load_pretrained
 from raft.runs import manifest
+from tests.algorithms.loop.test_rejection_sampling import align, work  # noqa: F401
 from tests.stages.test_fitting import raft
-from tests.stages.test_rejection_sampling import align, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 RESUME = "align --resume --output_dir run --num_raft_iteration 3"

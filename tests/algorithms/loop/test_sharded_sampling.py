@@ -5,9 +5,9 @@ import pytest
 from raft.algorithms.loop import sampler_setup
 from raft.engine.engine import Engine
 from raft.models import sharding
+from tests.algorithms.loop.test_large_runs import BRIEF, align, raft
+from tests.algorithms.loop.test_rejection_sampling import work  # noqa: F401
 from tests.rollout import fake_vllm
-from tests.stages.test_large_runs import BRIEF, align, raft
-from tests.stages.test_rejection_sampling import work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

@@ -21,9 +21,9 @@ from raft.rollout.decoding.backend_config import BackendConfig
 from raft.rollout.decoding.capacity import GpuMemory, num_slots, slot_bytes, with_vllm_memory
 from raft.stages import onpolicy
 from raft.stages.planning.meta_device import counting
+from tests.algorithms.loop.test_large_runs import align
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, work  # noqa: F401
 from tests.rollout import fake_vllm
-from tests.stages.test_large_runs import align
-from tests.stages.test_rejection_sampling import ALIGN, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 GIB = 2**30

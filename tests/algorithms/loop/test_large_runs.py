@@ -14,10 +14,10 @@ from raft.cli.main import main
 from raft.data.tokens.token_rows import TokenRow
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.stages import onpolicy
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
 from tests.conftest import run_raft, run_ranks
 from tests.rollout import fake_vllm
 from tests.stages.runs import copied_after, run_until
-from tests.stages.test_rejection_sampling import ALIGN, assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

@@ -33,7 +33,7 @@ from raft.rollout.prompts import Prompt
 from raft.rollout.samplers.interface import Draw, Sampler
 from raft.rollout.samplers.model_sampler import LiveModel, ModelSampler, ReadyBackend
 from raft.runs.files import read_jsonl, write_jsonl
-from tests.stages.test_episodes import CALL, END, ROW, TURNS, Script
+from tests.algorithms.loop.test_episodes import CALL, END, ROW, TURNS, Script
 
 JSON = "<tool_call>{{ c.function | tojson }}</tool_call>"
 LOOP = (

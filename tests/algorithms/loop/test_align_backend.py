@@ -7,9 +7,9 @@ import pytest
 
 from raft.cli import main as cli
 from raft.runs.files import read_jsonl
+from tests.algorithms.loop.test_align import command_line
 from tests.conftest import run_ranks
 from tests.rollout import fake_vllm
-from tests.stages.test_align import command_line
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 

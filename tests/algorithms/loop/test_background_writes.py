@@ -13,8 +13,8 @@ from raft.engine import checkpoint as state_module
 from raft.runs import manifest
 from raft.runs.files import read_jsonl
 from raft.runs.run_directory import Backlog
+from tests.algorithms.loop.test_rejection_sampling import ALIGN, align, assert_same, work  # noqa: F401
 from tests.stages.runs import run_many
-from tests.stages.test_rejection_sampling import ALIGN, align, assert_same, work  # noqa: F401
 
 pytestmark = pytest.mark.usefixtures("no_reports")
 
