@@ -2,6 +2,9 @@
 
 The *ratio* of a token is its probability under the policy in training, divided by that under the policy that sampled
 it. The loss clips this ratio, so that several steps on the same samples stay near the policy that sampled them.
+
+``kl_k1`` and ``kl_k3`` are Schulman's estimators of the KL between those two policies. The metric ``weight`` is the
+denominator of a step's loss, and is 0 for a skipped step.
 """
 
 from collections.abc import Sequence
@@ -55,6 +58,7 @@ def clipped_loss(
                 values.append(entropy(logits, source.temperature))
             return torch.stack(values, -1)
 
+        # The last dimension has the log-probability, and then the entropy if the loss needs it.
         logprobs, *entropies = read_in_chunks(model, batch, per_token).unbind(-1)
         old_logprobs, advantages, weights = map(batch.at_targets, ("old_logprobs", "advantages", "weights"))
         loss = policy_loss(
@@ -93,7 +97,7 @@ def checked_means(run: OnPolicyRun, sums: Sums) -> Sums:
 
 
 def check_ratios_known(config: OnPolicyConfig, method: str) -> None:
-    """Raise UserError if responses are sampled from a truncated distribution, or trained on with dropout."""
+    """Raise UserError for top-p, top-k or LoRA dropout, with which the ratios would be wrong."""
     values = {**vars(config.sampling), **vars(config.lora)}
     for flag, neutral in {"top_p": 1.0, "top_k": 0, "lora_dropout": 0}.items():
         if (value := values[flag]) != neutral:
@@ -108,8 +112,10 @@ def corrected_for_sampler(
 ) -> tuple[list[TokenRow], dict[str, float]]:
     """Apply truncated importance sampling to vLLM's samples: scale advantages by min(policy / sampler, cap).
 
-    The factor is per token, and positive, so it commutes with the clipping. Also return metrics of the difference
-    between the policy's and vLLM's log-probabilities. A ``cap`` of 0 disables the correction.
+    The factor is per token, and positive, so it commutes with the clipping. A ``cap`` of 0 disables the correction.
+
+    Returns:
+        The corrected rows, and metrics of the difference between the policy's and vLLM's log-probabilities.
     """
     corrected = [*rows]
     differences = []

@@ -3,6 +3,9 @@
 In every iteration, the best and the worst of the k responses to each prompt form a preference pair. Unlike in the
 paper, the optimizer and the learning-rate schedule continue from one iteration to the next.
 
+``raft.algorithms.loop.algorithm.Algorithm`` describes the members of :class:`OnlineDpo`. A response is *cut off* if it
+has reached the length limit.
+
     raft align --algorithm online-dpo --num_samples_per_prompt 8
 """
 
@@ -69,13 +72,19 @@ class OnlineDpo(Configured):
         run.keep(samples, [chosen for chosen, _ in selection.pairs])
         pairs = [PreferencePair(samples[i].token_row(), samples[j].token_row()) for i, j in selection.pairs]
         batching = preference_batching(run.engine)
-        rows = add_reference(pairs, loss_config, self.reference(run), batching, name=f"pairs/{iteration}")
+        reference_policy = self.reference(run)  # may take a new snapshot of the policy
+        rows = add_reference(pairs, loss_config, reference_policy, batching, name=f"pairs/{iteration}")
         metrics = run.train(rows, preference_loss(loss_config), batching=batching, complete=_with_train_prefix)
         counts = {"num": len(pairs), "num_ties": selection.num_ties, "num_unscored": selection.num_unscored}
         return metrics | {f"pairs/{name}": count for name, count in counts.items()}
 
     def select(self, samples: Sequence[Sample], iteration: int, *, is_cut_off_last: bool = False) -> PairSelection:
-        """Pair the best and the worst response to each prompt. The control strategy ``random`` pairs at random."""
+        """Pair the best and the worst response to each prompt. The control strategy ``random`` pairs at random.
+
+        Args:
+            is_cut_off_last: treat a cut-off response as the worst response to its prompt.
+        """
+        # Responses whose rewards differ only by the KL penalty count as a tie, and form no pair.
         rewards: Rewards = without_kl_differences(np.array(rewards_of(samples)), samples, self.config.raft)
         prompts: list[Any] = [sample.prompt_index for sample in samples]
         if self.config.acting.environment:  # its reset() may give each sample a different prompt
@@ -84,7 +93,7 @@ class OnlineDpo(Configured):
             rewards = with_cut_off_last(samples, prompts, rewards)
         if self.config.raft.collection_strategy == "random":
             rewards = shuffled(rewards, prompts, np.random.default_rng([self.config.run.seed, iteration]))
-        elif self.config.discard.discard_unfinished is None:
+        elif self.config.discard.discard_unfinished is None:  # apply the default rule for cut-off responses
             rewards = rewards_for_pairs(samples, prompts, rewards)
         return select_pairs(rewards, prompts, [tuple(sample.response_tokens) for sample in samples])
 

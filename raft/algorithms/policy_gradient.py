@@ -7,7 +7,8 @@
     grpo            reward standardised within the prompt (arXiv 2402.03300)
     dr-grpo         reward minus the prompt's mean, summed over a constant length (arXiv 2503.20783)
 
-A prompt is *without signal* if all its responses have the same reward.
+A prompt is *without signal* if all its responses have the same reward. A response is *cut off* if it has reached the
+length limit. ``raft.algorithms.loop.algorithm.Algorithm`` describes the members that the loop calls.
 
 Unlike in the papers, the optimizer and its schedule persist across iterations. With rewards of 0 and 1, reinforce and
 reinforce-rej count a wrong answer as -1, which follows their paper but not its code. raft++ keeps one response per
@@ -133,11 +134,13 @@ class PolicyGradient(Configured):
         """Compute advantages and old log-probabilities, then train with the clipped loss."""
         estimate = self.advantages(samples, run)
         trained_indices = np.flatnonzero(estimate.has_reward if self.trains_on_all else estimate.has_signal).tolist()
-        run.keep(samples, [i for i in trained_indices if estimate.values[i] > 0])
+        run.keep(samples, [i for i in trained_indices if estimate.values[i] > 0])  # records the reinforced samples
+
         rows = self.with_old_logprobs(run, [with_positions(samples[i].token_row()) for i in trained_indices])
         rows = [self.with_advantage(row, estimate.values[i]) for row, i in zip(rows, trained_indices, strict=True)]
         cap = self.config.backend.vllm_importance_sampling_cap
         rows, sampler_metrics = corrected_for_sampler(rows, [samples[i] for i in trained_indices], cap)
+
         metrics = sampler_metrics | run.train(
             rows,
             self.loss(run.source),
@@ -163,7 +166,8 @@ class PolicyGradient(Configured):
 
         if self.config.needs.selects:  # raft++ gives each selected sample the advantage 1
             selected = select(self.config.raft, samples, generator)
-            rewards[np.setdiff1d(np.arange(len(samples)), selected)] = math.nan
+            unselected = np.setdiff1d(np.arange(len(samples)), selected)
+            rewards[unselected] = math.nan
             estimate = advantages(self.title, rewards, prompts)
             return replace(estimate, values=estimate.has_reward.astype(float))
         if ranks_cut_off_last(self.config, run.progress):
@@ -185,28 +189,38 @@ class PolicyGradient(Configured):
     ) -> Floats:
         """Map a reward of 0 (wrong) to -1 if rewards are binary. The KL and EOS penalties keep their size.
 
-        ``checkers`` maps the name of each reward that verifies correctness to its passing score. If all rewards are
-        checkers or rules, the reward counts as binary: a correct response must pass them all. Otherwise the first
-        iteration with unequal rewards decides whether rewards are binary, because a continuous reward may happen to
-        be 0 for a whole iteration. ``memory`` stores that decision for later iterations.
+        If every reward is a checker or a built-in rule, a response is correct if it passes them all. Otherwise the
+        first iteration with unequal rewards decides whether rewards are binary, because a continuous reward may happen
+        to be 0 for a whole iteration.
+
+        Args:
+            memory: the run's saved state, which keeps that decision for later iterations.
+            checkers: the passing score of each reward that verifies correctness, by name.
         """
         penalties = np.array([penalty(sample, self.config.raft) for sample in samples])
         unpenalized = np.round(rewards + penalties, 6)
+
+        # If every reward has a passing score, replace the total by 1 for passing all of them, and 0 otherwise.
         specs = self.config.reward.specs()
         pass_scores = {spec.name: 0.0 for spec in specs if spec.kind == "rule"} | dict(checkers or {})
         reward_names = {spec.name for spec in specs}
         if any(sample.environment_columns() for sample in samples):
             reward_names.add("environment")
-        if reward_names <= pass_scores.keys():
+        all_have_pass_scores = reward_names <= pass_scores.keys()
+        if all_have_pass_scores:
             passes = [
                 all(sample.scores.get(name, score) >= score for name, score in pass_scores.items())
                 for sample in samples
             ]
             unpenalized = np.where(np.isnan(unpenalized), unpenalized, passes)
             memory["rewards_are_binary"] = True
+
+        # Otherwise, decide once from the values.
         distinct_rewards = np.unique(unpenalized[~np.isnan(unpenalized)])
         if len(distinct_rewards) > 1:
             memory.setdefault("rewards_are_binary", is_binary(unpenalized))
+
+        # Apply the signs, and subtract the penalties again.
         result = signed(unpenalized) - penalties if memory.get("rewards_are_binary") else rewards
         is_wrong = [sample.correct is False for sample in samples]  # regardless of the other sources' scores
         return np.where(is_wrong, np.minimum(result, -1 - penalties), result)
@@ -226,6 +240,7 @@ class PolicyGradient(Configured):
     def with_advantage(self, row: TokenRow, advantage: float) -> TokenRow:
         """Add the response's advantage and the loss weight to each of its tokens."""
         aggregation = self.config.algorithm.loss_aggregation or self.estimator.aggregation
+        # The weight multiplies each token's loss. A step's loss is divided by the sum of its rows' denominators.
         weight, denominator = response_weights(aggregation, row.num_targets, self.config.sampling.output_max_length)
         per_token = {
             "advantages": [advantage if is_target else 0.0 for is_target in row.loss_mask],

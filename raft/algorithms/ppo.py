@@ -9,7 +9,8 @@ After an iteration's responses are sampled and scored:
     raft ppo --reward_model_or_path my-reward-model
 
 In the shapes of tensors, B is the number of responses, and L the length of the longest prompt plus response. With LoRA,
-the critic can *share the base*: it is then a second adapter on the policy's frozen base model.
+the critic can *share the base*: it is then a second adapter on the policy's frozen base model. A reward model's
+*contract* is the file that says how its output becomes a score, and which base model it has.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -158,22 +159,27 @@ class Ppo(Configured):
         scores = self.scores(run, scored)
         control = KlControl(run, self.config)
 
+        # Compute the reward, the advantage and the return of each token.
         logprobs, reference, values = self.read_models(run, rows)
         kl = (logprobs - reference).sum(1)
         control.check(kl)
         rewards = shaped_rewards(scores, logprobs, reference, mask, control.coefficient)
         advantages, returns = self.advantages(rewards, values, mask)
 
+        # Record the samples, and mark those that the update reinforces.
         if self.reads_reference:
             for sample, log_ratio in zip(scored, kl.tolist(), strict=True):
                 sample.scores["log_ratio"] = log_ratio
-        run.keep(samples, [scored[i].sample_id for i in torch.nonzero(advantages.sum(1) > 0).flatten()])
+        reinforced = torch.nonzero(advantages.sum(1) > 0).flatten()
+        run.keep(samples, [scored[i].sample_id for i in reinforced])
         metrics: dict[str, Any] = {
             "critic/explained_variance": explained_variance(values, returns, mask),
             "kl/coefficient": control.coefficient,
             "ppo/reward_mean": scores.mean().item(),
             "ppo/reward_with_kl_mean": (scores - control.coefficient * kl).mean().item(),
         }
+
+        # Train both models.
         per_token = {"old_logprobs": logprobs, "advantages": advantages, "old_values": values, "returns": returns}
         rows = _with_values(rows, per_token | {"weights": mask.double()})
         rows, sampler_metrics = corrected_for_sampler(rows, scored, self.config.backend.vllm_importance_sampling_cap)
@@ -189,7 +195,7 @@ class Ppo(Configured):
         if settings.scale_rewards:
             batch_std = rewards.std(correction=0).item()
             batch_scale = [rewards.mean().item(), batch_std if batch_std > 1e-6 else 1.0]
-            mean, std = run.progress.memory.setdefault("reward_scale", batch_scale)
+            mean, std = run.progress.memory.setdefault("reward_scale", batch_scale)  # only the first batch sets it
             rewards = (rewards - mean) / std
             cast(Critic, run.engines["critic"].module).use_scale(mean, std)
         if settings.reward_clip is not None:
@@ -261,6 +267,8 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
         raise UserError(
             f"--critic_deepspeed: got ZeRO-3, expected ZeRO-2 or lower with --load_in_{config.lora.bits}bit."
         )
+
+    # Decide whether the critic shares the policy's base model.
     lora, dtype = critic_lora(config.lora, config.critic), resolve_dtype(config.model.dtype)
     shared = SharedBase(policy.module, policy.generating, config.model.model_name_or_path, dtype)
     obstacle = reason_against_shared_base(config, source, shared)
@@ -268,6 +276,8 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
         raise UserError(f"--share_base_model: the critic ({source}) cannot share the policy's base model: {obstacle}.")
     if distributed.is_main():
         print(f"the critic starts from {source}" + (f", loaded separately: {obstacle}" if obstacle else ""))
+
+    # Load the model.
     model = replace(config.model, model_name_or_path=source)
     if not (is_adapter(source) and has_saved_score_head(model)):  # a reward model's adapter keeps its rank
         check_rank(lora, "--critic_lora_r")
@@ -280,6 +290,8 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
             critic = critic_on_shared_base(shared, source if has_saved_score_head(model) else None, lora)
     if critic.is_reward_model and (file := hub.file_in(source, FILE)):
         critic.output_bias = RewardContract.read(file).bias
+
+    # Build its engine.
     recomputes = _critic_recomputes(config.critic, policy, shares_base=not obstacle)
     with critic.context():
         return Engine(
@@ -382,4 +394,4 @@ def delay_learning(policy: Engine, num_steps: int) -> None:
         return lambda step: factor(step) if step >= num_steps else 0.0
 
     scheduler.lr_lambdas = [delayed(factor) for factor in scheduler.lr_lambdas]
-    follow_schedule(scheduler)
+    follow_schedule(scheduler)  # applies the changed schedule to the next step

@@ -1,4 +1,9 @@
-"""The flags of ``raft ppo``: those of ``raft align``, and what PPO and its critic add."""
+"""The flags of ``raft ppo``: those of ``raft align``, and what PPO and its critic add.
+
+Start at :class:`PpoRunConfig`. Each ``Group`` is a section of ``--help``, and its docstring is the heading. The class
+methods and class variables are hooks of the flag parser: see ``raft.core.settings.CommandConfig``. PPO shares RAFT's
+loop, so flags such as ``--raft_batch_size`` keep their names.
+"""
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -134,10 +139,12 @@ class PpoRunConfig(OnPolicyConfig):
 
     @property
     def needs_of_phases(self) -> list[Needs]:
+        """The requirements of the run's algorithms, of which PPO is the only one."""
         return [PPO]
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:
+        """The critic as ``{name: (flag, path)}``, if ``--critic_init_path`` names another model than the policy."""
         path = self.critic.critic_init_path
         if not path or path == self.model.model_name_or_path:
             return {}

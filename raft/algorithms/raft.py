@@ -104,20 +104,25 @@ class Raft(Configured):
         indices = _checked_indices(self.select(samples, generator), samples, self.config)
         selected = run.keep(samples, indices)
 
+        # Add the selected samples of earlier iterations.
         pool_metrics = {}
         pool_iterations = self.config.pool.pool_iterations
         if pool_iterations > 1:
             selected = _without_duplicates([*_earlier_samples(run, pool_iterations - 1), *selected])
             pool_metrics["samples/num_pooled"] = len(selected)
 
+        # Build the token rows. with_served_order sorts the arguments of tool calls as llama-server requires.
         selected = [with_served_order(sample, run.template) for sample in selected]
         rows = [sample.token_row() for sample in selected]
         if self.config.raft.loss_distribution == "sampling":
             rows = with_sampling_settings(rows, [sample.sampled_with for sample in selected])
 
+        # With --restart_from_initial, reset the weights and the optimizer.
         resumes_training = run.progress.steps_taken > 0  # then the restart has already happened
         if self.initial and rows and not resumes_training:
             run.engine.restart(self.initial)
+
+        # Train. The evidence says how far the rows justify moving the policy, and steers the learning rate.
         evidence = _evidence(self.config.raft, samples, indices, rows)
         if not self.config.is_anchored:
             return run.train(rows, next_token_loss, evidence=evidence) | pool_metrics
@@ -194,10 +199,12 @@ def _evidence(
     rejected = [sample for i, sample in enumerate(samples) if sample.branched_at is None and i not in indices]
     competitors = selected + rejected
     groups = [0 if config.collection_strategy == "top" else sample.prompt_index for sample in competitors]
+    # A guided prompt had extra help for sampling, such as examples, which the training row lacks.
     off_policy = [sample for sample in selected if sample.source != POLICY or sample.prompt.guided]
     off_policy_fraction = _num_tokens(off_policy) / max(1, _num_tokens(selected))
     mean_length = fmean(row.num_targets for row in rows)
     return Evidence(
+        # The selected samples are the first competitors, so the range lists their indices.
         selection_kl=selection_kl(rewards_of(competitors), groups, range(len(selected))),
         on_policy_tokens=mean_length * (1 - off_policy_fraction),
         off_policy_tokens=mean_length * off_policy_fraction,
@@ -217,9 +224,8 @@ def max_kept(config: AlignConfig) -> int:
 
 
 def _earlier_samples(run: OnPolicyRun, count: int) -> list[Sample]:
-    # Rank 0 may still be writing these files.
     """Read the selected samples of the last ``count`` iterations before the current one."""
-    run.directory.backlog.wait()
+    run.directory.backlog.wait()  # rank 0 may still be writing these files
     distributed.barrier()
     current = run.progress.iteration
     samples = []

@@ -1,4 +1,8 @@
-"""The algorithms by name; :func:`register` adds one from outside the package."""
+"""The algorithms by name; :func:`register` adds one from outside the package.
+
+An algorithm has two entries: here, the function that builds it, and in ``NEEDS``, what it requires of a run. The flag
+checks read ``NEEDS`` without importing the algorithms. A ``Plan`` is one algorithm, or a ``Switch`` of two in sequence.
+"""
 
 from collections.abc import Callable
 from functools import partial
@@ -27,8 +31,9 @@ def register(name: str, make: Make, needs: Needs | None = None) -> None:
             keeps its needs. A new name gets RAFT's needs if ``make`` is a subclass of ``Raft`` or a
             ``functools.partial`` of one, and otherwise those of a policy gradient.
     """
-    factory = make.func if isinstance(make, partial) else make
-    if name in _names_with_inferred_needs:  # as in a notebook, where a cell runs again
+    factory = make.func if isinstance(make, partial) else make  # the class or function inside a partial
+    # If the name is registered again, as when a notebook's cell is rerun, forget the needs inferred last time.
+    if name in _names_with_inferred_needs:
         _names_with_inferred_needs.remove(name)
         NEEDS.pop(name, None)
     if needs is None and name not in NEEDS and isinstance(factory, type) and issubclass(factory, Raft):

@@ -2,6 +2,9 @@
 
 They are separate from the commands, so that ``--help`` and flag errors do not import torch. Each ``Group`` is a section
 of the help. The methods of a config class are hooks that ``raft.core.settings.CommandConfig`` describes.
+
+An *endpoint* is a model behind an OpenAI-compatible server, written ``llm:URL``. In ``argument``, ``reads`` marks a
+flag that names a file or a model, and ``bare`` is the value of a flag that is passed without one.
 """
 
 from collections.abc import Mapping, Sequence
@@ -166,7 +169,7 @@ class ServedRun:
         if policy not in ("final", "best") and not policy.isdigit():
             return None
         settings = flattened(relocated_config(run))
-        is_on_policy_run = "eval_temperature" in settings
+        is_on_policy_run = "eval_temperature" in settings  # only raft align and raft ppo sample held-out responses
         return cls(run, policy, settings) if is_on_policy_run else None
 
     def flags(self) -> dict[str, Any]:
@@ -177,7 +180,8 @@ class ServedRun:
             "temperature": self.settings["eval_temperature"],
             "max_new_tokens": self.settings["output_max_length"],
         }
-        return {name: self.settings[name] for name in (names - {"reward_dtype"}) & self.settings.keys()} | renamed
+        copied_names = (names - {"reward_dtype"}) & self.settings.keys()
+        return {name: self.settings[name] for name in copied_names} | renamed
 
     def changed(self, group: Any) -> list[str]:
         """List the flags of a group that decide answers or scores, and differ from the run's."""
@@ -264,12 +268,13 @@ class CompareConfig(CommandConfig):
             flags = run.flags()
             if given.keys() & {"reward", "reward_model_or_path"}:  # the user's reward replaces the run's
                 flags = {name: value for name, value in flags.items() if not name.startswith("reward")}
-            return Given(flags | {"dataset_path": RUN_PROMPTS, "score": True}, "run")
+            return Given(flags | {"dataset_path": RUN_PROMPTS, "score": True}, "run")  # "run" is the values' origin
         return {"dataset_path": held_out_of(OWN_PROMPTS)} if given.get("environment") else {}
 
     @classmethod
     def used_in_file(cls, settings: Mapping[str, Any]) -> Mapping[str, Any]:
         """Raise UserError for the config file of a training command, which ``raft evaluate`` takes."""
+        # A file may have its settings at the top level, or inside groups.
         names = {*settings, *(name for group in settings.values() if isinstance(group, Mapping) for name in group)}
         flag = next((name for name in TRAINING_FLAGS if name in names), None)
         require(
@@ -289,6 +294,7 @@ class CompareConfig(CommandConfig):
         return SamplerOptions(self.loading, self.backend, batch_size=size, length_flags="--max_new_tokens")
 
     def inputs(self) -> Inputs:
+        """Name the reward to load, and the flags whose paths the command does not open."""
         unread = ["dataset_path"] if self.served_run() else []
         return Inputs(reward=self.reward if self.scores else None, unread=unread)
 

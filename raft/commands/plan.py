@@ -4,6 +4,10 @@
     raft align --dry_run --num_raft_iteration 20 --use_lora
 
 The command resolves the settings as the run would, and ``raft.stages.planning`` estimates the sizes.
+
+A *stage* is a command that trains, such as ``sft`` or ``align``. A *phase* is an activity with its own peak of memory,
+such as sampling or training. The plan's *verdict* says whether that peak fits. A *remedy* is a change of flags that
+saves memory.
 """
 
 import json
@@ -50,6 +54,8 @@ def main(config: Any) -> None:
     silence_libraries()
     if not distributed.is_main():
         return
+
+    # Describe the machine to plan for.
     options = config.plan
     memory = int(options.device_memory * 2**30) if options.device_memory else None
     num_processes = options.num_processes or distributed.world_size()
@@ -60,8 +66,10 @@ def main(config: Any) -> None:
     stage_name = next(name for name, config_class in STAGES.items() if isinstance(config, config_class))
     check_lora(config, stage_name)
 
+    # Plan in this process only. The temporary folder holds the model of --model_shape.
     redirected_notes = redirect_stdout(sys.stderr if options.json else sys.stdout)  # notes must not mix with the JSON
     with redirected_notes, distributed.alone(), caching_plans(), TemporaryDirectory() as folder:
+        # Resolve the model, and the defaults that depend on the data.
         if options.model_shape:
             write_llama(options.model_shape, config.model, folder)
             config = with_flags(config, {"model_name_or_path": folder})
@@ -73,10 +81,12 @@ def main(config: Any) -> None:
             config = _assume_worst_case(config, machine)
         else:
             config = _apply_offline_data_defaults(config, machine)
+
+        # Estimate the sizes with the flags that the run would choose, and look for remedies if they do not fit.
         chosen = _announce_memory_flags(config, machine)
         parts = describe_run(with_flags(config, chosen), machine)
         plan = estimate(parts, machine)
-        for advice in filter(None, (part.advice for part in parts.passes)):
+        for advice in filter(None, (forward_pass.advice for forward_pass in parts.passes)):
             print(advice)
         needs_advice = plan.verdict(machine) != "fits" and not options.json
         remedies = tried_remedies(config, machine, plan, _plan_for) if needs_advice else []
@@ -118,9 +128,10 @@ def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
     chosen = choose_for_gpus(config, machine).flags if machine.on_gpu else choose_for_cpus(config, machine)[0]
     config = with_flags(config, chosen)
     parts = describe_run(config, machine)
-    require(parts.models[0].zero_stage < 3 or allows_zero3(config), "This run cannot use ZeRO-3.")
+    main_model = parts.models[0]
+    require(main_model.zero_stage < 3 or allows_zero3(config), "This run cannot use ZeRO-3.")
     if isinstance(config, OnPolicyConfig):
-        num_heads = getattr(parts.models[0].module.config.get_text_config(), "num_attention_heads", 0)
+        num_heads = getattr(main_model.module.config.get_text_config(), "num_attention_heads", 0)
         require(num_heads % config.backend.vllm_tensor_parallel_size == 0, "vLLM cannot divide the attention heads.")
     return estimate(parts, machine)
 

@@ -5,6 +5,10 @@ evaluate-reward`` tests the reward of the scoring step, and ``raft serve-reward`
 
 As in the paper, b is the number of responses that an iteration keeps, and k the number sampled for each of them. The
 methods of a config class are hooks that ``raft.core.settings.CommandConfig`` describes.
+
+Each ``Group`` is a section of ``--help``, and its docstring is the heading. ``PPO_RUNS`` has the config classes of
+``raft align`` and ``raft ppo``, whose config files these commands accept. A ``Given`` is a dict of settings that also
+records the origin of each, such as "file" or "default".
 """
 
 from collections.abc import Mapping, Sequence
@@ -110,6 +114,7 @@ class SampleConfig(CommandConfig):
     def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the settings that a config file of ``raft align`` implies, so that the prompts match its run's."""
         implied = Given(implied_settings(cls, files, values, trains=False), "file")
+        # With such a file, skip the rows that its run holds out, even without --raft_batch_size.
         if implied and "validation_split_percentage" not in values:
             implied.add({"validation_split_percentage": _RUN_SPLIT_PERCENTAGE}, "default")
         return implied

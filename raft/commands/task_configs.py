@@ -4,6 +4,9 @@ The class methods are hooks of the flag parser, which ``raft.core.settings.Comma
 an *origin* (``raft.core.flags.Origin``). Two origins matter here: "run" is a value that comes from a stored run, and
 "inherited" is a length limit that this run derived itself, so that an evaluation may raise it.
 
+A ``Given`` is a dict of settings with their origins. The *probe* samples responses without training, to predict whether
+training will help. An *endpoint* is a model on a server, written ``llm:URL``.
+
 ``raft evaluate`` takes its data, rewards and sampling settings from the first of these that exists:
 
 1. The ``--config`` files, or data and rewards on the command line.
@@ -57,8 +60,8 @@ _DATA_FLAGS = {"dataset_path", "eval_dataset_path"}
 _REWARD_FLAGS = {"reward", "reward_model_or_path"}
 # Without a reward, raft evaluate can still check whether a server gives the same responses as the run's model.
 _NO_REWARD = "(no reward)"  # the value of --reward_model_or_path in that case
-_COMPARED_PROMPTS = 100
-_COMPARED_TOKENS = 64
+_COMPARED_PROMPTS = 100  # the prompts of that check
+_COMPARED_TOKENS = 64  # its limit on responses, if the run has none
 
 
 MOST_PROMPTS = 256  # the most prompts that a probe tries by default, and always in its comparisons
@@ -105,7 +108,7 @@ class ProbeOptions(Group):
         budget = batch_size * k
         # Estimating a prompt's pass rate takes 8 responses, but a small budget must still cover MIN_PROMPTS prompts.
         fewest_responses = 8 if self.probe_prompts else min(8, budget // MIN_PROMPTS)
-        # More responses are better, as long as the budget still covers 32 prompts.
+        # More responses are better, up to 16 or 2 * k, as long as the budget still covers 32 prompts.
         affordable_responses = min(max(16, 2 * k), budget // 32)
         num_responses = self.probe_samples or max(k, fewest_responses, affordable_responses)
 
@@ -196,6 +199,7 @@ def _add_plan_options(config_class: Any) -> Any:
     """Return a subclass of a stage's config class that also has the flags of ``raft plan``."""
 
     def inputs(config: Any) -> Inputs:
+        """Return the stage's inputs, except that planning opens no run directory and connects to no server."""
         unread = ["model_name_or_path"] if config.plan.model_shape else []
         return replace(config_class.inputs(config), run=None, connects=False, unread=unread)
 
@@ -288,7 +292,8 @@ class EvaluateConfig(AlignConfig):
         return not self.reward.reward and self.reward.reward_model_or_path == _NO_REWARD
 
     def inputs(self) -> Inputs:
-        unread = ["model_name_or_path"] if self.models == self.evaluate.models else []
+        evaluates_only_listed_models = self.models == self.evaluate.models
+        unread = ["model_name_or_path"] if evaluates_only_listed_models else []
         inputs = replace(super().inputs(), run=None, unread=unread)
         if self._lacks_reward:
             return replace(inputs, reward=None, unread=[*unread, *_REWARD_FLAGS])
@@ -308,6 +313,7 @@ class EvaluateConfig(AlignConfig):
         if run is None:
             return files, flags
 
+        # Add the initial model of a single run.
         is_only_model = len(flags["models"]) == 1
         initial = initial_model_of(run, restores=is_only_model)
         task_files = flattened(relocated_config(run)).get("task")
@@ -317,6 +323,7 @@ class EvaluateConfig(AlignConfig):
             else:
                 flags = {"with_initial": True, "model_name_or_path": initial, **flags}
 
+        # Use the task files of an SFT run, unless the user has passed --config.
         if files or not task_files:
             return files, flags
         missing = [path for path in task_files if not Path(located(path, "--config")).is_file()]
@@ -452,6 +459,7 @@ def _derived_limits(files: Sequence[str | Path]) -> dict[str, Any]:
 
     A run's config.yaml tells them apart under the key ``origins``.
     """
+    # Read only the length limits and their origins. A limit that the run derived gets the origin "inherited".
     defaults = {ORIGINS_KEY: ""} | {name: SamplingConfig.default(name) for name in LENGTH_LIMITS}
     limits = Given()
     for file in files:
@@ -507,7 +515,7 @@ def _is_missing_directory(model: Path) -> bool:
     """Whether a model is a local path that does not exist, and not a name on the hub such as ``owner/name``."""
     if model.exists():
         return False
-    if len(model.parts) == 2:
+    if len(model.parts) == 2:  # "a/b" is a path only if the folder "a" exists
         return model.parent.is_dir()
     return len(model.parts) > 2
 
@@ -519,6 +527,7 @@ def _sft_run_overrides(run: Path, task_files: Sequence[str], flags: Mapping[str,
         task_settings |= flattened(load_yaml(located(path, "--config")))
     settings = EvaluateConfig.flat(relocated_config(run))
 
+    # Combine the column renames of the task and of the run. An evaluation needs no column "response".
     renamed = column_renames([*flag_strings(task_settings.get("columns")), *flag_strings(settings.get("columns"))])
     reference = answer_column(task_settings)
     if reference and renamed.get("answer") == reference:

@@ -4,7 +4,10 @@ A write is *optional* if the user has not asked for it, as for ``best/`` and def
 write if ``final/`` needs the disk space or the time, and survives its failure.
 
 Resuming depends on the order of the writes. All of them go through the run directory's write queue, the *backlog*,
-which keeps that order.
+which keeps that order. The backlog *defers* the writes if a thread runs them in the background.
+
+An ``Extra`` is optional work: its ``attempt()`` block survives an error, and records the failure in ``cause``.
+``best/`` is the saved model with the best held-out result, and ``final/`` is the model at the end of training.
 """
 
 import shutil
@@ -131,21 +134,26 @@ class Keeper:
 
         Args:
             is_default: marks a default checkpoint. With ``--save_total_limit 1``, it may be deleted for ``final/``.
-            within, needs: see :func:`raft.engine.checkpoint.save_checkpoint`.
+            within: the checkpoint includes some optimizer steps of the next iteration.
+            needs: the files that a resume from it needs: see :func:`raft.engine.checkpoint.save_checkpoint`.
         """
         keep, backlog = self.policy.num_checkpoints, self.run.backlog
-        state = self.progress.as_state(position) | {"precaution": is_default and keep == 1}
+        may_be_deleted = is_default and keep == 1
+        state = self.progress.as_state(position) | {"precaution": may_be_deleted}
         write = partial(save_checkpoint, self.engines, self.run, position, state, keep=keep, within=within, needs=needs)
-        if is_default or backlog.defers:  # an error in the background comes too late for a retry
+        # A required checkpoint that finds the disk full deletes best/, and tries again. A default checkpoint is not
+        # worth that, and an error in the background comes too late for a retry.
+        if is_default or backlog.defers:
             write()
         else:
             retention.write_evicting_best(self.run.path, write, "a checkpoint", self.policy.checkpoint_bytes)
         with failing_together():
             if distributed.is_main():
+                # Delete the old copies of best/ that no checkpoint needs any more.
                 backlog.add(retention.delete_earlier_best, self.run.path, self.best)
                 backlog.mark()
         self.saved_steps = self._num_steps
-        if not within:  # only a checkpoint between iterations clears the journal, and allows changed flags on resume
+        if not within:  # a checkpoint inside an iteration does not postpone the next one between iterations
             self._saved_at = time.monotonic()
 
     def save_if_due(self, save: Callable[..., None], *, ignores_age: bool) -> None:
@@ -191,7 +199,7 @@ class Keeper:
             elif is_new_best:
                 self.run.backlog.add(self._delete_outdated_best)
         self.attempts["best"] = attempt
-        if deletes_outdated:
+        if deletes_outdated:  # best/ now has this model or is deleted, so it never stands for an earlier position
             self.best = position
 
     def _set_best_aside(self) -> None:

@@ -64,7 +64,7 @@ class TimeLimit:
     def allows(self, seconds: float, *, reserved: float = 0.0) -> bool:
         """Whether optional work of ``seconds`` ends at least ``reserved`` seconds before the limit.
 
-        Work of less than ``REPORT_SECONDS`` is always allowed.
+        Short work, of less than ``REPORT_SECONDS``, is always allowed, even after the limit.
         """
         if self.minutes is None:
             return True
@@ -87,6 +87,7 @@ def place_on_schedule(engine: Engine, position: float, peak: float | None = None
         peak: replaces the schedule's peak learning rate.
     """
     scheduler = engine.scheduler
+    # The scheduler is a LambdaLR: each group's rate is its base rate times a function of the step.
     groups = zip(scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True)
     for group, base_rate, factor_at in groups:
         group["lr"] = (base_rate if peak is None else peak) * factor_at(position)

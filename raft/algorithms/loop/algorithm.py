@@ -133,7 +133,7 @@ class Switch:
             switch_times = [min(count, num_iterations)]
         else:  # the two extremes, in which one algorithm takes all iterations
             switch_times = [0, num_iterations]
-        totals = []
+        totals = []  # the steps of the whole run, for each possible number of iterations before the switch
         for switch_time in switch_times:
             steps_before = self.first.num_steps(training, num_iterations=switch_time)
             steps_after = self.second.num_steps(training, num_iterations=num_iterations - switch_time)
@@ -170,7 +170,9 @@ def has_stalled(values: Sequence[float], patience: int) -> bool:
 
 @dataclass
 class Phases:
-    """The phases of a run, and the rule that starts the second one. Their state is in ``progress.memory``.
+    """The phases of a run, and the rule that starts the second one.
+
+    Their state is in ``progress.memory``, a dict that every checkpoint saves.
 
     Attributes:
         rule: the name and the number of ``--switch_when``; None with one phase. ``("iterations", 3)`` switches after 3
@@ -207,6 +209,7 @@ class Phases:
         if self.current is second:
             return {"algorithm/switched": 1}, ""
 
+        # Record the value that the rule watches.
         rule, count = self.rule
         memory = self.progress.memory
         switch_metrics = {"algorithm/switched": 0}
@@ -223,6 +226,7 @@ class Phases:
             switch_metrics["samples/num_newly_solved"] = len(newly_solved)
             history.append(len(newly_solved))
 
+        # Switch if the rule's condition is met.
         iteration = self.progress.iteration
         is_due = iteration >= count if rule == "iterations" else has_stalled(history, patience=count)
         if not is_due:

@@ -3,7 +3,12 @@
 Each ``Group`` is a section of ``raft align --help``. Not every algorithm accepts every flag. :class:`Needs` declares
 what an algorithm requires, and flag checks, defaults, memory plans and the loop all decide by that, never by its name.
 
-A *switch* is a run with two algorithms in sequence, as in ``--algorithm raft,grpo``.
+A *switch* is a run with two algorithms in sequence, as in ``--algorithm raft,grpo``. Each of the two is a *phase*.
+As in the paper, RAFT samples b*k responses per iteration, and keeps b of them. A *checker* is a reward that says
+whether a response is correct. The *anchor* is a KL term in RAFT's loss that keeps the policy near the initial model.
+
+In ``argument``, ``on_resume`` says whether a resumed run may change the flag, and ``reads`` marks a flag that names a
+file or a model: see ``raft.core.flags``.
 """
 
 import math
@@ -340,8 +345,9 @@ class AlgorithmConfig(Group):
         )
         needs = needs_of(self.algorithm)
         if len(needs) > 1 or any(getattr(self, name) is not None for name in SWITCH_FLAGS):
+            selects_by_phase = [phase.selects for phase in needs]
             require(
-                [phase.selects for phase in needs] == [True, False],
+                selects_by_phase == [True, False],  # two algorithms, of which only the first keeps the best responses
                 f"--algorithm: got {self.algorithm} for a switch, expected two such as raft,grpo.",
             )
             _ = self.switch_rule  # raises for an invalid value

@@ -10,6 +10,8 @@ response above which its weight rises steeply. A run gets the anchor if nonsense
   to move far from its initial weights to say that, so one such checker turns the anchor off for all checkers.
 * A *teacher* is another model whose responses are trained on, or guidance in the sampling prompt. It is meant to move
   the model far, so it turns the anchor off too.
+
+Any other checker may ask for a new form of answer, such as JSON. It gets no anchor, unless another checks conditions.
 """
 
 import os
@@ -47,7 +49,7 @@ _ANSWER_LAST_WORDS = {"expected", "output", "result", "response", "completion", 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
     """Whether a part of the reward is learned, and is not a checker."""
-    return RATER in learned_sources_by_name(flags, "reward").values()
+    return RATER in learned_sources_by_name(flags, "reward").values()  # a rater gives a score, and no verdict
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:
@@ -62,8 +64,8 @@ def reason_against_anchor(flags: Mapping[str, Any]) -> str | None:
     """Say why the flags rule out the default anchor, or return None if they do not."""
     if teacher := teacher_in(flags):
         return f"--{teacher} is meant to move the model far"
-    has_reference_anyway = flags.get("use_lora") or flags.get("kl_coefficient")
-    if flags.get("kl_num_responses") == 0 and not has_reference_anyway:
+    has_reference_policy_anyway = flags.get("use_lora") or flags.get("kl_coefficient")
+    if flags.get("kl_num_responses") == 0 and not has_reference_policy_anyway:
         return "it needs the copy of the model that --kl_num_responses 0 saves"
     return None
 
@@ -126,7 +128,7 @@ def reason_to_move_far(reward: RewardConfig, acting: ActingConfig, prompts: Sequ
     checkers = [source for source in sources if source.correct_score is not None]
     if acting.acts or not checkers:
         return None
-    inspected = spread(prompts, _NUM_INSPECTED_PROMPTS)
+    inspected = spread(prompts, _NUM_INSPECTED_PROMPTS)  # evenly spaced
     classified = [_classify(checker, inspected) for checker in checkers]
     return min(classified, key=lambda checker: checker.type).reason
 
@@ -144,6 +146,7 @@ def _classify(checker: Kind, prompts: Sequence[Prompt]) -> _Classified:
     if spec.kind not in ("function", "rule"):
         return _Classified(_CheckerType.OTHER, f"{spec.name} may know the right answers")
 
+    # The checker has no declaration. Find the columns of the data that it names, and see what they contain.
     columns = dict.fromkeys(column for prompt in prompts for column in prompt.extra)
     relevant = (column for column in columns if _is_named_as_answer(column) or _varies(column, prompts))
     read_columns = [column for column in relevant if checker.names(column)]
@@ -162,7 +165,7 @@ def _varies(column: str, prompts: Sequence[Prompt]) -> bool:
 
 
 def _is_named_as_answer(column: str) -> bool:
-    """Whether a column's name suggests an answer. Its values cannot, in a task whose prompts contain the answer."""
+    """Whether a column's name, such as ``gold_label`` or ``expected_output``, suggests that it has the answer."""
     words = [word.removesuffix("s") for word in words_of(folded(column))]
     if not _ANSWER_WORDS.isdisjoint(words):
         return True
@@ -179,7 +182,9 @@ def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:
     is_in_prompt = []
     for prompt, words in zip(prompts, prompt_words, strict=True):
         if column_words := _words(*_texts(prompt.extra.get(column))):
-            is_in_prompt.append(column_words <= words and not column_words <= shared_words)
+            prompt_has_value = column_words <= words
+            is_boilerplate = column_words <= shared_words
+            is_in_prompt.append(prompt_has_value and not is_boilerplate)
     return sum(is_in_prompt) > _MIN_FRACTION_IN_PROMPT * len(is_in_prompt)
 
 

@@ -1,6 +1,9 @@
 """Run ``--benchmark`` during a run, to measure abilities that the reward ignores.
 
-A benchmark is a file of questions with reference answers, or a task of the library lm-eval.
+A benchmark is a file of questions with reference answers, or a task of the library lm-eval. A *checker* marks the
+answers to a file's questions as correct or wrong. It is a built-in *rule*, such as ``rule:math``.
+
+Throughout this file, ``text`` is one value of ``--benchmark``. A *digest* is the hash of a prompt.
 """
 
 import math
@@ -51,7 +54,7 @@ def _checker_for(name: str, questions: Sequence[Row], config: OnPolicyConfig) ->
         rule = FinalAnswer()
     source = RuleSource(rule)
     checker = NamedSource(name, source, flag=f"{FLAG} {name}", correct_score=source.declared.correct_score or 0.0)
-    Rewards([checker]).check_prompts(questions)
+    Rewards([checker]).check_prompts(questions)  # raises UserError for questions that it cannot check
     return checker
 
 
@@ -61,7 +64,8 @@ def _reward_rule_for(questions: Sequence[Row], config: OnPolicyConfig) -> Rule |
     for spec in config.reward.specs():
         if spec.kind == "rule":
             rule = load_rule(spec.target, spec.options, spec.flag)
-            if 2 * sum(map(declared(rule).can_check, prompts)) > len(prompts):
+            num_checkable = sum(map(declared(rule).can_check, prompts))
+            if 2 * num_checkable > len(prompts):
                 return rule
     return None
 
@@ -87,7 +91,7 @@ def _load_new_questions(text: str, max_rows: int | None, seen: Digests) -> list[
         splits=("test", "validation", "train"),
         readers=Readers(roles={"answer": Role.ANSWER}),
     ).rows
-    unseen = only_unseen(rows, None, seen)
+    unseen = only_unseen(rows, template=None, seen=seen)
     if num_seen := len(rows) - len(unseen):
         note(f"{FLAG} {text}: not evaluating {num_seen} questions, because the model is trained on them")
     return unseen
@@ -158,7 +162,11 @@ class Benchmarks:
         return [*questions, *(digest_of_file(Path(task)) for task in self.tasks if Path(task).is_file())]
 
     def accuracy(self, name: str, answers: Sequence[Sample], journal_name: str) -> float:
-        """Return the accuracy of the answers to the questions of the benchmark ``name``, on all ranks."""
+        """Return the accuracy of the answers to the questions of the benchmark ``name``, on all ranks.
+
+        Args:
+            journal_name: the name under which the run caches the scores, for a resume.
+        """
         candidates = [sample.as_candidate() for sample in answers]
         scored = Rewards([self._checkers[name]]).score(candidates, name=journal_name, progress=None, strict=False)
         if exclusions := scored.exclusions():
@@ -173,7 +181,8 @@ class Benchmarks:
                 metrics_or_error = self._run_lm_eval(policy)
             except Exception as error:  # unknown task, missing data, ...: they share no base class
                 metrics_or_error = f"{FLAG} {' '.join(self.tasks)}: lm-eval failed: {reason_of(error)}"
-        if isinstance(metrics_or_error := distributed.broadcast(metrics_or_error), str):
+        metrics_or_error = distributed.broadcast(metrics_or_error)
+        if isinstance(metrics_or_error, str):
             raise UserError(metrics_or_error)
         return metrics_or_error
 

@@ -1,9 +1,11 @@
 """Search for a correct response to an unsolved prompt by branching off its wrong responses.
 
-Most wrong responses are nearly right, and sampling again mostly repeats them. An *exit* is a likely token that the
+Most wrong responses are nearly correct, and sampling again mostly repeats them. An *exit* is a likely token that the
 policy did not sample. A *branch* is a response's prefix up to that position, followed by the exit. For example, if the
 policy wrote "2+2=5" and "4" was also likely, then "2+2=4" is a branch. Each round of the search decodes greedily from
 the likeliest branches that no response starts with yet.
+
+The *checker* is the reward that says whether a response is correct.
 
 The choice of branches must be the same on all ranks and after a resume, so it depends only on the iteration's samples.
 For that reason, work is counted in tokens, and not in seconds.
@@ -64,7 +66,7 @@ class SpecialTokens:
         """Read a tokenizer's special tokens. A special token among the ``stop`` strings ends a response."""
         added = {token_id for token_id, token in tokenizer.added_tokens_decoder.items() if token.special}
         ends = {*end_tokens(tokenizer, stop=stop)}
-        return cls(ends, {*added, *tokenizer.all_special_ids} - ends)
+        return cls(ends=ends, others={*added, *tokenizer.all_special_ids} - ends)
 
 
 @dataclass(frozen=True)
@@ -105,7 +107,7 @@ class _TokenBudget:
 
     def try_spending(self, branch: Branch, siblings: Sequence[Branch]) -> bool:
         """Pay for a branch if it fits. ``siblings`` are the round's earlier branches for the same prompt."""
-        cost = max(branch.usual_length, len(branch.beginning))
+        cost = max(branch.usual_length, len(branch.beginning))  # the expected length of the finished response
         if siblings:  # the prompt, and the prefix in common with a sibling, are prefilled only once
             cost -= max(common_prefix_length([branch.beginning, sibling.beginning]) for sibling in siblings)
         else:
@@ -137,7 +139,8 @@ class BranchSearch:
         self._budget = _TokenBudget(policy_samples)
         self._min_tokens, self._max_context, self._end_tokens = params.min_tokens, max_context, special.ends
         # A checker does not see special tokens, so a branch must not introduce one that the policy never uses.
-        self._forbidden_tokens = set(special.others).difference(*(sample.response_tokens for sample in policy_samples))
+        used_tokens = {token for sample in policy_samples for token in sample.response_tokens}
+        self._forbidden_tokens = set(special.others) - used_tokens
 
     def next_round(self, samples: Sequence[Sample]) -> list[Branch]:
         """Choose the likeliest branches that fit the budget, in the order of their prompts; [] if the search is over.
@@ -148,12 +151,15 @@ class BranchSearch:
         if not self.rounds_left:
             return []
         self.rounds_left -= 1
+
+        # Collect the likeliest branches of each unsolved prompt.
         responses: dict[int, list[Sample]] = {prompt_index: [] for prompt_index in unsolved_prompts(samples)}
         for sample in samples:
             if sample.source == POLICY and sample.prompt_index in responses:
                 responses[sample.prompt_index].append(sample)
         proposals = [branch for group in responses.values() if group for branch in self._likeliest_branches(group)]
 
+        # Spend the budget on the likeliest branches of all prompts.
         chosen: dict[int, list[Branch]] = {prompt_index: [] for prompt_index in responses}
         for branch in sorted(proposals, key=lambda branch: -branch.logprob):
             siblings = chosen[branch.parent.prompt_index]
@@ -183,6 +189,7 @@ class BranchSearch:
         return branches
 
     def _is_allowed(self, exit_: Exit, parent: Sample) -> bool:
+        """Whether the branch of this exit fits the context, respects the minimum length, and has no forbidden token."""
         fits_context = len(parent.prompt.context) + exit_.position < self._max_context
         ends_too_early = exit_.token in self._end_tokens and exit_.position < self._min_tokens
         return fits_context and not ends_too_early and exit_.token not in self._forbidden_tokens
@@ -217,4 +224,4 @@ def discard_by_length(continuations: Sequence[Sample], params: SamplingParams, m
             sample.discarded = "branch too long"
         else:
             continue
-        sample.reward = sample.low_reward = None
+        sample.reward = sample.low_reward = None  # without a low_reward, it does not count in the mean reward either

@@ -2,7 +2,11 @@
 
 Each response is encoded with the policy's template and tokenizer, as if the policy had written it. *Thoughts* are a
 response's reasoning, the text in ``<think>`` tags. An *episode* is a response of several turns, with tools or an
-environment. A prompt's ``tail`` is the end of its rendered text, which may already open the thoughts.
+environment. A prompt's ``tail`` is the end of its rendered text, which may already open the thoughts. A *prefill* is
+a start of the response that the data supplies. A ``Draw`` identifies a sampling call, and seeds its samples.
+
+Start at :func:`load_candidates`. It returns one :class:`Candidates` for each value of the flag. A file of responses
+becomes the sampler :class:`WrittenResponses`.
 """
 
 import json
@@ -60,7 +64,7 @@ class Candidates:
 
     Attributes:
         template: the policy's template.
-        teacher_thoughts: the value of ``--teacher_thoughts``.
+        teacher_thoughts: the value of ``--teacher_thoughts``: see :func:`apply_teacher_thoughts`.
     """
 
     name: str
@@ -112,8 +116,10 @@ def _with_adapted_thoughts(sample: Sample, prompt: Prompt) -> Sample:
 
     Either model's prompt may end in ``<think>``. If only the teacher's does, its response ``a</think>b`` becomes
     ``<think>a</think>b``. If the policy's does, a response without thoughts must not be read as unfinished thoughts.
+
+    ``Sample.as_sampled`` overrides ``response`` as the text that is parsed, and ``Sample.reading`` is the result.
     """
-    if sample.episode and sample.reading.answer is None:
+    if sample.episode and sample.reading.answer is None:  # the episode was cut off in its thoughts
         return replace(sample, as_sampled=THINK + sample.reading.thoughts)
 
     has_prefill = PREFILL in prompt.messages[-1]
@@ -175,7 +181,12 @@ def load_candidates(
     held_out: Sequence[Prompt],
     recorded_names: Mapping[str, str],
 ) -> list[Candidates]:
-    """Load the sources of ``--candidates``, or raise UserError. A resumed run keeps their ``recorded_names``."""
+    """Load the sources of ``--candidates``, or raise UserError.
+
+    Args:
+        agent: plays episodes, if the run has tools or an environment.
+        recorded_names: the name that a resumed run has already given to each value of the flag.
+    """
     if not isinstance(config, AlignConfig):
         return []
     options = _sampler_options(config)
@@ -224,9 +235,10 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
 
 
 def _user_set_timeout(config: OnPolicyConfig) -> bool:
-    """Whether the user set ``--reward_timeout``. For a config.yaml without ``origins``, compare with the default."""
-    # Users rarely set both of these flags, so this indicates a saved config, in which every value counts as chosen.
-    if is_choice(config, "reward_requests") and is_choice(config, "adam_epsilon"):
+    """Whether the user set ``--reward_timeout``."""
+    # A run's config.yaml without ``origins`` makes every flag look chosen, even these two, which users rarely set.
+    every_flag_looks_chosen = is_choice(config, "reward_requests") and is_choice(config, "adam_epsilon")
+    if every_flag_looks_chosen:
         return config.reward.reward_timeout != RewardConfig.default("reward_timeout")
     return is_choice(config, "reward_timeout")
 
@@ -258,12 +270,12 @@ def apply_teacher_thoughts(sample: Sample, keeps_thoughts: bool | None) -> Sampl
         thoughts = sample.reading.thoughts
         if not thoughts:
             return sample
-        if called := sample._called:
+        if called := sample._called:  # the response has tool calls, which must follow the rewritten text
             response = with_calls(render(thoughts, read(called.content).answer), called.calls)
         else:
             response = render(thoughts, sample.reading.answer)
         sample = replace(sample, called_in_tokens=None)
-    prompt = replace(sample.prompt, tail="")
+    prompt = replace(sample.prompt, tail="")  # the new text does not continue a <think> that the prompt has opened
     return replace(sample, prompt=prompt, response=response, response_tokens=[], as_sampled=None)
 
 
@@ -279,7 +291,7 @@ class WrittenResponses(Sampler):
         responses: maps each prompt to the (file and line, text) of its responses.
     """
 
-    is_recorded = True
+    is_recorded = True  # the responses exist already, so sampling settings cannot change them
 
     def __init__(self, path: str, flag: str, encoding: str | None = None, held_out: Sequence[Prompt] = ()) -> None:
         self.where = f"{flag} {path}"
@@ -288,10 +300,10 @@ class WrittenResponses(Sampler):
         if not os.path.isfile(path):
             raise UserError(f"{self.where}: file not found.")
         is_json = ".json" in os.path.basename(path).lower()
-        for source, row in iter_values(path, encoding=encoding, names=_COLUMNS):
-            prompt, response = _prompt_and_response(row, source, is_json=is_json)
+        for location, row in iter_values(path, encoding=encoding, names=_COLUMNS):
+            prompt, response = _prompt_and_response(row, location, is_json=is_json)
             if response:
-                self.responses[_prompt_key(_parse_prompt(prompt, source))].append((source, response))
+                self.responses[_prompt_key(_parse_prompt(prompt, location))].append((location, response))
         if not self.responses:
             raise UserError(f'{self.where}: found no response, expected a text in the column "response" of some rows.')
         self.identity = digest([[key, [text for _, text in entries]] for key, entries in self.responses.items()])
@@ -308,15 +320,15 @@ class WrittenResponses(Sampler):
         training_keys = {key for prompt in prompts for key in _possible_keys(prompt)}
         # The file and line of the first response to each prompt that the run does not train on.
         unused = {key: entries[0][0] for key, entries in self.responses.items() if key not in training_keys}
-        held_out = [source for key, source in unused.items() if key in self._held_out]
-        unknown = [source for key, source in unused.items() if key not in self._held_out]
+        held_out = [location for key, location in unused.items() if key in self._held_out]
+        unknown = [location for key, location in unused.items() if key not in self._held_out]
         expected = "a training prompt of --dataset_path, word for word, as unsolved.jsonl has it"
         if len(unused) == len(self.responses):
             fault = f"{unknown[0]}: found an unknown prompt" if unknown else f"{held_out[0]}: found a held-out prompt"
             raise UserError(f"{self.where}: {fault}, expected {expected}.")
-        for sources, reason in ((unknown, f"expected {expected}"), (held_out, "held-out prompts are never trained on")):
-            if sources:
-                warn_once(f"{self.where}: ignoring {', '.join(sources[:10])} ({len(sources)} in all): {reason}")
+        for ignored, reason in ((unknown, f"expected {expected}"), (held_out, "held-out prompts are never trained on")):
+            if ignored:
+                warn_once(f"{self.where}: ignoring {', '.join(ignored[:10])} ({len(ignored)} in all): {reason}")
         return max(len(self._responses_to(prompt)) for prompt in prompts)
 
     def answers(self, prompt: Prompt) -> bool:
@@ -326,11 +338,12 @@ class WrittenResponses(Sampler):
     def reject_wrong(self, samples: Iterable[Sample]) -> None:
         """Discard the file's wrong responses, and warn of every rejected one. The reference answer may be at fault."""
         for sample in samples:
-            locations = ", ".join(source for source, _ in self._responses_to(sample.prompt))
+            locations = ", ".join(location for location, _ in self._responses_to(sample.prompt))
             rejected = f"{locations}: your response {brief(sample.response)} is rejected"
             if sample.correct is False:
                 if not sample.discarded:  # the run keeps the policy's wrong responses
-                    sample.discarded, sample.low_reward, sample.reward = WRONG, sample.reward, None
+                    sample.discarded = WRONG
+                    sample.low_reward, sample.reward = sample.reward, None  # a low_reward still counts in means
                 row = sample.prompt.source
                 warn_once(f"{rejected} ({failure_reason(sample)}). Correct it, or the row {row}, or the checker")
             elif sample.discarded:
@@ -352,6 +365,7 @@ def with_answered_prompts_first(prompts: Sequence[Prompt], samplers: Iterable[Sa
     draw_order = draw_prompts(len(prompts), seed=seed, cursor=0, count=len(prompts))
     wanted_order = [prompts[index] for index in draw_order]
     wanted_order.sort(key=lambda prompt: not any(file.answers(prompt) for file in files))
+    # Put the n-th wanted prompt at the index that the shuffle draws n-th.
     by_index = dict(zip(draw_order, wanted_order, strict=True))
     return [by_index[index] for index in range(len(prompts))]
 
@@ -368,7 +382,7 @@ def ranking_values(samples: Sequence[Sample]) -> list[float]:
 
 
 def _prompt_and_response(row: object, source: str, *, is_json: bool) -> tuple[object, str]:
-    """Return the prompt and the response of a row."""
+    """Return the prompt and the response of a row. ``source`` is its file and line, for error messages."""
     if isinstance(row, UserError):  # a line of a table that could not be read
         raise row
     cells = {plain_name(str(name)): cell for name, cell in row.items()} if isinstance(row, Mapping) else {}

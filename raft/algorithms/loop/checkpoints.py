@@ -6,6 +6,7 @@
 
 ``raft.engine.keeper`` writes the checkpoints and ``best/``. This module adds what only the on-policy loop has: the
 journal, checkpoints inside an iteration, and writing in the background. The *backlog* is the queue of those writes.
+It *defers* them if a thread writes in the background. A *default checkpoint* is one that the user has not asked for.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -67,6 +68,7 @@ class Checkpoints:
         export_versions: maps each export that this process wrote to its (iteration, optimizer steps).
         seen: the prompts that the policy has trained on, which are saved with checkpoints and exports.
         sample_bytes: the disk space that the samples of all iterations need.
+        keeper: writes the checkpoints and ``best/``. Its ``attempts`` record the outcome of each optional write.
     """
 
     config: OnPolicyConfig
@@ -141,9 +143,10 @@ class Checkpoints:
         progress.reconsider_stopping(self.config.stopping)
         # Inside an iteration, the weights that sampled its responses are gone, so the journal must have every result.
         is_within_iteration = progress.steps_taken > 0
+        # In a complete journal, a missing result is an error, and is not computed again.
         self.journal.complete = is_within_iteration and state.get("needs_journal", True)
         if distributed.is_main():
-            self.directory.forget_after(progress.iteration)
+            self.directory.forget_after(progress.iteration)  # deletes the files of later iterations
         self.recorded = progress.iteration
         steps = f"+{progress.steps_taken} optimizer steps of the next"
         print_line(self.directory, f"resumed after iteration {progress.iteration} ({steps})")
@@ -174,8 +177,10 @@ class Checkpoints:
             self.directory.backlog.wait(until_mark=True)  # the backlog may still be deleting old files of the journal
             journal_files = self.journal.files_in_use() if within else ()
             with failing_together():
-                if distributed.is_main():  # first, so that the seen-prompts file covers every checkpoint
-                    self._seen_writer()(self.directory.path)
+                # Record the prompts that were trained on first, so that the record covers every checkpoint.
+                if distributed.is_main():
+                    write_seen_prompts = self._seen_writer()
+                    write_seen_prompts(self.directory.path)
             self.keeper.save(iteration, is_default=is_default, within=within, needs=journal_files)
 
     def export(self, name: str) -> None:
@@ -189,8 +194,9 @@ class Checkpoints:
             self.keeper.attempts[name] = attempt
         else:
             write_freeing_space(path, partial(self._export, name))
+            # The keeper may have skipped best/ for lack of time or space. Then best/ can share the files of final/.
             should_have_best = self.keeper.is_at_best and self.keeper.policy.keeps_best
-            if should_have_best and distributed.is_main() and not (path / "best").is_dir():  # for lack of time or space
+            if should_have_best and distributed.is_main() and not (path / "best").is_dir():
                 share_final_with_best(path)
 
     def _export(self, name: str) -> None:
@@ -233,8 +239,8 @@ class Checkpoints:
     def _clear_journal(self) -> None:
         """Delete the journal's files once the new checkpoint is complete, because no resume needs them after that."""
         backlog = self.directory.backlog
-        # An interrupted process may have left files of the next iteration, which this process is about to append to.
-        # So delete them now: the writer thread might delete them after the first append.
+        # Usually the writer thread deletes the files. But after a resume, the journal may have files of the next
+        # iteration, and the thread could delete them after this process has appended to them. Then delete them now.
         may_have_later_files = self.directory.resumes and not self.journal.was_cleared
         if may_have_later_files or not backlog.defers:
             if not self.keeper.has_failed("checkpoint"):

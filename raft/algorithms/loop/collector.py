@@ -8,6 +8,10 @@ useful responses: see ``raft.algorithms.loop.rounds``. Prompts that are still un
 the same prompts and get the same rewards, so an algorithm can train on them too.
 
 A *phase* is the current algorithm with its settings. A ``Draw`` identifies a sampling call, and seeds its samples.
+A *checker* is a reward that says whether a response is correct. A response is *cut off* if it reaches the length limit.
+
+The *second try* first decodes *branches*: a wrong response's prefix, followed by an *exit*, which is a likely token
+that the policy did not sample. Then it samples the remaining unsolved prompts with few-shot examples.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -85,11 +89,12 @@ class Collector:
 
     def collect(self, phase: Phase) -> list[Sample]:
         """Return the policy's samples of this iteration, the candidates and the second tries, all with rewards."""
-        if (upgraded := self._samples_of_upgraded_run()) is not None:
-            return upgraded
+        stored_samples = self._samples_of_upgraded_run()
+        if stored_samples is not None:
+            return stored_samples
         config = phase.config
         draw = Draw(config.run.seed, "sampling", self.progress.iteration)
-        first_prompts = [*self._next_prompts(phase, []).values()]
+        first_prompts = [*self._next_prompts(phase, samples=[]).values()]
         with ExitStack() as stack, without_full_gc():
             # An endpoint starts on its candidates now, and works on them while the policy samples.
             for source in phase.candidates:
@@ -117,6 +122,8 @@ class Collector:
         scores_together = bool(phase.candidates) and self.scorer.rewards.compares
         samples: list[Sample] = []
         candidates: list[Sample] = []
+
+        # Sample and score rounds until no prompt needs more responses.
         with self._sampler_kept_ready(config) if strategy == UNTIL_CORRECT else nullcontext():
             while prompts := self._next_prompts(phase, samples):
                 responses = self.sample(phase, prompts, samples)
@@ -124,10 +131,10 @@ class Collector:
                     candidates = self._sample_candidates(phase, responses)
                 self.score(phase, [*responses, *candidates])
                 _reject_wrong_written(phase, candidates)
-                if strategy == "dynamic":  # a prompt that keeps a response is not replaced
+                if strategy == "dynamic":  # the next round replaces only the prompts that have no response left
                     self._resolve_cut_off(config, responses)
                 samples += responses
-        if strategy == UNTIL_CORRECT:  # training sees the order of fixed sampling
+        if strategy == UNTIL_CORRECT:  # order and number the samples as fixed sampling would
             samples.sort(key=lambda sample: sample.prompt_index)
             for sample_id, sample in enumerate(samples):
                 sample.sample_id = sample_id
@@ -136,6 +143,7 @@ class Collector:
         if not scores_together:
             candidates = self._scored_candidates(phase, samples)
 
+        # Now that each prompt has all its responses, discard those that should not be selected.
         samples += candidates
         self._resolve_cut_off(config, samples)
         if self._skips_bad_responses:
@@ -149,7 +157,7 @@ class Collector:
         params = config.sampling.for_training()
         special = SpecialTokens.from_tokenizer(template.tokenizer, params.stop) if template else SpecialTokens()
         search = BranchSearch(samples, params, second_try.max_prompt_length, special)
-        must_end = samples if avoids_cut_off(config, self.progress) else ()
+        must_end = samples if avoids_cut_off(config, self.progress) else ()  # see discard_by_length
         scoring_needs_device = self.measures.uses_kl_penalty or learned_sources_by_name(vars(config.reward), "reward")
 
         all_samples = [*samples]
@@ -188,6 +196,7 @@ class Collector:
         return _renumbered(continuations, [branch.parent.prompt_index for branch in branches])
 
     def _second_try_draw(self, config: OnPolicyConfig, earlier: Sequence[Sample], batch_size: int) -> Draw:
+        """Return the ``Draw`` of a second try, whose sample IDs continue after those of the ``earlier`` samples."""
         first_id = 1 + max(sample.sample_id for sample in earlier)
         return Draw(config.run.seed, "second_try", self.progress.iteration, first_id, max_batch_size=batch_size)
 
@@ -221,7 +230,7 @@ class Collector:
 
     @contextmanager
     def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:
-        """Prepare the policy's weights for sampling once for all rounds in the ``with`` block, and not in each."""
+        """Keep the policy's weights ready for sampling during the ``with`` block, so that no round prepares them."""
         with ExitStack() as stack:
             if not config.held_out.judge_samples:  # a judge may need the device, or the policy's base model
                 max_length = config.sampling.prompt_max_length + config.sampling.output_max_length
@@ -272,6 +281,7 @@ class Collector:
         if strategy == UNTIL_CORRECT:
             response_numbers = next_response_numbers(config, earlier)
             k = len(response_numbers)
+            # Seed each response as fixed sampling would, so that both strategies get the same responses.
             draw = replace(draw, numbers=seed_ids(config, [*prompts], response_numbers))
         is_retry = bool(earlier) and strategy != "dynamic"  # dynamic sampling takes new prompts
         return self._sample_policy(phase, prompts, k, draw, is_retry=is_retry)
@@ -339,7 +349,8 @@ class Collector:
         penalties = None if phase.algorithm.penalizes else config.raft
 
         with self.progress.timed("scoring"):
-            with_judges = config.held_out.judge_samples and not samples[0].is_second_try  # means exclude second tries
+            # The held-out judges only feed the metrics, which exclude second tries.
+            with_judges = config.held_out.judge_samples and not samples[0].is_second_try
             scored = self.scorer.score(samples, "scoring", name, scales=scales, with_judges=with_judges)
             log_ratios = None
             if penalties is not None:

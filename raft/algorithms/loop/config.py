@@ -5,7 +5,8 @@ Their class methods are hooks of the flag parser: see ``raft.core.settings.Comma
 algorithm are in ``algorithm_config``. Flag names follow LMFlow's RaftAligner where it has them.
 
 The *default run* is the small demo ``raft:default``, which runs if the user names no data and no reward. A *phase* is
-the part of a run that uses one algorithm: ``--algorithm raft,grpo`` has two.
+the part of a run that uses one algorithm: ``--algorithm raft,grpo`` has two. An algorithm's ``Needs`` declare what it
+requires, such as importance ratios. A *checker* is a reward that says whether a response is correct.
 """
 
 from collections.abc import Mapping
@@ -201,7 +202,7 @@ class HeldOutConfig(Group):
 
     @property
     def is_split_open(self) -> bool:
-        """Whether the user has left the held-out percentage unset, so that the size of the file decides it."""
+        """Whether the user has not set ``--validation_split_percentage``, so that the size of the file decides it."""
         return not is_given(self, "validation_split_percentage")
 
     def judges(self) -> list[RewardSpec]:
@@ -349,7 +350,7 @@ class OnPolicyConfig(CommandConfig):
     @property
     def needs_of_phases(self) -> list[Needs]:
         """The needs of each algorithm of the run, in order."""
-        return [Needs(own_steps=False)]
+        return [Needs(own_steps=False)]  # subclasses override this
 
     @property
     def needs(self) -> Needs:
@@ -400,6 +401,7 @@ class OnPolicyConfig(CommandConfig):
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
+        """Name the settings of the demo that do not apply to this command."""
         return ONLY_FOR_RAFT | {"raft_batch_size", "num_samples_per_prompt"}
 
     extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)
@@ -458,7 +460,7 @@ class AlignConfig(OnPolicyConfig):
             check_unchanged(self.step, algorithm, expected="raft")
         if not needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
-        if needs.pool:
+        if needs.pool:  # it accepts all flags of the groups ``guidance`` and ``pool``
             return
         exempt: tuple[str, ...]
         if needs.ratios:
@@ -536,14 +538,15 @@ def _overruled_step_settings(given: Given) -> set[str]:
     """
     if given.origin("target_step") != "file":
         return set()
+    # A rate on the command line is a fixed rate.
     if given.origin("learning_rate") == "user":
         return {"target_step"}
     is_raft = starts_like_raft(given.get("algorithm", "raft"))
     if given.origin("algorithm") == "user" and not is_raft:  # only RAFT searches for a rate
         return {"target_step", "learning_rate"} if given["target_step"] else set()
 
-    # A run's config.yaml without ``origins`` does not say which values were defaults, so compare the values.
-    # Such a file lists every flag, including these two, which users rarely set.
+    # A run's config.yaml lists its defaults too. Drop RAFT's default rate if the user changes the algorithm or LoRA.
+    # Such a file can be recognised by these two flags, which users rarely set.
     is_saved_by_run = all(given.origin(name) == "file" for name in ("adam_epsilon", "changed_inputs"))
     has_default_values = given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()
     needs_other_defaults = not is_raft or given.origin("use_lora") == "user"

@@ -3,6 +3,9 @@
 A *source* is one of the run's rewards. A *checker* is a source that gives a verdict, correct or wrong. Where checkers
 cannot decide, a response is correct if its reward reaches a threshold.
 
+The field ``Sample.source`` is unrelated: it names the sampler of a response, which is the policy or a teacher model.
+A *branch* is a variant of a wrong response, which the *second try* decodes for an unsolved prompt (``second_try``).
+
 Each iteration writes the prompts that it has left unsolved to ``unsolved.json``. Reports merge those files.
 """
 
@@ -33,9 +36,11 @@ def undeclared_checkers(rewards: Rewards) -> list[NamedSource]:
 
 def min_correct_reward(discard_below: float | None, rewards: Rewards) -> float:
     """Return the lowest reward that counts as correct, or -inf if the verdicts of checkers decide."""
+    # --discard_below decides if the run has no checker, or has a source that may be an undeclared one.
     undeclared = undeclared_checkers(rewards)
     if discard_below is not None and (undeclared or not rewards.checkers):
         return discard_below
+    # Checkers decide, unless an environment's reward could also be a verdict.
     if rewards.checkers and not any(reward.source.is_environment_reward for reward in undeclared):
         return -math.inf
     if all(reward.source.is_penalty for reward in rewards.sources):  # a penalty is 0 at best
@@ -59,6 +64,7 @@ def pass_at_k(samples: Sequence[Sample], n: int, threshold: float, *, has_checke
     def estimate(k: int) -> float:
         if not counts:
             return math.nan
+        # For each prompt, the probability that k of its samples, drawn without replacement, are all wrong.
         all_wrong = [math.comb(wrong, min(k, total)) / math.comb(total, min(k, total)) for wrong, total in counts]
         return 1 - sum(all_wrong) / len(all_wrong)
 
@@ -68,7 +74,7 @@ def pass_at_k(samples: Sequence[Sample], n: int, threshold: float, *, has_checke
 
 def _is_wrong(sample: Sample, threshold: float) -> bool:
     reward = -math.inf if sample.reward is None else sample.reward
-    return sample.correct is False or not reward >= threshold
+    return sample.correct is False or not reward >= threshold  # "not >=" also counts NaN as wrong
 
 
 def is_solution(sample: Sample) -> bool:
@@ -136,6 +142,7 @@ def _typical_wrong_sample(wrong: Sequence[Sample]) -> Sample:
 
 def failure_reason(sample: Sample) -> str:
     """Say why a response is wrong: the checkers' failure reasons, or else the scores, as for a user's function."""
+    # log_ratio is not a source. It is log(policy / reference), which is stored among the scores.
     scores = (f"{name} gave {score:g}" for name, score in sample.scores.items() if name != "log_ratio")
     reasons = [*(sample.failures.values() or scores)]
     if sample.finish_reason == "length":

@@ -14,7 +14,12 @@ A condition, or a value that must be computed, is a function of ``flags``:
 * ``flags.given`` has only the flags that the user has set.
 * ``flags.facts`` has measurements of the data and the model, such as ``weight_size``.
 
-A *checker* is a reward that verifies correctness. The *anchor* is a KL term in RAFT's loss: see ``anchoring``.
+A *checker* is a reward that verifies correctness. A checker of *conditions* accepts any text that meets them, such as
+"use the word 'river'". The *anchor* is a KL term in RAFT's loss: see ``anchoring``. The *rate search* adapts RAFT's
+learning rate to ``--target_step``: see ``step_size``. The *usual rate* is the default rate before it is scaled to the
+size of the model's weights.
+
+A ``Derived`` is such a function with its description: ``Derived(text, reads, function, facts)``, as in :func:`derived`.
 This module does not import torch.
 """
 
@@ -153,6 +158,7 @@ def _name_usual_rate(use_lora: bool) -> str:
     "RAFT without a fixed rate", reads=f"algorithm learning_rate target_step reward model_name_or_path {LORA_FLAGS}"
 )
 def _searches_rate(flags: Flags) -> bool:
+    """Whether RAFT adapts its learning rate by default."""
     given = flags.given
     if not starts_like_raft(_algorithm(flags)) or "learning_rate" in given:
         return False
@@ -170,6 +176,7 @@ def _first_searched_rate(flags: Flags) -> float:
 
 @derived("the second algorithm's default", reads="use_lora")
 def _second_algorithm_rate(flags: Flags) -> float:
+    """Return the learning rate that the second algorithm of a switch would have in a run of its own."""
     second_flags = {"algorithm": _algorithm(flags).split(",")[1], "use_lora": flags.get("use_lora"), "target_step": 0}
     return float((unconditional_defaults(ALIGN) | align_defaults(second_flags))["learning_rate"])
 
@@ -228,7 +235,7 @@ def _trains_on_all_responses(flags: Flags) -> bool:
 
 @derived("--keep_per_prompt 1 or all", reads="keep_per_prompt")
 def _keeps_one_or_all(flags: Flags) -> bool:
-    """Rule out the default k = 4 for a flag such as ``--keep_per_prompt 4``, which would then keep every response."""
+    """Whether the default k = 4 is suitable. With ``--keep_per_prompt 4``, it would keep every response."""
     return str(flags.get("keep_per_prompt", 1)) in ("1", "all")
 
 
@@ -263,6 +270,7 @@ def _checkers_decide_anchor(flags: Flags) -> bool:
 
 
 def _why_no_anchor(flags: Flags) -> str | None:
+    """Say why a run with checkers gets no anchor. The result is empty or None if it gets one."""
     return flags.facts["reason_to_move_far"] or reason_against_anchor(flags)
 
 
@@ -432,9 +440,8 @@ ALIGN = (
     Default(
         "num_samples_per_prompt",
         (),
-        Derived(
-            "8, or what --top_reward_percentage implies", "top_reward_percentage", lambda _: None
-        ),  # see RaftConfig.k
+        # The value stays None, and RaftConfig.k computes it. This row only documents that.
+        Derived("8, or what --top_reward_percentage implies", "top_reward_percentage", lambda _: None),
         "The smallest k of the paper",
     ),
     Default(
@@ -518,7 +525,8 @@ def align_defaults(given: Mapping[str, Any]) -> dict[str, Any]:
     all_needs = needs_of(given.get("algorithm", "raft"))
     overrides = [needs.lora_defaults if given.get("use_lora") else needs.defaults for needs in all_needs]
     defaults = derive(ALIGN, given) | dict(overrides[0])
-    if len(overrides) > 1 and "temperature" in overrides[1] and "temperature" not in given:
+    is_switch = len(overrides) > 1
+    if is_switch and "temperature" in overrides[1] and "temperature" not in given:
         defaults["switch_temperature"] = overrides[1]["temperature"]
     return defaults
 

@@ -5,6 +5,10 @@ run evaluates its policy, and records the results.
 
 Every evaluation of a run uses the same random numbers, so that differences between them come from the policy. Discard
 rules and penalties do not apply to held-out responses. The *journal* caches finished work by name, for a resumed run.
+
+A ``Draw`` identifies a sampling call, and seeds its samples. An *episode* is a response of several turns, with tools or
+an environment. A *judge that compares* only ranks responses, so each sample needs a *rival*: another response to the
+same prompt, usually from before training. The *verdict* is the conclusion that a run prints at its end.
 """
 
 import math
@@ -84,7 +88,7 @@ class EvaluationSettings:
 def standalone_scorer(rewards: Rewards | None = None, judges: Rewards | None = None) -> Scorer:
     """Build the scorer of an evaluation outside a run. Reward functions see the state before the first step."""
     start = {"global_step": 0, "max_steps": 1, "epoch": 0.0}
-    return Scorer(rewards or Rewards([]), judges or Rewards([]), None, Progress(), lambda: start)
+    return Scorer(rewards or Rewards([]), judges or Rewards([]), None, Progress(), position=lambda: start)
 
 
 @dataclass(frozen=True)
@@ -120,11 +124,12 @@ class Evaluation:
 
         Inside the ``with`` block, slow reward sources already start on the responses that have ended.
         """
-        early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), None)
+        early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), group_size=None)
         with self.progress.timed("evaluation"), early_scoring as on_ended:
             yield partial(self._reuse_or_sample, replace(self.draw(), on_ended=on_ended))
 
     def _reuse_or_sample(self, draw: Draw) -> list[Sample]:
+        """Return the responses that a run has stored for this model if they match, and otherwise sample new ones."""
         sampler, prompts, params = self.sampler, self.prompts, self.config.params
         plays_episodes = sampler is not self.unaided  # episodes depend on the user's code, so they are never reused
         if self.stored_in is None or plays_episodes:
@@ -236,8 +241,8 @@ def _exactly_per_prompt(samples: Sequence[Sample], count: int) -> list[Sample]:
 def _describe_detectable_gain(samples: Sequence[Sample]) -> str:
     """Describe the smallest improvement that the held-out prompts can detect; "" if that is unknown.
 
-    The estimate assumes that training changes a quarter of the verdicts, or that the differences between two rewards
-    vary as much as the rewards themselves.
+    The estimate assumes that training flips a quarter of the responses between correct and wrong. Without a checker,
+    it assumes that the change in a prompt's reward has the same standard deviation as the rewards.
     """
     rewards = per_prompt(samples, lambda sample: sample.reward)
     count = len(rewards)
@@ -246,7 +251,7 @@ def _describe_detectable_gain(samples: Sequence[Sample]) -> str:
         return f"a verdict needs {MIN_PAIRS} held-out prompts, and this run has {count}: see {flags}"
     margin = 1.96 / math.sqrt(count)  # half of a 95% interval, in standard deviations of the differences
     if any(sample.correct is not None for sample in samples):
-        points = 100 * margin * 0.5  # if a quarter of the verdicts change, that standard deviation is 0.5
+        points = 100 * margin * 0.5  # if a quarter of the responses flip, that standard deviation is 0.5
         return f"{count} held-out prompts can show a gain of about {points:.0f} points, or less if few answers change"
     gain = margin * pstdev(rewards)
     if not gain:
@@ -414,6 +419,7 @@ class Evaluator:
 
         Such a judge gives only ranks, so it needs a fixed opponent to show whether the policy improves.
         """
+        # The first evaluation is its own opponent, and its samples are kept for the later ones.
         is_first_call = self.progress.at_the_start and samples[0].sample_id == 0  # samples for pass@k have later IDs
         if is_first_call:
             self.first_samples = samples

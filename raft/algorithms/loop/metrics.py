@@ -2,7 +2,11 @@
 
 A *retry* is a response that was sampled because earlier ones to its prompt had failed. Means cover only the other
 responses, the *first tries*, because retries would give hard prompts more weight. A discarded sample counts in a mean
-reward only if it has kept a ``low_reward``, as after ``--discard_below``.
+reward only if it has kept a ``low_reward``, as after ``--discard_below``. ``Sample.known_reward`` is whichever of
+``reward`` and ``low_reward`` a sample has.
+
+A *checker* is a reward that gives a *verdict*: correct or wrong. *Judges* score responses only for the report.
+*Skills* are the results of benchmarks and pass@k. The score ``log_ratio`` is log(policy / reference) of a response.
 """
 
 import math
@@ -41,10 +45,11 @@ def iteration_metrics(samples: Sequence[Sample]) -> dict[str, Any]:
     if num_retries := len(policy_samples) - len(first_samples):
         metrics["samples/num_retries"] = num_retries
     prompts = {sample.prompt_index for sample in policy_samples}
+    prompts_with_response_left = {sample.prompt_index for sample in not_discarded}
     metrics |= {
         "samples/num_discarded": len(policy_samples) - len(not_discarded),
         "samples/num_selected": len(selected),
-        "samples/num_prompts_skipped": len(prompts - {sample.prompt_index for sample in not_discarded}),
+        "samples/num_prompts_skipped": len(prompts - prompts_with_response_left),
         **_accuracy("samples/", first_samples),
         **_ranking_metrics(policy_samples),
         **_candidate_metrics(samples),
@@ -191,7 +196,8 @@ def repeats_verdict(graded: Iterable[tuple[bool | None, float | None]]) -> bool:
     """Whether the verdict determines the reward in these (verdict, reward) pairs."""
     distinct_pairs = {(correct, reward) for correct, reward in graded if reward is not None}
     verdicts = {correct for correct, _ in distinct_pairs}
-    return bool(distinct_pairs) and None not in verdicts and len(distinct_pairs) == len(verdicts)
+    has_one_reward_per_verdict = len(distinct_pairs) == len(verdicts)
+    return bool(distinct_pairs) and None not in verdicts and has_one_reward_per_verdict
 
 
 def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, float]:
@@ -248,6 +254,7 @@ def _response_metrics(prefix: str, samples: Sequence[Sample]) -> dict[str, float
     cut_in_thoughts = 0.0
     if cut_off:
         lacks_answer = [sample.reading.answer is None for sample in _limited_subset(cut_off)]
+        # The fraction of cut-off responses without an answer, times the fraction of responses that are cut off.
         cut_in_thoughts = sum(lacks_answer) / len(lacks_answer) * len(cut_off) / len(samples)
     readings = (sample.reading for sample in _limited_subset(samples))
     has_thoughts = cut_in_thoughts > 0 or any(reading.thoughts or reading.answer is None for reading in readings)

@@ -1,6 +1,9 @@
 """Measure the policy with forward passes: log-probabilities, entropy, KL to the reference policy, and perplexity.
 
 A ``name`` identifies a result in the journal, the run's on-disk cache of finished work. It must be unique in the run.
+
+The *reference policy* is the initial model. Under ZeRO-3, ``by_layer`` and ``layer_by_layer`` gather a model's weights
+one layer at a time. The *reference texts* are unrelated: they are the fixed texts on which perplexity is measured.
 """
 
 from collections.abc import Iterable, Sequence
@@ -102,7 +105,7 @@ class PolicyMetrics:
         )
 
     def _statistics(self, policy: Any, samples: Sequence[Sample]) -> dict[str, float]:
-        """Compute entropy and KL on rank 0, which has the reference policy. So few rows are not worth distributing."""
+        """Compute entropy and KL on a few samples. Only rank 0 does so, because it has the reference policy."""
         if not self.num_responses:
             return {}
         statistics: dict[str, float] = {}
@@ -147,7 +150,7 @@ def load_reference_texts(
         ).rows
     else:
         task = Task.of(config)
-        with redirect_stderr(StringIO()):  # loading the prompts has printed the notes
+        with redirect_stderr(StringIO()):  # hide the notes about the data, which loading the prompts has printed
             rows = task.held_out({"conversation", "preference", "prompt"}, held_out)
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]
     limit = min(config.sampling.prompt_max_length + config.sampling.output_max_length, context)

@@ -3,6 +3,9 @@
 :class:`Progress` is the state that every checkpoint saves. After each held-out evaluation, :func:`decide` chooses the
 best policy and applies ``--early_stopping``. After each iteration, :func:`estimate_last_iteration` applies
 ``--max_minutes``.
+
+The early-stopping rule ``level`` fires when the held-out reward has plateaued. The rule ``falling`` fires when the
+held-out reward drops while the training reward rises. The best policy is the one that the run saves in ``best/``.
 """
 
 import math
@@ -148,9 +151,10 @@ class Progress:
     def _change_since_best(self, samples: Sequence[Sample], prompt_digests: list[str]) -> tuple[float, float] | None:
         """Return the 95% interval of the mean change in reward since the best policy, compared prompt by prompt."""
         best_rewards = self.best_rewards
-        if self.best_prompts and self.best_prompts != prompt_digests:  # resumed with --changed_inputs accept
+        if self.best_prompts and self.best_prompts != prompt_digests:  # a resume has changed the held-out prompts
             best_by_prompt = dict(zip(self.best_prompts, best_rewards, strict=True))
             best_rewards = [best_by_prompt.get(prompt) for prompt in prompt_digests]
+        # Samples of the same prompt are not independent, so they count as one observation (a cluster).
         changes = value_per_cluster(
             (observation_key(sample), sample.reward - best_reward)
             for sample, best_reward in zip(samples, best_rewards, strict=False)
@@ -242,6 +246,7 @@ def decide(
     """
     last, limits = history[-1], replace(config.limits, excluded=tuple(excluded))
     best = best_evaluation(history, limits)
+    # A policy with a higher reward than the best one must have violated a limit, such as --best_max_kl.
     refused = violated_limit(last, history[0], limits) if last.reward > best.reward else None
     reasons = {
         "level": plateau_reason(
@@ -257,7 +262,7 @@ def read_history(rows: Sequence[Sequence[Any]]) -> list[HeldOutResult]:
     """Read evaluations from a checkpoint, which stores each as a list of values, and NaN as null."""
     history = []
     for row in rows:
-        values = dict(zip(HeldOutResult._fields, row, strict=False))
+        values = dict(zip(HeldOutResult._fields, row, strict=False))  # missing last fields get their defaults
         values |= {name: math.nan for name in ("reward", "distinct_2", "length") if values[name] is None}
         history.append(HeldOutResult(**values))
     return history
@@ -283,7 +288,8 @@ def estimate_last_iteration(config: OnPolicyConfig, progress: Progress, keeper: 
     if interval := config.held_out.eval_every_n_iterations:
         per_iteration += per_evaluation / interval
 
-    ending_seconds = per_evaluation + keeper.ending_seconds(with_best=False)  # a last best/ only links to final/
+    # No time is reserved for a last best/, because it can share the files of final/.
+    ending_seconds = per_evaluation + keeper.ending_seconds(with_best=False)
     num_more = keeper.time_limit.num_that_fit(per_iteration, reserved=ending_seconds)
     progress.memory[_LAST_ITERATION_KEY] = progress.iteration + num_more
 
@@ -295,7 +301,7 @@ def describe_time_limit(config: OnPolicyConfig, progress: Progress, num_prompts:
         return ""
     prefix = f"--max_minutes {minutes:g}:"
     if progress.iteration < last:
-        num_reached = min(num_prompts, progress.cursor * last)
+        num_reached = min(num_prompts, progress.cursor * last)  # the cursor has the prompts of one iteration
         return f"{prefix} enough for about {last} iterations, with {num_reached} of {num_prompts} prompts"
     prompts_used = f"{min(num_prompts, progress.cursor)} of {num_prompts} prompts"
     if last == planned:

@@ -101,6 +101,7 @@ def check_processes(command: str, config: Any) -> None:
         return
     inputs = config.inputs()
     _join_group(None, flat_settings(config).get("ddp_timeout", DDP_TIMEOUT))
+    # refuse_difference compares a dict with rank 0's. Its second argument words the error for a key that differs.
     nodes.refuse_difference({"command": command}, _command_mismatch)
     if inputs.run:
         _check_run_directory(inputs.run, command)
@@ -157,11 +158,13 @@ def _settings_and_inputs(config: Any, inputs: Inputs) -> tuple[dict[str, Any], d
         except (UserError, OSError) as error:
             fingerprinted[key] = _Input(None, str(error).removeprefix(f"{flag}: ").rstrip("."))
 
+    # The reward sources and the held-out judges.
     if inputs.reward:
         fingerprint_with_base = partial(reward_fingerprint, base=inputs.reward.reward_base_model)
         for spec in (*inputs.reward.specs(), *inputs.judges):
             add_input(spec.flag.split()[0], spec.target, fingerprint_with_base, spec)
-    if flat_settings(config).get("task"):  # the code in a task file decides which columns become part of a prompt
+    # The code that the files of --task name, which decides which columns become part of a prompt.
+    if flat_settings(config).get("task"):
         task = Task.of(config)
         for spec in task.sources:
             add_input("--task", spec.target, reward_fingerprint, spec)
@@ -171,6 +174,7 @@ def _settings_and_inputs(config: Any, inputs: Inputs) -> tuple[dict[str, Any], d
             for text in task.acting.environment:
                 add_input("--task", text, code_fingerprint, text)
 
+    # All other flags: by their contents if they name an input, and otherwise by their value.
     for _, flag, value in flags_in(config):
         if flag.name in (*REWARD_FLAGS, *RANK_0_FLAGS, *PER_NODE_FLAGS, *inputs.unread):
             continue
@@ -189,7 +193,7 @@ def _command_mismatch(_: str, expected: str, actual: str, where: str) -> str:
 
 
 def _origin_mismatch(flag: str, expected: bool, actual: bool, where: str) -> str:
-    """Describe a flag that only one rank got. It matters, as a run may adapt a default but never the user's value."""
+    """Describe a flag that only one rank got. Even with equal values, the run would adapt only the default."""
     given, default = ("rank 0", where) if expected else (where, "rank 0")
     return f"--{flag}: {given} got this flag, but {default} did not. Run the same command on all nodes."
 
@@ -206,6 +210,7 @@ def _contents_mismatch(key: str, expected: _Input | None, actual: _Input | None,
     if actual.fingerprint is None:
         return f"{flag}: {where} cannot read it: {actual.text}. Copy it to all nodes."
 
+    # Both ranks can read the input, so name the first part that differs. The part "NAME=" is the user's name for it.
     expected_parts, actual_parts = expected.fingerprint, actual.fingerprint
     absent = object()
     all_parts = expected_parts | actual_parts
@@ -233,6 +238,7 @@ def file_fingerprint(path: str, flag: str) -> Fingerprint:
 
 
 def _flatten_settings(settings: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
+    """Yield (dotted key, JSON value) for nested settings, and skip the keys that hold local paths."""
     for key, value in sorted(settings.items()):
         if isinstance(value, dict) and value:
             yield from _flatten_settings(value, f"{prefix}{key}.")
@@ -272,7 +278,7 @@ def _digest_data_file(path: str, digest_bytes: Callable[[Path], str]) -> str:
     """Digest a file by its bytes, and rows that were passed in Python (``in_memory``) by their values."""
     if path not in in_memory and os.path.isfile(path):
         return digest([suffix_of(path), digest_bytes(Path(path))])
-    if not is_local(path) or os.path.exists(path):  # on the hub, or a pipe, which only one reader may empty
+    if not is_local(path) or os.path.exists(path):  # a hub name, or a pipe, which reading here would empty
         return path
     limit = None if isinstance(in_memory.get(path), Sized) else NUM_STREAMED_ROWS
     return digest(islice(iter_values(path), limit))

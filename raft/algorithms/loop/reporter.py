@@ -1,4 +1,11 @@
-"""Report on a run while it trains: log and print each iteration, and forecast the run's requests to HTTP endpoints."""
+"""Report on a run while it trains: log and print each iteration, and forecast the run's requests to HTTP endpoints.
+
+An endpoint is a model that the run calls over HTTP, such as an LLM judge. A ``Demand`` maps each endpoint's
+(flag, model) to its usage: the ``requests``, the input tokens (``read``) and the output tokens (``written``).
+``forecast`` takes pairs of a demand and the number of times that it occurs.
+
+The *write queue* (``directory.backlog``) runs jobs in order, in a thread if the run writes in the background.
+"""
 
 import math
 from collections import Counter
@@ -99,7 +106,8 @@ def forecast_of_run(
         if flag in ranking_flags and usage["requests"]:
             num_requests = 2 * num_held_out
             scale = num_requests / usage["requests"]
-            # A request has 2 responses, and not k. Assume that instructions and prompt are as long as 2 more.
+            # A comparison has 2 responses, and a training request has k. Assume that the instructions and the prompt
+            # are as long as 2 responses, so the input shrinks from k + 2 to 4 response lengths.
             length_ratio = min(1, 4 / (config.raft.k + 2))
             read, written = round(scale * length_ratio * usage["read"]), round(scale * usage["written"])
             comparisons[flag, model] = Counter(requests=num_requests, read=read, written=written)
@@ -108,7 +116,12 @@ def forecast_of_run(
 
 
 def forecast_of_probe(config: OnPolicyConfig, trial: Demand, num_responses: int, num_held_out: int) -> Iterator[str]:
-    """Forecast a run's endpoint usage from the main ``trial`` of `raft probe`, which scored ``num_responses``."""
+    """Forecast a run's endpoint usage from that of `raft probe`, which tries a task without training.
+
+    Args:
+        trial: the usage with which the probe has scored ``num_responses`` responses.
+        num_held_out: the number of held-out prompts, before ``--num_eval_prompts`` limits them.
+    """
     raft, held_out = config.raft, config.held_out
     # The responses of the run's training and of its evaluations, as multiples of the trial's.
     train_scale = raft.raft_batch_size * raft.k / num_responses
@@ -119,6 +132,8 @@ def forecast_of_probe(config: OnPolicyConfig, trial: Demand, num_responses: int,
         eval_scale *= _num_evaluations(config, raft.num_raft_iteration)
     else:  # only the run can tell its length
         subject, eval_scale = "Each iteration", 0.0
+
+    # Rewards also score the extra responses for pass@k. Judges score training responses only with --judge_samples.
     num_for_pass_at_k = held_out.eval_samples_per_prompt if held_out.eval_samples_per_prompt > 1 else 0
     reward_scale = train_scale + eval_scale * (1 + num_for_pass_at_k)
     judge_scale = train_scale + eval_scale if held_out.judge_samples else eval_scale
@@ -128,6 +143,7 @@ def forecast_of_probe(config: OnPolicyConfig, trial: Demand, num_responses: int,
 
 
 def _num_evaluations(config: OnPolicyConfig, num_iterations: int) -> int:
+    """Count the evaluations of a run: at its start, at its end, at intervals, and for each export."""
     evaluated_iterations = {0, num_iterations}
     for interval in (config.held_out.eval_every_n_iterations, config.raft.export_every_n_iterations):
         if interval:

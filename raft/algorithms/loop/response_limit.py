@@ -6,7 +6,9 @@ A run must plan its memory before it can sample, so it takes two steps:
 2. :func:`choose_response_limit` samples once the model is loaded, and lowers the limit to what the responses need.
 
 ``raft evaluate`` calls :func:`choose_common_limit` instead. A run stores the result in config.yaml, and keeps it on
-resume. ``decided(config, needed_by_responses=N)`` sets the limit through its row in ``defaults``.
+resume. ``decided(config, needed_by_responses=N)`` returns a config with the limit N: see ``defaults``.
+
+In this file, a *limit* is a value of ``--output_max_length``. A flag is *open* if the run may choose its value.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -71,7 +73,7 @@ def fit_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, fit
                 raise
             config = decided(config, needed_by_responses=max(min_limit, limit // 4))
             continue
-        if limit < wanted:  # only now is it known that the length was the cause
+        if limit < wanted:  # a lower limit fits, so the length was the cause of the earlier failure
             warn_once(f"memory: responses of {wanted} tokens do not fit; trying {limit}")
         return fitted
 
@@ -90,9 +92,10 @@ def choose_response_limit[C: OnPolicyConfig](
 ) -> C:
     """Sample a few responses, and lower the limit of :func:`assume_longest_responses` to what they need.
 
-    The built-in sampler generates them, because vLLM needs the limit to start. Under ZeRO-3, that sampler may have
-    to gather each layer for each token, which is too slow. A vLLM run then keeps the highest limit, which costs nothing
-    because vLLM reserves no KV cache for it.
+    The built-in sampler generates them, because vLLM needs the limit to start.
+
+    Under ZeRO-3, that sampler may have to gather each layer for each token, which is too slow. A vLLM run then keeps
+    the highest limit, which costs nothing because vLLM reserves no KV cache for it.
 
     Args:
         min_limit: the lowest limit to choose.
@@ -123,16 +126,20 @@ def choose_common_limit[C: OnPolicyConfig](
         samplers: each sampler with its prompts, by name.
         room: the tokens that every model's context has left for a response.
     """
+    # A recorded sampler, such as a column of the data, has fixed responses that no limit changes.
     samplers = {name: (sampler, prompts) for name, (sampler, prompts) in samplers.items() if not sampler.is_recorded}
     if not samplers or is_chosen(config, "output_max_length") or not _can_measure_responses(config):
         return config
     min_limit = config.sampling.output_max_length
+
+    # Find the highest limit that is affordable. A sampler without a local base model is remote, such as an endpoint.
     remote_name = next((name for name, (sampler, _) in samplers.items() if not sampler.base_model), None)
     samples_quickly = remote_name or distributed.device().type != "cpu"
     longest = _LONGEST_ON_GPU if samples_quickly else _LONGEST_ON_CPU
     if longest <= min_limit or room < min_limit:
         return config
 
+    # Measure each sampler, until one needs the highest limit. A remote sampler gets that limit without a measurement.
     max_limit = min(longest, room)
     limit, reason = 0, ""
     if remote_name:

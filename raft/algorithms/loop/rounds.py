@@ -1,7 +1,7 @@
 """The sampling strategies: decide which prompts an iteration samples for in each round, until they have enough.
 
 b is the number of prompts of an iteration, and k the number of responses to each. Prompts are numbered in the order in
-which the iteration takes them.
+which the iteration takes them. A prompt is *complete* once it needs no more responses.
 
     fixed          one round, with k responses to each of b prompts
     dynamic        then drop prompts *without signal*, whose responses all have the same reward, and sample other
@@ -57,9 +57,11 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
         return []
     complete, budget = complete_prompts(config, samples), max_samples(config)
     if strategy == "dynamic":
+        # Replace each dropped prompt with a new one, as far as the budget allows.
         num_taken = 1 + max(sample.prompt_index for sample in samples)
         num_new = min(b - len(complete), (budget - len(samples)) // k)
         return [*range(num_taken, num_taken + num_new)]
+    # Adaptive sampling: each incomplete prompt gets k more responses, within its part of the budget.
     counts = Counter(sample.prompt_index for sample in samples)
     return [prompt for prompt in range(b) if prompt not in complete and counts[prompt] + k <= budget // b]
 
@@ -80,7 +82,7 @@ def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[flo
     with_signal = prompts_with_signal(rewards, [sample.prompt_index for sample in samples])
     for sample in samples:
         if sample.prompt_index not in with_signal and not sample.discarded:
-            sample.low_reward = sample.reward
+            sample.low_reward = sample.reward  # a discarded sample's low_reward still counts in the mean reward
             sample.discarded, sample.reward = NO_SIGNAL, None
 
 
@@ -112,9 +114,10 @@ def _prompts_with_unbeatable_response(config: OnPolicyConfig, samples: Sequence[
     correct = [sample for sample in samples if sample.correct and not sample.discarded]
     scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not math.isnan(score)}
     checkers = {name for name, _ in scores}
-    if len(scores) > len(checkers):  # a checker gives correct responses different scores, so a later one may be better
+    correct_scores_differ = len(scores) > len(checkers)  # some checker has more than one score for correct responses
+    if correct_scores_differ:  # a later response may then be better
         return set()
-    if config.raft.fixed_eos_penalty > 0:
+    if config.raft.fixed_eos_penalty > 0:  # a response that was cut off would lose to a later one that ends
         correct = [sample for sample in correct if sample.finish_reason != "length"]
     return {sample.prompt_index for sample in correct}
 
@@ -130,10 +133,12 @@ def next_response_numbers(config: OnPolicyConfig, samples: Sequence[Sample]) -> 
     if num_done == 0:
         return range(1)
     if num_done < k:
+        # Rounds end at k, k / 3, k / 9, ... Take the earliest of these ends that adds at least two responses, or k.
         end = k
         while math.ceil(end / ROUND_GROWTH) > num_done + 1:  # a round of one more response would save too little
             end = math.ceil(end / ROUND_GROWTH)
         return range(num_done, end)
+    # The unsolved prompts have had their k responses, and share what is left of the b * k.
     num_unsolved = b - len(_prompts_with_unbeatable_response(config, samples))
     num_affordable = (b * k - len(samples)) // max(1, num_unsolved)
     max_per_prompt = config.rounds.max_samples_per_prompt or k
@@ -146,4 +151,9 @@ def seed_ids(config: OnPolicyConfig, prompts: Sequence[int], responses: range) -
     Response j of prompt p has the ID p * k + j. Responses beyond the first k continue in further blocks of b * k IDs.
     """
     b, k = config.raft.num_prompts, config.raft.k
-    return tuple((response // k * b + prompt) * k + response % k for prompt in prompts for response in responses)
+    ids = []
+    for prompt in prompts:
+        for response in responses:
+            block, number_in_block = divmod(response, k)
+            ids.append(block * b * k + prompt * k + number_in_block)
+    return tuple(ids)

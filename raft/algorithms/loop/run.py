@@ -3,12 +3,13 @@
 Each iteration samples responses from the current policy, scores them, lets the algorithm update the policy, and records
 the results. Start reading at :meth:`OnPolicyRun.run`. Every rank runs the whole loop, and rank 0 writes the records.
 
-Two terms appear throughout this package:
+Three terms appear throughout this package:
 
 * The *journal* stores each finished piece of sampling and scoring under a name. A resumed run reads those results
   instead of computing them again: see ``raft.runs.journal``.
 * The *backlog* is the queue of writes to the run directory. With ``--write_in_background``, a thread works through it
   while the loop continues. Otherwise each write happens immediately: see ``raft.runs.run_directory``.
+* The *second try* samples again for the prompts that got no correct response: see ``raft.algorithms.loop.second_try``.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -65,7 +66,7 @@ class OnPolicyRun:
                 self.resume()
             if self.progress.at_the_start:
                 self.evaluator.evaluate()
-            self._first_evaluation_usage = answer_cache.take_demand()
+            self._first_evaluation_usage = answer_cache.take_demand()  # the requests to endpoints so far
 
             for iteration in self.iterations():
                 self.progress.iteration = iteration
@@ -244,6 +245,8 @@ class OnPolicyRun:
             measured: the metrics of :meth:`measure` and of the algorithm's update.
         """
         progress = self.progress
+
+        # Let the parts that keep state between iterations see the samples, and collect their metrics.
         phase = self.phases.current  # read before the next line, which may switch to the next phase
         switch_metrics, switch_announcement = self.phases.advance(samples, measured)
         try_metrics, try_announcement = phase.second_try.advance(samples) if phase.second_try else ({}, "")
@@ -257,12 +260,14 @@ class OnPolicyRun:
             "memory/peak_GiB": peak_gib,
         }
 
+        # Update the state that the next checkpoint saves.
         num_prompts_used = 1 + max(sample.prompt_index for sample in samples)
         progress.cursor += num_prompts_used
         progress.training_reward = mean_reward(samples)
         self.checkpoints.recorded = progress.iteration
         estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)
 
+        # Log the iteration, and print warnings and announcements.
         with without_full_gc():
             self._report(samples, metrics)
         if progress.iteration == 1:
@@ -283,14 +288,16 @@ class OnPolicyRun:
         if not distributed.is_main():
             return
         backlog = self.directory.backlog
-        clock = self.progress
+        timed_progress = self.progress  # the job adds its seconds to this object
         if backlog.defers:
-            # The loop does not wait for a background job, so the job's seconds must not count as the run's.
-            clock = Progress(self.progress.iteration)
-        backlog.add(report_iteration, self.reporter, self.directory, self.config, clock, samples, metrics, self.metrics)
+            # The loop does not wait for a background job, so its seconds go to a throwaway object.
+            timed_progress = Progress(self.progress.iteration)
+        backlog.add(
+            report_iteration, self.reporter, self.directory, self.config, timed_progress, samples, metrics, self.metrics
+        )
 
     def _forecast(self) -> None:
-        """Print the run's expected endpoint usage. A resumed run cannot, as its journal has replaced some requests."""
+        """Print the run's expected endpoint usage. A resumed run skips this, as cached results hide some requests."""
         if self.directory.resumes:
             return
         num_iterations, num_held_out = last_iteration(self.config, self.progress), len(self.evaluator.prompts)
@@ -306,7 +313,7 @@ class OnPolicyRun:
             self.say(f"warning: {problem}. Check it, unless it is a penalty")
 
     def _warn_about_truncation(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
-        """Warn once if many responses are cut off at the length limit, and once if many favoured ones are."""
+        """Warn once if many responses are cut off at the length limit, and once if the update favours such ones."""
         warning = cut_off_warning(config, samples, is_raw=self.template.template == "raw")
         kind = "favoured" if teaches_not_to_stop(config, samples) else "all"
         if warning and kind not in self._cut_off_warnings:
@@ -357,7 +364,7 @@ class OnPolicyRun:
         self.metrics = read_metrics_of(self.directory, self.progress.iteration)
         if self.evaluator.is_due(self.is_last):
             self.evaluate_once()
-        if self.progress.asked < self.progress.iteration:
+        if self.progress.asked < self.progress.iteration:  # the callback has not seen this iteration yet
             self.ask_to_stop()
 
     def evaluate_once(self) -> None:

@@ -7,6 +7,10 @@
 
 Two arguments recur. ``gpu`` describes the GPU's memory, and is None on a CPU. ``num_guide_tokens`` is the number of
 tokens that ``--sampling_system`` and ``--sampling_examples`` add to a prompt.
+
+``gpu.holding(n)`` returns a copy with n more bytes in use. A row's *width* is the tokens of a prompt plus its response.
+``with_derived`` returns a config with a value that the run has chosen. peft's ``wrapped_parameters`` are the fused
+experts and routers of an MoE model that have an adapter.
 """
 
 import sys
@@ -77,6 +81,7 @@ def load_sampler[C: OnPolicyConfig](
     config = resolve_merging(config, engine, num_guide_tokens, gpu)
 
     def start(name: str) -> tuple[C, Backend]:
+        """Start the backend ``name``, and return it with the config that names it."""
         resolved = with_derived(config, rollout_backend=name)
         if name == "vllm":  # it has its own copy of the weights
             resolved = with_derived(resolved, merge_for_sampling="false")
@@ -133,18 +138,15 @@ def _adam_state_bytes(engines: Iterable[Engine]) -> int:
         is_offloaded = (zero.get("offload_optimizer") or {}).get("device", "none") != "none"
         if distributed.device().type == "cpu" or not is_offloaded:
             num_shards = distributed.world_size() if engine.zero_stage else 1
-            moments += (
-                _ADAM_BYTES_PER_WEIGHT
-                * sum(full_shape(parameter).numel() for parameter in engine.trained)
-                // num_shards
-            )
+            num_trained = sum(full_shape(parameter).numel() for parameter in engine.trained)
+            moments += _ADAM_BYTES_PER_WEIGHT * num_trained // num_shards
     return moments
 
 
 def may_gain_from_vllm(config: OnPolicyConfig, engine: Engine, gpu: GpuMemory | None) -> bool:
     """Whether vLLM is worth a trial: it is installed, the GPU has room for it, and there is much to sample."""
-    saves_memory = config.lora.bits or config.backend.sampling_weights == "layers"
-    if gpu is None or saves_memory or find_spec("vllm") is None:
+    is_short_of_memory = config.lora.bits or config.backend.sampling_weights == "layers"  # quantised, or never gathered
+    if gpu is None or is_short_of_memory or find_spec("vllm") is None:
         return False
     num_parameters = sum(full_shape(parameter).numel() for parameter in engine.module.parameters())
     num_tokens = config.raft.num_raft_iteration * _samples_per_rank(config) * config.sampling.output_max_length
@@ -179,7 +181,8 @@ def estimate_rollout_seconds(
             backend.generate(prompt_tokens, prompt_indices, rng_keys, params)
             batch_seconds = time.perf_counter() - ready
     num_further_batches = _samples_per_rank(config) / batch_size - 1
-    return time.perf_counter() - start + batch_seconds * num_further_batches
+    seconds_with_first_batch = time.perf_counter() - start  # includes the weight transfer
+    return seconds_with_first_batch + batch_seconds * num_further_batches
 
 
 def _samples_per_rank(config: OnPolicyConfig) -> int:
@@ -255,8 +258,9 @@ def resolve_merging[C: OnPolicyConfig](config: C, engine: Engine, num_guide_toke
 def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guide_tokens: int, gpu: GpuMemory | None) -> str:
     """Choose the value of ``--merge_for_sampling`` that fits in memory: ``true``, ``experts`` or ``false``.
 
-    ``experts`` merges only the adapters on the experts of an MoE model.
-    Merged experts equal the weights used in training, so they also work with quantisation and importance ratios.
+    ``true`` merges all adapters. That changes the rounding, so it is ruled out by quantisation, and by an algorithm
+    with importance ratios. ``experts`` merges only the adapters on the experts of an MoE model. Merged experts equal
+    the weights used in training, so they have no such restriction.
     """
     expert_bytes = merged_expert_bytes(engine.module)
     may_merge_all = not (config.uses_ratios or config.lora.bits)
@@ -338,6 +342,8 @@ def _slots_on_gpu(
 ) -> int:
     """Count the responses (slots) that the GPU can decode together. Print a note if it has too few or far too many."""
     backend, num_processes = config.backend, distributed.world_size()
+
+    # Reserve the memory of any copy of the weights that sampling makes.
     gathers_all_weights = engine.zero_stage == 3 and not backend.reads_by_layer
     merges_all_weights = config.lora.use_lora and backend.merge_for_sampling == "true"
     if gathers_all_weights or merges_all_weights:
@@ -346,6 +352,8 @@ def _slots_on_gpu(
         expert_bytes = merged_expert_bytes(engine.module)
         if gpu.spare > expert_bytes:  # merged experts speed up sampling more than extra slots would
             gpu = gpu.holding(expert_bytes)
+
+    # Divide the remaining memory into slots.
     slot_size = _slot_bytes(config, engine, num_guide_tokens)
     batch_size = num_slots(engine.module, gpu, slot_size, num_samples=num_samples, num_processes=num_processes)
     if batch_size < _samples_per_rank(config) and backend.rollout_backend != "vllm" and distributed.is_main():

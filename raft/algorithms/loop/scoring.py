@@ -1,7 +1,12 @@
 """Turn the scores of samples into what training sees: a reward after penalties, or a reason to discard the sample.
 
 A *source* is one of the run's rewards, and a *checker* is a source that says correct or wrong. *Judges* are sources
-that are only reported. A ``Candidate`` is a response in the form that sources receive.
+that are only reported. A ``Candidate`` is a response in the form that sources receive. A judge that can only compare
+responses gets a *rival* with each: an earlier response to the same prompt.
+
+A discarded sample has no ``reward``. If it was discarded for being bad, its reward moves to ``low_reward``, which still
+counts in means. A prompt has *signal* if its responses have different rewards. ``config.needs.selects`` is true for
+algorithms that train only on the best responses, such as RAFT.
 
 A response is *cut off* if it has reached the length limit. Training on it would teach the model not to stop, so by
 default RAFT discards it, and algorithms that train on all responses rank it last.
@@ -81,6 +86,8 @@ class Scorer:
         A later call of :meth:`score` with the same ``task`` and ``name`` uses these scores.
 
         Args:
+            task: the activity, such as ``scoring`` or ``held_out_scoring``.
+            name: the batch's name, from :func:`journal_name`.
             group_size: see :class:`raft.rewards.batches.EarlyScores`.
         """
         sources = {reward.name: reward.source for reward in self.rewards.sources}
@@ -111,6 +118,7 @@ class Scorer:
         """Score samples, and store their logs and judge scores. ``task/name`` must be unique in the run.
 
         Args:
+            scales: the mean and std with which to normalise each source; None measures them on these samples.
             rivals: earlier responses to the same prompts, for judges that compare.
         """
         full_name = f"{task}/{name}"
@@ -175,6 +183,7 @@ def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
         return False
     if sample.discarded != NO_SIGNAL or sample.low_reward is None:
         return sample.reward is not None
+    # Dynamic sampling discarded the sample before the discard rules saw it, so apply them now.
     reward = round(sample.low_reward + penalty(sample, config.raft), 6)
     return not discard_reason(config.discard, sample.as_candidate(), reward)
 
@@ -224,13 +233,13 @@ def apply_judges(
         name: the journal name, unique in the run.
         strict: raise UserError if a judge returns no score at all; see ``Rewards.score``.
     """
-    gate = judges.combination
+    gate = judges.combination  # --judge_gate, which chooses judges by a column of the row
     applicable = [gate.choose(candidate.extra, {}) for candidate in candidates]  # the judges of each row
     for judge in judges.sources:
         indices = [i for i in range(len(samples)) if gate.counts(judge.name, applicable[i])]
         if not indices:
             continue
-        has_enough = len(indices) >= min(MIN_FAILED, len(samples))
+        has_enough = len(indices) >= min(MIN_FAILED, len(samples))  # a judge may fail on a few responses by chance
         to_judge = [candidates[i] for i in indices]
         scored = Rewards([judge]).score(to_judge, name=name, progress="judging", strict=strict and has_enough)
         label = f"held-out judge {judge.name}"
@@ -251,6 +260,7 @@ def apply_discard_rules(
     name: str,
 ) -> None:
     """Discard samples by the rules, which see the reward without penalties. ``name`` is a unique journal name."""
+    # Discard the responses of teachers and files that were cut off or aborted.
     for sample in samples:
         if sample.source != POLICY and sample.finish_reason == "length":
             sample.discarded, sample.reward = cause_of(sample) or "candidate longer than --output_max_length", None
@@ -258,6 +268,8 @@ def apply_discard_rules(
     if config.rounds.sampling_strategy == "dynamic" and all(sample.source == POLICY for sample in samples):
         rewards = [scored.rewards[i] - _eos_penalty(sample, config.raft) for i, sample in enumerate(samples)]
         drop_prompts_without_signal(samples, rewards)
+
+    # Apply the user's rules to the samples that are left.
     remaining = [i for i, sample in enumerate(samples) if not sample.discarded]
     chunks = [*batched(remaining, DISCARD_CHUNK_SIZE, strict=False)]
     is_wrong = [config.discards_wrong and sample.correct is False for sample in samples]
@@ -271,7 +283,8 @@ def apply_discard_rules(
             key.append(WRONG)
         return key
 
-    # Only one rank checks a response, and only once: a function may be random, or give up after some time.
+    # map_units divides the chunks among the ranks, and caches their results in the journal. So each response is
+    # checked only once, which matters because the user's function may be random, or give up after some time.
     reasons = map_units(
         name,
         len(chunks),
@@ -310,7 +323,9 @@ def skip_low_ties(config: OnPolicyConfig, rewards: Rewards, samples: Sequence[Sa
 
 
 def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, template: str) -> None:
-    """Apply the default of ``--discard_unfinished`` to scored samples.
+    """Discard the cut-off responses among scored samples, if :func:`avoids_cut_off` holds for the run.
+
+    The first call also decides whether the task's responses are meant to end, and stores that in ``progress.memory``.
 
     Args:
         template: the kind of template, as in ``--template``. Without a chat template, the run's first samples decide
@@ -352,14 +367,17 @@ def _discards_by_default(config: OnPolicyConfig) -> bool:
 def resolve_cut_off_responses(
     config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, skips: bool
 ) -> None:
-    """Restore the discarded cut-off responses that no finished response competes with. This call is idempotent.
+    """Make the final decision on cut-off responses, once their prompts have all their responses.
+
+    A cut-off response stays discarded if a finished one competes with it, and is restored otherwise. This call is
+    idempotent.
 
     Args:
         skips: also discard finished responses that score far below a cut-off one.
     """
     if avoids_cut_off(config, progress):
         set_aside_truncated(samples)
-    # Not limited to _discards_by_default: a response cut off in its reasoning always loses to a finished one.
+    # This applies even with --output_max_length_from: a response cut off in its reasoning loses to a finished one.
     if config.discard.discard_unfinished is None and config.needs.selects:
         raft = config.raft
         prompts = [sample.prompt_index for sample in samples]
@@ -375,6 +393,7 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
     sampling = config.sampling
+    # Ignore the unselected branches of the second try, which have a lower length limit of their own.
     samples = [sample for sample in samples if sample.branched_at is None or sample.selected]
     cut_off = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # aborted: hit no limit
     cut_fraction = len(cut_off) / len(samples)

@@ -6,7 +6,10 @@ sampled again, with few-shot examples. Those are the run's own *solutions*, its 
 Training uses the plain prompt, so the model learns to answer without the examples.
 
 Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses the examples
-while the same tokens would find far more to learn from among new prompts.
+while the same tokens would find far more to learn from among new prompts. That benefit is counted in *mixed* prompts,
+which got both a correct and a wrong response without any examples.
+
+A *checker* is the reward that says whether a response is correct. *Thoughts* are a response's text in ``<think>`` tags.
 
 The state changes only after an iteration's training, so a run that resumes inside an iteration repeats its choices.
 """
@@ -179,7 +182,10 @@ class SecondTry:
 
     @property
     def notes_exits(self) -> bool:
-        """Whether the sampler must record alternative tokens for branches. That takes time in every decode step."""
+        """Whether the sampler must record *exits*, the likely tokens that it did not sample, where branches start.
+
+        Recording slows every decode step, so it is skipped while the responses are too long for branches.
+        """
         initial_length = self._progress.evaluations[0].length  # of the held-out responses before training
         return not self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
 
@@ -241,7 +247,7 @@ class SecondTry:
     def _decide_on_pause(self, latest: _CostBenefit) -> str:
         """Add an iteration to the record, and judge it after enough tries. Return the announcement of a pause, or "".
 
-        Pauses grow with the run, so the trials between them cost little.
+        Pauses grow with the run, so retesting the examples between pauses costs little.
         """
         memory = self._progress.memory
         total = replace(self._cost_benefit, paused_until=0).plus(latest)
@@ -350,6 +356,7 @@ def _prompt_text(messages: Iterable[Message]) -> str:
 
 def _template_keeps_thoughts(template: ConversationTemplate) -> bool:
     """Whether a template keeps the thoughts of earlier turns. The templates of reasoning models drop them."""
+    # PROBE is a marker text. Render it as the thoughts of an earlier turn, and see whether it survives.
     try:
         return PROBE in template.render_prompt([user("a"), assistant(with_thoughts(PROBE, "b")), user("c")])
     except UserError:
@@ -384,6 +391,7 @@ def with_new_solutions(
 
 
 def _can_be_example(sample: Sample) -> bool:
+    """Whether a response is correct and finished, and has an answer or tool calls (``_called``)."""
     return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample._called)
 
 
@@ -395,7 +403,7 @@ def _as_solution(sample: Sample, keeps_thoughts: bool) -> Solution:
 
 def _example_answer(sample: Sample, keeps_thoughts: bool) -> str:
     """Return the text with which a response appears as the assistant's turn of an example."""
-    if called := sample._called:
+    if called := sample._called:  # the response has tool calls
         return called.text if keeps_thoughts else with_calls(read(called.content).answer or "", called.calls)
     if not keeps_thoughts:
         return sample.reading.answer or ""

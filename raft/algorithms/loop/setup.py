@@ -4,6 +4,9 @@ Start at :func:`load_run`. Several defaults depend on the data or the model, so 
 ``task_setup`` loads the data, and ``sampler_setup`` starts the sampler.
 
 The *anchor* is a KL term in RAFT's loss. The *reference policy* is the initial model, to which the KL is measured.
+The *guide* is a system text and worked examples that are added to prompts only for sampling. *Candidates* are responses
+of a teacher or a file. The *second try* samples again for unsolved prompts. A *digest* is a hash of an input, with
+which a resumed run notices changes. A reward model's *contract* is the file that describes how to use it.
 """
 
 import math
@@ -92,9 +95,10 @@ def load_run[C: OnPolicyConfig](
         make_reporter: builds the run's ``Reporter`` from the final settings.
         fit: adapts the settings to the memory before any model is loaded, given the prompts.
     """
-    check_signal(config)
+    check_signal(config)  # refuses flags that would leave nothing to learn from
     progress = Progress()
     with progress.timed("loading"), without_full_gc():
+        # 1. Load the tokenizer and the data. record_sampling stores settings in the tokenizer, for the exports.
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = decided(config, stop_strings=[*stop_strings(tokenizer)])
@@ -103,6 +107,7 @@ def load_run[C: OnPolicyConfig](
         config, task = load_task(config, template, directory)
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
 
+        # 2. Load the policy. Plan memory for the longest responses, and then measure how long they really are.
         min_response_limit = config.sampling.output_max_length
         config = fit_longest_responses(
             config, task.longest_context, lambda candidate: fit(candidate, directory, task.prompts)
@@ -115,17 +120,20 @@ def load_run[C: OnPolicyConfig](
         if chooses_response_limit(config):
             config = choose_response_limit(config, min_response_limit, policy, template, task.prompts, task.guide)
         if config.needs.ratios and not directory.resumes:
+            # A response that crosses LongRoPE's change of scale has other probabilities in training than in sampling.
             tokens, limit = (prompt.tokens for prompt in task.prompts), config.sampling.output_max_length
             refuse_crossing_responses(policy.module.config, tokens, limit, name=config.model.model_name_or_path)
 
+        # 3. Load the other models, and check them on the task.
         task = replace(task, replayed=load_replayed_rows(config, template))
         models = _load_models(config, directory, algorithm, policy, template, task)
         check_until_correct(config, models.rewards)
         texts = {"--perplexity_dataset_path": models.measures.texts, "--replay_dataset_path": task.replayed}
         check_texts(config, models.policy, texts)
-        # The sampler starts last, since vLLM takes the memory that is left. The settings are final from here on.
+        # 4. Start the sampler last, since vLLM takes the memory that is left. The settings are final from here on.
         config, backend = load_sampler(config, models.engines, tokenizer, task.all_prompts, task.num_guide_tokens)
 
+    # 5. Digest the inputs, and create the objects of the loop.
     digests = input_digests(config, models.policy, task.prompts, task.held_out, texts)
     digests |= models.digests(config) | task.digests(config)
     task = task.with_all_columns()
@@ -165,9 +173,10 @@ class _Models:
 
 
 def _skip_recorded_prompts(seen: SeenInRun, directory: RunDirectory, digests: Mapping[str, str]) -> None:
-    """On resume, let ``seen`` continue at the last checkpoint's position in the data.
+    """On resume, tell ``seen`` that the training prompts before the last checkpoint are already recorded.
 
-    Otherwise it would replay the earlier positions, which may have held other prompts if the data has changed.
+    ``seen`` tracks the prompts that the policy has trained on. It would otherwise look up the earlier positions in the
+    current data, which gives the wrong prompts if the data has changed.
     """
     stored_digest = recorded_digests(directory.path).get("--dataset_path")
     # Without --changed_inputs accept, another digest only means that this version parses the same file differently.
@@ -189,7 +198,7 @@ def _load_models(
 ) -> _Models:
     """Load the algorithm's other models, the rewards and the reference policy; check them on the task."""
     if not (directory.resumes or config.sampling.stop):
-        refuse_untrained_end(policy.module, config.lora, template)
+        refuse_untrained_end(policy.module, config.lora, template)  # the policy must be able to end its responses
     with as_in_checkpoint(directory, "critic"):
         engines = {"policy": policy, **algorithm.build_engines(policy)}
     batching = text_batching([*engines.values()], template.tokenizer)
@@ -273,9 +282,9 @@ def needs_reference_copy(config: OnPolicyConfig, *, every_rank: bool) -> bool:
     Args:
         every_rank: whether the loss or a KL penalty needs the reference, and not only metrics or RAFT's anchor.
     """
-    measures_kl = (config.measuring.kl_num_responses > 0 or config.is_anchored) and not config.lora.use_lora
+    kl_needs_copy = (config.measuring.kl_num_responses > 0 or config.is_anchored) and not config.lora.use_lora
     can_disable_adapter = lends_base(config) or config.lora.bits  # the policy without it is the reference policy
-    return (every_rank or measures_kl) and not can_disable_adapter
+    return (every_rank or kl_needs_copy) and not can_disable_adapter
 
 
 def share_base(config: OnPolicyConfig, engine: Engine) -> SharedBase | None:
@@ -331,11 +340,15 @@ def _build_run(
 ) -> OnPolicyRun:
     """Create the objects of the loop from the loaded data and models, with the final settings."""
     engine, engines, tokenizer = models.policy, models.engines, models.tokenizer
+
+    # The samplers.
     template = ConversationTemplate(tokenizer, config.model.template)  # load_task may have changed the chat template
     ready_backend = ReadyBackend(backend, config.sampling.rollout_batch_size, may_stream=True)
     weights = partial(engine.generating, by_layer=config.backend.reads_by_layer)
     single_turn_sampler = ModelSampler(template, LiveModel(ready_backend, weights, sampling_context(config, engine)))
     sampler = with_episodes(single_turn_sampler, task.agent, config.sampling.prompt_max_length + task.num_guide_tokens)
+
+    # The parts that training uses.
     schedule = Schedule(config, algorithm, engines)
     journal = Journal(directory.path / "journal")
     checkpoints = Checkpoints(config, directory, progress, journal, engines, tokenizer, seen=task.seen)
@@ -401,17 +414,19 @@ def _build_phases(
 
     first = phases[0]
     first.guide, first.candidates = task.guide, task.candidates
-    if isinstance(first.config, AlignConfig) and _announce_second_try(first.config, models.rewards):
-        max_prompt_length = sampling_context(config, models.policy) - config.sampling.output_max_length
-        first.second_try = SecondTry(
-            first.config, progress, template, task.guide, task.prompts, task.held_out, max_prompt_length
-        )
+    if isinstance(first.config, AlignConfig):
+        has_second_try = _announce_second_try(first.config, models.rewards)
+        if has_second_try:
+            max_prompt_length = sampling_context(config, models.policy) - config.sampling.output_max_length
+            first.second_try = SecondTry(
+                first.config, progress, template, task.guide, task.prompts, task.held_out, max_prompt_length
+            )
     switch_rule = plan.config.algorithm.switch_rule if isinstance(plan, Switch) else None
     return Phases(phases, progress, switch_rule)
 
 
 def _announce_second_try(config: AlignConfig, rewards: Rewards) -> bool:
-    """Return whether the run samples its unsolved prompts again. A RAFT run with a checker also prints the answer."""
+    """Return whether the run samples its unsolved prompts again. A RAFT run with a checker also prints the decision."""
     reason = reason_against_second_try(config, rewards)
     if distributed.is_main():
         if not reason:

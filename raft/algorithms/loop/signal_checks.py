@@ -3,7 +3,8 @@
 The ``check_`` functions raise UserError before a run spends time on useless settings. The last functions inspect the
 first scores, and their findings become warnings.
 
-A *source* is one of the run's rewards. A *checker* is a source that gives a verdict, correct or wrong.
+A *source* is one of the run's rewards. A *checker* is a source that gives a verdict, correct or wrong. A *gate* chooses
+which sources count for a response, as in "A if harmful else B". ``config.needs`` declares what the algorithm requires.
 """
 
 import math
@@ -96,11 +97,8 @@ def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
     """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
     if config.rounds.sampling_strategy != UNTIL_CORRECT:
         return
-    conflict, budget, k = (
-        _conflict_with_until_correct(config, rewards),
-        config.rounds.max_samples_per_prompt,
-        config.raft.k,
-    )
+    conflict = _conflict_with_until_correct(config, rewards)
+    budget, k = config.rounds.max_samples_per_prompt, config.raft.k
     require(not conflict, f"--sampling_strategy {UNTIL_CORRECT}: {conflict}. Use --sampling_strategy fixed.")
     require(budget is None or budget >= k, f"--max_samples_per_prompt: got {budget}, expected at least k = {k}.")
 
@@ -135,6 +133,8 @@ def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None
     score_ranges, checkers = _score_ranges_and_checkers(config, agent)
     discard_below = config.discard.discard_below
     remedy = "a checker: a rule such as rule:math, or a function with ,correct=SCORE"
+
+    # These flags need a checker.
     if not checkers:
         require(not config.discard.discard_wrong, f"--discard_wrong requires {remedy}.")
         if isinstance(config, AlignConfig) and "," in config.algorithm.algorithm and discard_below is None:
@@ -144,6 +144,7 @@ def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None
     if config.discards_wrong and has_only_a_checker:
         _refuse_equal_rewards(config, "--discard_wrong leaves only correct answers")
 
+    # Compare --discard_below with the range of the reward, which is known only without normalisation.
     if discard_below is None or {*config.reward.normalizations()} != {"none"}:
         return
     highest_scores = {name: highest for name, (_, highest) in score_ranges.items()}
@@ -186,7 +187,9 @@ def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> No
     if discard_below is None or not 0 < discard_below <= 1:
         return
     rewards = {sample.known_reward for sample in samples} - {None}
-    if 1 in rewards and rewards <= {0, 1} and (discard_below == 1 or len(samples) >= ENOUGH_SAMPLES):
+    are_binary = 1 in rewards and rewards <= {0, 1}
+    # A threshold below 1 might keep rewards between 0 and 1, so ruling those out takes enough samples.
+    if are_binary and (discard_below == 1 or len(samples) >= ENOUGH_SAMPLES):
         evidence = f"the first {len(samples)} responses all got 0 or 1"
         _refuse_equal_rewards(config, f"--discard_below {discard_below:g} leaves only rewards of 1 ({evidence})")
 
@@ -220,7 +223,7 @@ def find_reward_exploits(
     responses = []
     for sample in samples:
         if (reward := sample.known_reward) is not None:
-            if has_penalties:
+            if has_penalties:  # add them back, because decoys are scored without penalties
                 reward = round(reward + penalty(sample, config.raft), 6)
             has_no_answer = any(reason.startswith("no ") for reason in sample.failures.values())  # such as "no answer"
             is_attempt = sample.finish_reason != "length" and not has_no_answer
@@ -234,6 +237,7 @@ def find_reward_exploits(
         return [*template.tokenizer.encode(text, add_special_tokens=False), template.tokenizer.eos_token_id]
 
     def is_discarded(candidate: Candidate, reward: float) -> bool:
+        """Whether a discard rule would catch a decoy. Only rank 0 applies the rules, as only its result is used."""
         try:
             return not distributed.is_main() or bool(discard_reason(config.discard, candidate, reward))
         except UserError:  # the user's rule cannot read this decoy

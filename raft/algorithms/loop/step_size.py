@@ -36,7 +36,7 @@ _STATE_KEY = "step_size"  # the key in ``Progress.memory``
 # Measuring.
 _FIRST_MEASURED = 2  # the first N iterations are all measured
 _MEASURE_EVERY = 3  # afterwards, every N-th iteration is measured
-_MIN_PROBES, _MAX_PROBES = 4, 8  # the rows to measure on: an eighth of the training rows, within these limits
+_MIN_PROBES, _MAX_PROBES = 4, 8  # probes are the rows to measure on: an eighth of the rows, within these limits
 _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
 _MAX_EXTRAPOLATION = 8.0  # the largest factor on a measured KL, as Adam's first steps move further than later ones
 
@@ -61,7 +61,7 @@ class Evidence:
     Attributes:
         selection_kl: the KL that the ranking justifies: see ``raft.functional.selection.selection_kl``.
         on_policy_tokens: the response tokens that the policy sampled for the same prompt that it is trained on.
-        off_policy_tokens: the response tokens from a teacher, or from the policy with a few-shot or guided prompt.
+        off_policy_tokens: the response tokens from a teacher, or sampled with help in the prompt, such as examples.
     """
 
     selection_kl: float
@@ -153,7 +153,8 @@ class RateSearch:
             return
         state = self._state
         state.num_iterations += 1
-        if self._search_iteration == 1 or (self._search_iteration - _FIRST_MEASURED) % _MEASURE_EVERY == 0:
+        is_measured = self._search_iteration == 1 or (self._search_iteration - _FIRST_MEASURED) % _MEASURE_EVERY == 0
+        if is_measured:
             state.record = self._with_policy(lambda policy: record_predictions(policy, self._probes, self._batching))
             if self._config.model.dtype == "bf16":
                 state.rounding_kl = self._kl_per_token(rounding_kl)
@@ -209,6 +210,7 @@ class RateSearch:
         if self._is_searching and self._search_iteration > _SEARCH_ITERATIONS:
             self._end_search()
 
+        # Scale the KL up to what these steps would have reached if the schedule had not lowered the rate.
         schedule_factor = _sum_of_squares(state.peaks) / _sum_of_squares(state.rates)
         kl_at_peak = self._lower_bound(kl) * min(schedule_factor, _MAX_EXTRAPOLATION)
         # Adam's first steps are the largest, so only a whole iteration can show that the rate is high enough.
@@ -230,6 +232,7 @@ class RateSearch:
         state.peak = min(self.peak, rms_peak * math.sqrt(self._max_kl / kl))
 
     def _raise_peak(self, kl: float) -> None:
+        """Raise the peak so that the KL nears its goal. After the search, the peak at most doubles."""
         state = self._state
         growth = math.sqrt(self._goal_kl / self._upper_bound(kl))
         if state.ceiling is None:
@@ -238,7 +241,7 @@ class RateSearch:
             state.peak = min(self.peak * min(growth, math.sqrt(_KL_RANGE)), state.ceiling)
 
     def _accept_peak(self) -> None:
-        """End the search, unless the responses all tie, and so say nothing about the rate."""
+        """Keep the peak, and end the search. The search continues if all responses tie, which justifies no step."""
         if self._is_searching and self._min_kl > 0:
             self._end_search()
 
@@ -258,7 +261,8 @@ class RateSearch:
         if kl is None or not self._is_hidden(kl) or self._min_kl <= 0:
             return
         schedule_factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
-        if schedule_factors[-1] > schedule_factors[0]:
+        is_warming_up = schedule_factors[-1] > schedule_factors[0]
+        if is_warming_up:
             state.num_warming_up += 1
         else:
             state.num_hidden = min(state.num_hidden + 1, _MAX_HIDDEN_ITERATIONS)
@@ -320,7 +324,7 @@ class RateSearch:
         """The KL towards which the rate rises."""
         top_of_range = self._min_kl * _KL_RANGE
         has_learned_task = self._evidence.selection_kl < _MIN_JUSTIFIED_KL
-        if has_learned_task:  # so its step need not outgrow the rounding
+        if has_learned_task:  # then the step need not be large enough to measure despite rounding
             return top_of_range
         return max(top_of_range, self._min_measurable_kl)
 
@@ -358,7 +362,7 @@ class RateSearch:
         measured = self._kl_per_token(kl_since)
         if not math.isfinite(measured):
             return None
-        # The rounding is only an estimate, so a step that it hides is reported as small, and not as 0.
+        # Subtract the rounding. That is only an estimate, so at least a tenth of the measured KL remains.
         per_token = max(measured - (state.rounding_kl or 0.0), measured / 10, 1e-12)
         return per_token * self._evidence.num_tokens
 

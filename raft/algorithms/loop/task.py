@@ -6,6 +6,9 @@ A *task file* is a config file of ``raft align``. A command without a reward acc
 task.yaml``. It must then know which columns the file's rewards read, such as ``answer``, to keep them out of the
 prompts. The functions after :class:`Task` read task files for such commands.
 
+A *reference* column holds a correct answer, or tests. A *checker* is a reward that verifies a response, often against
+such a column. An *agent* plays multi-turn episodes with tools or an environment.
+
 This module does not import torch.
 """
 
@@ -150,7 +153,10 @@ class Task:
         return is_same_path or are_one_object(evaluated, self.dataset_path)
 
     def as_split_by(self, models: Iterable[str]) -> Task:
-        """Reuse the split of the first model that a run trained on this data, unless the user has chosen another."""
+        """Return a task that reuses the held-out split of the runs that trained ``models``.
+
+        A split is reused only if it has the same percentage. Of several such runs, the first counts.
+        """
         if self.eval_dataset_path or not self.validation_split_percentage:
             return replace(self, splits={})
         runs = [*filter(None, map(run_of, models))]
@@ -249,7 +255,8 @@ class Task:
                 data.skipped.add(references.CONTRADICTION, rows[i].source)
             return [row for i, row in enumerate(rows) if i not in conflicting]
 
-        # If the training file is also evaluated, its skipped rows must not become the only unseen held-out rows.
+        # Held-out rows are normally kept. If the training file is also evaluated, skip the same rows there too.
+        # Otherwise they would be the only held-out rows that the model is not trained on.
         held_out = consistent(data.held_out) if self.measures_training_rows else data.held_out
         return replace(data, rows=consistent(data.rows), held_out=held_out)
 
@@ -340,7 +347,7 @@ def flag_names(config_class: type, *groups: str) -> set[str]:
 
 def is_task_file(config_class: type, settings: Mapping[str, Any]) -> bool:
     """Whether the settings come from a config file of ``raft align``, and not from one of this command."""
-    markers = _TASK_FILE_MARKERS - flag_names(config_class)
+    markers = _TASK_FILE_MARKERS - flag_names(config_class)  # the settings that this command has no flag for
     return not markers.isdisjoint(flattened(settings))
 
 
@@ -363,12 +370,13 @@ def settings_of_task(
 ) -> Mapping[str, Any]:
     """Filter a task file as :func:`usable_settings` describes, and report the settings that are ignored."""
     command_flags = {name: group for group, name in flags_of(config_class)}
-    if flattened(settings).get("num_samples_per_prompt") is None:  # only raft align and raft ppo accept none
+    if flattened(settings).get("num_samples_per_prompt") is None:  # this command would refuse the value none
         command_flags.pop("num_samples_per_prompt", None)
     if evaluates:  # the file's time limit, stopping rule and anchor are meant for raft align, not for this command
         command_flags = {name: group for name, group in command_flags.items() if group != "stopping"}
         command_flags.pop("kl_loss_coefficient", None)
-    usable = own_settings(settings, command_flags, {pair for run in runs for pair in flags_of(run)})
+    run_flags = {pair for run in runs for pair in flags_of(run)}  # as (group, name)
+    usable = own_settings(settings, command_flags, run_flags)
     used = set(flattened(usable))
     if evaluates:
         used |= flag_names(AlignConfig, *EVALUATED)
@@ -393,7 +401,7 @@ def implied_settings(
     task_files = [flattened(file) for file in files if is_task_file(config_class, file)]
     if not task_files:
         return {}
-    values = ChainMap(dict(command_settings), *reversed(task_files))
+    values = ChainMap(dict(command_settings), *reversed(task_files))  # the command wins, and then later files
     command_flags = flag_names(config_class)
     implied: dict[str, Any] = {"reference_columns": _reference_columns(values)}
     if "task" not in command_settings:
@@ -404,6 +412,7 @@ def implied_settings(
     if "eval_dataset_path" in command_flags and "eval_dataset_path" not in values:
         implied["eval_dataset_path"] = held_out_of(",".join(flag_strings(values.get("dataset_path"))))
     if "num_samples_per_prompt" in command_flags:
+        # A task file with a setting that raft align lacks must be one of raft ppo.
         is_for_ppo = any(not file.keys() <= flag_names(AlignConfig) for file in task_files)
         implied |= _derived_sampling(values, command_settings, is_for_ppo=is_for_ppo)
     return implied
@@ -448,7 +457,7 @@ def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
             f"--config: rows without a response are trained on their column {answer}. That needs whole solutions or "
             "queries; on final answers or expected rows, use raft align. raft probe tells them apart."
         )
-    if not answer or "answer" in (answer, *renamed):
+    if not answer or answer == "answer" or "answer" in renamed:  # there is no such column, or the name is taken
         return {}
     return {"columns": [*columns, f"answer={renamed.get(answer, answer)}"]}
 

@@ -4,6 +4,8 @@ Start at :func:`load_task`. ``raft probe``, ``raft plan`` and ``raft evaluate`` 
 :func:`prepare_prompts`, so that they get the same prompts as a run.
 
 A *digest* is a hash of contents. A run stores the digests of its inputs, to notice on resume that one has changed.
+A model has *seen* a prompt if it was trained on it, and such prompts are kept out of the evaluation. The *anchor* is a
+KL term in RAFT's loss. ``decided(config, NAME=fact)`` returns a config with the defaults that follow from a fact.
 """
 
 import math
@@ -142,14 +144,16 @@ def load_task[C: OnPolicyConfig](
     agent = load_run_agent(config)
     check_discarding(config, agent)
 
+    # Read the rows, and hold out the same ones as earlier training did.
     seen_by_model = seen_by_initial_model(config)
     config = keep_earlier_split(config, {config.model.model_name_or_path: seen_by_model})
     task = Task.of(config, agent)
     data = with_stable_split(task.split({"prompt"}), directory)
     has_tools = bool(config.acting.tools or config.acting.environment)
+    # A resumed run keeps the format of tool calls that it began with.
     keep_tags_of_run(template.tokenizer, directory, data.rows, has_tools=has_tools)
 
-    # A resumed run may have trained on other data so far.
+    # Encode the prompts, without the held-out ones that were trained on. A resumed run may have had other data so far.
     seen_in_run = from_rank_0(
         lambda: seen_prompts.NO_DIGESTS if is_new_run else seen_prompts.recorded_in(directory.path)
     )
@@ -161,6 +165,7 @@ def load_task[C: OnPolicyConfig](
     if is_new_run:
         config = apply_anchor_defaults(config, prompts)
 
+    # Compare the prompts with the run's past: its data may have moved or changed.
     prompts = _keep_original_ids(prompts, "dataset_path", task.dataset_path, directory)
     held_out_flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
     held_out = _keep_original_ids(held_out, held_out_flag, task.eval_dataset_path or task.dataset_path, directory)
@@ -173,8 +178,9 @@ def load_task[C: OnPolicyConfig](
     held_out_sources = [row.source for row in data.held_out]
     del data  # the rows may be large, and are not needed again
 
+    # Load the other inputs.
     benchmarks = Benchmarks(config, template, seen.in_the_end, needs_new=is_new_run)
-    adopt_template(template, (prompt.messages for prompt in prompts), directory)
+    adopt_template(template, (prompt.messages for prompt in prompts), directory)  # as the exports' chat template
     guide, num_guide_tokens = _load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent, held_out, directory.kept.sampler_names)
     prompts = with_answered_prompts_first(prompts, (source.sampler for source in candidates), config.run.seed)
@@ -298,6 +304,7 @@ def prepare_prompts[C: OnPolicyConfig](
         takes_first: see :func:`choose_eval_prompts`.
         needs_new: raise UserError if every held-out prompt occurs in earlier training or in this run's training.
     """
+    # Add the tools and the system message in place, and choose the limit on a prompt's length.
     for rows in (data.rows, data.held_out):
         rows[:] = task.as_asked(rows)
     config = _apply_data_defaults(config, template, task, data)
@@ -310,6 +317,7 @@ def prepare_prompts[C: OnPolicyConfig](
         encoded, _ = encode(rows)
         return [len(prompt.tokens) + config.sampling.output_max_length for prompt in encoded]
 
+    # Encode the training prompts. ``remarks`` counts the prompts that were dropped or are unusual, by reason.
     check_fits_context(config.model, data.rows, lengths_with_response, flags=given_length_flags(config))
     prompts, remarks = encode(data.rows, together=True, compact=True)
     if config.raft.skip_solved:
@@ -318,6 +326,7 @@ def prepare_prompts[C: OnPolicyConfig](
         if distributed.is_main():
             print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
 
+    # Encode the held-out prompts, and choose among those that the policy will not be trained on.
     held_out_flag = "--eval_dataset_path" if config.held_out.eval_dataset_path else "--dataset_path"
     all_held_out, held_out_remarks = encode(data.held_out, flag=held_out_flag, together=True)
     seen, num_distinct = track_seen_prompts(config, prompts, seen_before)
@@ -327,6 +336,7 @@ def prepare_prompts[C: OnPolicyConfig](
     task.warn_of_other_training(config.model.model_name_or_path, template.tokenizer, prompts)
     config = apply_run_length_defaults(config, len(prompts), len(held_out))
 
+    # Print the counts.
     if distributed.is_main():
         remarks += held_out_remarks
         print(_describe_counts(config, prompts, held_out, num_distinct, num_too_long=remarks.pop(TOO_LONG, 0)))

@@ -1,6 +1,9 @@
 """Take the optimizer steps of an iteration, each at its learning rate.
 
 Algorithms reach this code through ``OnPolicyRun.train``.
+
+The *peak* is the learning rate before the schedule lowers it. RAFT can adapt the peak to its *step size*, the KL by
+which an iteration moves the policy. ``Evidence`` says how large a step the rows justify: see ``step_size``.
 """
 
 import math
@@ -74,16 +77,17 @@ class Trainer:
                 self.directory, f"iteration {progress.iteration}: no sample is left to train on; skipping training"
             )
             return {"train/loss": None}
-        # A run that resumed during this training had to find all earlier work of the iteration in the journal, its
-        # on-disk cache. From here on, it may compute new results again.
+        # After a resume inside this training, the journal (the on-disk cache of sampling and scoring) was marked
+        # complete, so that a missing result was an error. That work is now replayed, so allow new results again.
         self.checkpoints.journal.complete = False
 
         # Epochs are numbered through the whole run, so that each one shuffles its rows differently.
         first_epoch = (progress.iteration - 1) * training.num_train_epochs
         epochs = range(first_epoch, first_epoch + training.num_train_epochs)
         num_steps = len(epochs) * _steps_in_epoch(len(rows), training, steps_per_epoch)
+        # The other models, such as a critic, that take a step on the same batches.
         partners = {name: (self.engines[name], loss) for name, loss in losses.items() if name != "policy"}
-        steps = train_steps(
+        steps = train_steps(  # a generator: the loop below takes the steps
             policy,
             rows,
             losses["policy"],
@@ -105,6 +109,7 @@ class Trainer:
             position = self.schedule.position(progress.iteration, progress.steps_taken, num_steps)
             self.schedule.set_rates(position, step_size.peak if step_size else training.learning_rate)
 
+        # Take the steps. After each one, log its metrics and set the next learning rate.
         num_done = progress.steps_taken
         num_left_in_run = policy.total_steps - policy.num_steps
         total = min(num_steps, num_done + num_left_in_run)
@@ -168,6 +173,7 @@ def _has_unknown_steps(config: OnPolicyConfig) -> bool:
     if config.raft.num_kept > 1:  # a prompt may have fewer good responses than that
         return True
     for needs in config.needs_of_phases:
+        # A policy gradient skips prompts whose responses all have the same reward.
         skips_prompts_without_signal = needs.own_steps and not needs.selects
         trains_on_all_responses = not needs.selects and not needs.pairs
         if skips_prompts_without_signal or (trains_on_all_responses and config.rounds.sampling_strategy == "adaptive"):
@@ -213,7 +219,7 @@ class Schedule:
         if self.last_iteration < self._config.raft.num_raft_iteration:  # --max_minutes ends the run early
             return max(position, fraction_done * self.length)
         if self._adapts_rate:
-            return max(position, fraction_done**2 * self.length)
+            return max(position, fraction_done**2 * self.length)  # the square catches up only near the end
         return position
 
     def set_rates(self, position: float, peak: float) -> None:

@@ -136,6 +136,7 @@ class SeenInRun:
     Attributes:
         digests: of earlier training, replayed rows, worked examples, and the first ``num_drawn`` training prompts.
         prompts: the training prompts.
+        template: the ``--prompt_template`` with which the prompts were built, if any.
         same: the rule that decides when two prompts count as the same.
         in_the_end: the digests once the run has drawn all training prompts.
         unknown: the sentence of :func:`unknown_training` for the initial model.
@@ -157,7 +158,7 @@ class SeenInRun:
         return [i for i, was_seen in enumerate(were_seen) if was_seen]
 
     def after(self, num_drawn: int) -> Digests:
-        """Return the digests once the run has drawn this many prompts."""
+        """Add the prompts that were drawn since the last call, up to ``num_drawn`` in all, and return all digests."""
         total = len(self.prompts)
         if num_drawn > self.num_drawn:
             count = min(num_drawn - self.num_drawn, 2 * total)  # any 2 * total draws include every prompt
@@ -176,6 +177,7 @@ def track_seen_prompts(
     template = config.reading.template
     same = SamePrompts(conversations, template)
 
+    # The replayed rows and the worked examples count as seen from the start.
     parts = [seen_before]
     if path := config.replay.replay_dataset_path:
         kinds = {"conversation", "text"}

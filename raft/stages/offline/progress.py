@@ -1,4 +1,9 @@
-"""Track the evaluations and the time of SFT, reward modelling and DPO, and decide when they evaluate and stop."""
+"""Track the evaluations and the time of SFT, reward modelling and DPO, and decide when they evaluate and stop.
+
+An *evaluation* measures the loss on the held-out rows. The *checks* are further tests of the model before and after
+training: see ``raft.stages.offline.checks``. The *verdict* is the run's conclusion, which compares the held-out rows
+before and after training. ``best/`` is the saved model with the lowest held-out loss.
+"""
 
 import math
 import time
@@ -66,7 +71,7 @@ class HeldOutHistory:
             "evaluated_step": max(self.evaluations, default=None),
             "evaluations": [*self.evaluations.items()],  # pairs, because JSON has no integer keys
             "by_row": [*self.by_row.items()],
-            "best_iteration": self.exported_best,
+            "best_iteration": self.exported_best,  # a step; both training loops use this key
         }
 
     def restore(self, state: Mapping[str, Any]) -> None:
@@ -112,18 +117,20 @@ class EvaluationSchedule:
         for name in ("early_stopping_patience", "early_stopping_min_gain"):
             if is_choice(config, name) and not is_choice(config, "early_stopping"):
                 warn_once(f"--{name} has no effect without --early_stopping level")
+
         if training.eval_steps or is_choice(config, "eval_steps"):
             require(training.eval_steps > 0 or not stops_early, "--early_stopping requires --eval_steps > 0.")
             return cls(training.eval_steps, is_given=True)
         if stops_early:
-            return cls(1)
+            return cls(steps=1)  # is_due thins these out to about MAX_EVALUATIONS
         if 2 * num_held_out > num_rows:  # evaluations would take too much of the run's time
-            return cls(0)
-        return cls(math.ceil(num_rows / rows_per_step(training)))
+            return cls(steps=0)
+        steps_per_epoch = math.ceil(num_rows / rows_per_step(training))
+        return cls(steps=steps_per_epoch)
 
     def is_due(self, engine: Engine, history: HeldOutHistory) -> bool:
         """Whether to evaluate after the engine's last step."""
-        if engine.evaluates_now():
+        if engine.evaluates_now():  # by --eval_steps, or after the last step
             return True
         if self.is_given or not self.steps or engine.num_steps % self.steps:
             return False
@@ -187,11 +194,14 @@ class OfflineProgress:
         """
         if self.max_minutes is None:
             return
+
+        # Measure the time per step. The first step of a process is slow, so timing starts after it.
         num_steps, seconds = self.engine.num_steps, self.seconds
         self._timed_since = self._timed_since or (num_steps, seconds)
         steps_before, seconds_before = self._timed_since
         seconds_per_step = (seconds - seconds_before) / max(1, num_steps - steps_before)
 
+        # Reserve time for everything that follows the last step.
         max_check_seconds = MAX_CHECK_FRACTION * 60 * self.max_minutes
         if self.first_check_seconds is not None:
             estimate = CHECK_COST_IN_ROWS / rows_per_step(self.engine.training) * seconds_per_step
@@ -230,6 +240,7 @@ class OfflineProgress:
         if seconds := state.get("seconds"):
             self.started_at -= seconds["total"]
             self.evaluation_seconds = seconds["evaluation"]
+        # The stored limit had shortened the run. Unless the user has raised it, end at the same step.
         if self.max_minutes is not None and self.max_minutes <= (state.get("max_minutes") or 0):
             self._end_at(state["last_step"])
 

@@ -2,6 +2,10 @@
 
 `raft sft`, `raft reward` and `raft dpo` share this code. They differ only in their rows, their loss and their model,
 which they describe in a :class:`SupervisedTrainer`. Start reading at :meth:`_TrainingLoop.train`.
+
+An *export* is a saved model, such as ``final/``, or ``best/``, which has the lowest held-out loss. The ``Keeper``
+writes ``best/`` and the checkpoints. A *default checkpoint* is one that the user has not asked for. The *checks* are
+further tests of the trained model. The *verdict* is the run's conclusion: whether the model has improved.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -76,7 +80,7 @@ class SupervisedTrainer:
     describe: Callable[[Sums], str]
     complete_export: Callable[[Path], object] = lambda directory: None
     card_for: Callable[[Path], str] = lambda directory: ""
-    seen: seen_prompts.Digests = field(default_factory=seen_prompts.union)
+    seen: seen_prompts.Digests = field(default_factory=seen_prompts.union)  # the union of nothing is empty
     held_out_loss: LossFn | None = None
     held_out_history: HeldOutHistory = field(default_factory=HeldOutHistory)
     second_loss: SecondLoss | None = None
@@ -91,6 +95,7 @@ class SupervisedTrainer:
     def claim(self, run: RunDirectory, config: Any, engine: Engine, tokenizer: Any) -> None:
         """Test that the run will be able to save its results, and then claim the run directory."""
         EvaluationSchedule.from_flags(config, len(self.rows), len(self.held_out))  # refuses invalid flags early
+        # Rehearse the final writes in a temporary folder, so that they cannot first fail after hours of training.
         try_ending(run, engine, tokenizer, config, training_disk(config, engine.module))
         input_digests = {"--dataset_path": _digest([*self.rows, *self.held_out])} | initial_weights(config, engine)
         claim_run_directory(run, config, input_digests)
@@ -152,12 +157,12 @@ class _TrainingLoop:
         if self.run.resumes:
             self._resume()
         self._announce_start()
-        self._evaluate_and_decide(is_due=self.engine.num_steps == 0)  # a resumed run may have no steps left
+        self._evaluate_and_decide(is_due=self.engine.num_steps == 0)  # also evaluates a resumed run without steps left
         for step in self._steps(save_steps):
             self.progress.fit_into_time_limit(self.keeper.ending_seconds(with_best=True))
             exports_now = export_steps > 0 and step % export_steps == 0
             self._evaluate_and_decide(is_due=exports_now or self.evaluations.is_due(self.engine, self.history))
-            if exports_now:
+            if exports_now:  # if the disk is full, best/ is deleted to make room
                 write_evicting_best(self.run.path, partial(self._export, f"exports/{step:06d}"), "an export")
             self._save_if_due()
         self._measure_if_missing()
@@ -204,7 +209,7 @@ class _TrainingLoop:
             history.evaluations[step] = self.trainer.evaluate(self.run, engine)
             progress.evaluation_seconds = progress.seconds - start
         is_evaluated = step in history.evaluations
-        if is_evaluated and step != self.keeper.best:
+        if is_evaluated and step != self.keeper.best:  # keep_best exports the model only if it is the best so far
             self.keeper.keep_best(partial(self._export, "best", history.latest))
             history.exported_best = self.keeper.best
         history.stopped = progress.stopped_by_time
@@ -221,7 +226,7 @@ class _TrainingLoop:
     def _save_policy(self) -> SavePolicy:
         """Read from the flags what the run saves."""
         config, flags = self.config, self.config.stopping
-        model = Model("", self.engine.module, config.training)
+        model = Model("", self.engine.module, config.training)  # the planner's view of the model, to estimate sizes
         minutes = flags.save_every_minutes or None
         if has_default_checkpoints(config):
             minutes = max(MIN_CHECKPOINT_MINUTES, usual_minutes(model.num_trained))
@@ -256,6 +261,7 @@ class _TrainingLoop:
     def _resume(self) -> None:
         """Load the last checkpoint. If it lacks the results of the initial model, measure that model first."""
         history = self.history
+        # Until keeper.resume() loads the checkpoint, the engine still has the initial weights.
         initial_metrics = {} if self._checkpoints_have_row_results() else self._measure_if_missing()
         initial_by_row = history.by_row
         self.keeper.resume()
@@ -338,8 +344,10 @@ def conclude(
     """Finish the run with its verdict and the stage's own ``results``. Call this after ``final/`` is written."""
     engine, best_step = checks.engine, history.exported_best
     has_card = run.command == "reward"  # each export of a reward model has its own card
-    if distributed.is_main() and 0 < best_step == engine.num_steps and not has_card:
+    final_is_best = 0 < best_step == engine.num_steps
+    if distributed.is_main() and final_is_best and not has_card:
         share_final_with_best(run.path)
+
     summary = {"num_steps": engine.num_steps} | results
     if checks.omitted:
         summary["omitted_checks"] = checks.omitted
@@ -347,8 +355,9 @@ def conclude(
         summary |= {"best_step": best_step, "best": history.evaluations.get(best_step, {})}
     if history.stopped:
         summary["stopped"] = history.stopped
+
     if distributed.is_main():
-        with extra("the verdict"):
+        with extra("the verdict"):  # an error in this block does not end the run
             settings = vars(config.data) | vars(config.training) | vars(config.stopping)
             settings["usual_rate"] = usual_rate(config)
             rows = replace(rows, by_step=history.by_row)
