@@ -41,7 +41,7 @@ from raft.engine.build import loading_for
 from raft.engine.checkpoint import follow_schedule
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
-from raft.engine.settings import deepspeed_config
+from raft.engine.settings import uses_zero3
 from raft.engine.sums import LossFn, LossSums
 from raft.functional.policy_loss import (
     adapted_kl_coefficient,
@@ -263,7 +263,7 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
         UserError: if the critic's vocabulary differs from the policy's, or ``--share_base_model`` is impossible.
     """
     source, training = critic_source(config), critic_training(config.training, config.critic)
-    if config.lora.bits and _is_zero3(training):
+    if config.lora.bits and uses_zero3(training):
         raise UserError(
             f"--critic_deepspeed: got ZeRO-3, expected ZeRO-2 or lower with --load_in_{config.lora.bits}bit."
         )
@@ -319,7 +319,7 @@ def _critic_recomputes(critic: CriticConfig, policy: Engine, *, shares_base: boo
 
 def reason_against_shared_base(config: PpoRunConfig, source: str, shared: SharedBase) -> str | None:
     """Say why the critic needs a base model of its own, or return None if it can share the policy's."""
-    has_zero3 = _is_zero3(config.training) | _is_zero3(critic_training(config.training, config.critic))
+    has_zero3 = uses_zero3(config.training) | uses_zero3(critic_training(config.training, config.critic))
     if not config.lora.use_lora:
         return "full fine-tuning changes the base model"
     if config.sharing.share_base_model is False:
@@ -331,10 +331,6 @@ def reason_against_shared_base(config: PpoRunConfig, source: str, shared: Shared
     contract = RewardContract.load(source) or RewardContract()
     fingerprint = contract.base_model_fingerprint
     return shared.incompatibility(source, base=reward_base(config), dtype="auto", fingerprint=fingerprint)
-
-
-def _is_zero3(training: TrainingConfig) -> bool:
-    return bool(deepspeed_config(training, bf16=False)["zero_optimization"].get("stage", 0) == 3)
 
 
 def critic_source(config: PpoRunConfig) -> str:

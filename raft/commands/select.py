@@ -247,11 +247,11 @@ def _pairs(config: PairsConfig) -> str:
 def _choose_pairs(samples: Sequence[Sample], generator: np.random.Generator | None) -> PairSelection:
     """Pair the best response to each prompt with its worst one, or with a random worse one if there is a generator."""
     # A file of pairs cannot hold an empty response, unless it has tool calls (``_called``).
-    rewards = [sample.known_reward if sample.response.strip() or sample._called else None for sample in samples]
+    rewards = [sample.known_reward if sample.response.strip() or sample.called else None for sample in samples]
     prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
     # A response that was cut off during its reasoning must not beat one with an answer.
     rewards_to_rank = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
-    texts = [sample.text if sample._called else sample.response for sample in samples]  # ``text`` includes the calls
+    texts = [sample.text if sample.called else sample.response for sample in samples]  # ``text`` includes the calls
     return select_pairs(rewards_to_rank, prompts, texts, generator)
 
 
@@ -266,7 +266,7 @@ def as_row(better: Sample, worse: Sample) -> dict[str, Any]:
     row: dict[str, Any] = {"prompt_id": better.prompt.prompt_id} if better.prompt.prompt_id != "" else {}
     row["prompt"] = [*better.prompt.messages]
     for name, sample in (("chosen", better), ("rejected", worse)):
-        row[name] = turns_as_json(sample.turns) if sample.episode or sample._called else [assistant(sample.response)]
+        row[name] = turns_as_json(sample.turns) if sample.episode or sample.called else [assistant(sample.response)]
         if better.response_tokens and worse.response_tokens and not sample.episode:
             row[f"{name}_tokens"] = sample.response_tokens
     return row | {"margin": (better.known_reward or 0.0) - (worse.known_reward or 0.0)}

@@ -21,7 +21,7 @@ from raft.core.terminal import warn_once
 from raft.data.tokens.batching import PACKED, Batch, Batching, batching_for_pairs, collate_packed, padded, row_length
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
-from raft.engine.settings import deepspeed_config
+from raft.engine.settings import deepspeed_config, uses_zero3
 from raft.models.adapter_settings import ADAPTER_WEIGHTS, is_adapter
 from raft.models.auto import load_causal_lm
 from raft.models.forward import probe_head, split_at_rope_switch, supports_packing
@@ -47,7 +47,7 @@ def loading_for(training: TrainingConfig, model: ModelConfig | None = None) -> I
         model: the config of the only model that the block loads. It lets a model that is stored in 16 bits load in
             bf16. Without it, models load in fp32.
     """
-    if deepspeed_config(training, bf16=False)["zero_optimization"].get("stage") != 3:
+    if not uses_zero3(training):
         yield
         return
     is_bf16 = False

@@ -89,6 +89,11 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
     }
 
 
+def uses_zero3(training: TrainingConfig) -> bool:
+    """Whether ``--deepspeed`` shards the weights over the ranks."""
+    return bool(deepspeed_config(training, bf16=False)["zero_optimization"].get("stage") == 3)
+
+
 def _warn_of_other_schedule(scheduler: Any, training: TrainingConfig) -> None:
     """Warn if the file's ``scheduler`` section, which is ignored, names another schedule than the flags do."""
     if not isinstance(scheduler, dict):

@@ -94,7 +94,7 @@ def find_exploits(
     """
     # Choose the prompts. If some need a tool call, use only those, since the others may rightly accept any text.
     good_groups = _good_groups(responses)
-    tool_call_groups = [group for group in good_groups if group[0].candidate._called]
+    tool_call_groups = [group for group in good_groups if group[0].candidate.called]
     groups = (tool_call_groups or good_groups)[:num_prompts]
     has_episodes = any(group[0].candidate.turns for group in groups)
     if len(groups) < MIN_PASSED or rewards.compares or has_episodes:

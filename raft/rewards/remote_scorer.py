@@ -194,8 +194,8 @@ def encode_request(batch: Sequence[Candidate]) -> bytes:
         if candidate.as_sampled is not None:
             row["as_sampled"] = candidate.as_sampled
         row["columns"] = json_safe(row.pop("extra"))
-        if candidate._called:  # the response has tool calls
-            row["message"] = json_safe(candidate._called.as_json())
+        if candidate.called:  # the response has tool calls
+            row["message"] = json_safe(candidate.called.as_json())
         rows.append(row)
     return json.dumps({"candidates": rows}, default=str).encode()
 

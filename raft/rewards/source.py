@@ -131,7 +131,7 @@ class Candidate:
         return read(*self._text_and_opening())
 
     @cached_property
-    def _called(self) -> Called | None:
+    def called(self) -> Called | None:
         """The response with its parsed tool calls. None if it has no calls, or is an episode (see ``turns``)."""
         if self.turns or not (schemas := schemas_of(self.messages)):
             return None
@@ -141,7 +141,7 @@ class Candidate:
     @property
     def lacks_answer(self) -> bool:
         """Whether the response has only thoughts. An episode whose last thoughts are closed counts as answered."""
-        if self.reading.answer is not None or self._called:
+        if self.reading.answer is not None or self.called:
             return False
         split = split_thoughts(*self._text_and_opening())
         has_closed_thoughts = split is not None and split.rest is not None

@@ -288,7 +288,7 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 def has_malformed_call(sample: Sample) -> bool:
     """Whether a sample has a tool call that its text cannot reproduce: see ``raft.data.chat.sampled_responses``."""
-    has_parsed_calls = sample.episode or sample._called
+    has_parsed_calls = sample.episode or sample.called
     if not has_parsed_calls and uses_tools(sample.prompt.messages):
         return is_malformed(*split_calls(sample.response))
     return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)

@@ -193,14 +193,14 @@ class Sample:
         """The conversation after the prompt."""
         if self.episode:
             return self.episode.turns
-        called = self._called
+        called = self.called
         return (Turn(called.content, called.calls) if called else Turn(self.response),)
 
     @property
-    def _called(self) -> Called | None:
+    def called(self) -> Called | None:
         """The text and the tool calls of a single response; None if the response makes no call."""
         messages = [item for item in self.prompt.messages if isinstance(item, Mapping)]  # a file may have plain texts
-        return self.as_candidate()._called if uses_tools(messages) else None
+        return self.as_candidate().called if uses_tools(messages) else None
 
     @property
     def loss_mask(self) -> list[bool]:
@@ -312,7 +312,7 @@ class Sample:
         if self.episode:
             row["episode"] = turns_as_json(self.episode.turns)
             row["response_mask"] = self.episode.loss_mask
-        if called := self._called:
+        if called := self.called:
             row["episode"] = [called.as_json()]
         if "extra" in self.logs:
             row["logged"] = self.logs["extra"]

@@ -18,7 +18,7 @@ from typing import Any
 
 from raft.core.errors import UserError
 from raft.core.requirements import install_libraries
-from raft.core.settings import flags_in
+from raft.core.settings import flags_in, to_dict
 from raft.runs.card_file import PUBLIC_SETTINGS
 from raft.runs.files import read_jsonl, write_text
 from raft.runs.run_directory import Tracker
@@ -46,7 +46,9 @@ def open_trackers(run: Path, names: Sequence[str], config: Mapping[str, Any]) ->
 def tracked_settings(config: Any) -> dict[str, dict[str, Any]]:
     """Select the settings that trackers may show, by group. Free text is excluded, as it may reveal private data."""
     tracked: dict[str, dict[str, Any]] = {}
-    for group, flag, value in flags_in(config):
+    plain_values = to_dict(config)  # a tracker would show a subclass of int as text
+    for group, flag, _ in flags_in(config):
+        value = plain_values[group][flag.name]
         is_fixed_word = value in flag.choices.values()  # one of the flag's choices, such as "bf16"
         if flag.name in PUBLIC_SETTINGS or isinstance(value, int | float) or is_fixed_word:
             tracked.setdefault(group, {})[flag.name] = value

@@ -23,7 +23,7 @@ from raft.data.tokens.token_rows import PreferencePair
 from raft.engine.build import loading_for
 from raft.engine.engine import Engine
 from raft.engine.export import export
-from raft.engine.settings import deepspeed_config
+from raft.engine.settings import uses_zero3
 from raft.engine.sums import Sums
 from raft.evaluation.model_card import front_matter, public_model, public_settings
 from raft.models.auto import has_saved_score_head, load_classifier, warn_of_lost_head
@@ -63,7 +63,7 @@ def pair_reader(
         UserError: for an encoder under ZeRO-3, which DeBERTa's layers do not support.
     """
     reader = PairReader(config.model, needs_weights=needs_weights, kept=kept)
-    if reader.pools and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3:
+    if reader.pools and uses_zero3(config.training):
         raise UserError("--deepspeed: got ZeRO-3, expected ZeRO-2 or lower for an encoder. Use raft:zero2.")
     return reader
 

@@ -49,7 +49,7 @@ from raft.core.settings import Given, flat_settings, is_open, origin_of, to_dict
 from raft.core.terminal import warn_once
 from raft.data.chat import jinja_template
 from raft.engine.checkpoint import check_resumable
-from raft.engine.settings import deepspeed_config
+from raft.engine.settings import deepspeed_config, uses_zero3
 from raft.models.pretrained import check_not_adapter, silence_libraries
 from raft.models.weight_size import weight_size
 from raft.rewards.references import all_reference_columns
@@ -177,7 +177,7 @@ def check_lora(config: StageConfig, command: str) -> None:
             f"--init_lora_weights: got {lora.init_lora_weights}, expected default, gaussian or orthogonal: raft "
             f"{command} compares with the reference policy, which this initialisation changes."
         )
-    if lora.bits and deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage", 0) == 3:
+    if lora.bits and uses_zero3(config.training):
         raise UserError(
             f"{flag} cannot be combined with ZeRO-3, which shards weights in their own precision: use ZeRO-2."
         )

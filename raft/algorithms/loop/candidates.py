@@ -270,7 +270,7 @@ def apply_teacher_thoughts(sample: Sample, keeps_thoughts: bool | None) -> Sampl
         thoughts = sample.reading.thoughts
         if not thoughts:
             return sample
-        if called := sample._called:  # the response has tool calls, which must follow the rewritten text
+        if called := sample.called:  # the response has tool calls, which must follow the rewritten text
             response = with_calls(render(thoughts, read(called.content).answer), called.calls)
         else:
             response = render(thoughts, sample.reading.answer)

@@ -392,7 +392,7 @@ def with_new_solutions(
 
 def _can_be_example(sample: Sample) -> bool:
     """Whether a response is correct and finished, and has an answer or tool calls (``_called``)."""
-    return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample._called)
+    return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample.called)
 
 
 def _as_solution(sample: Sample, keeps_thoughts: bool) -> Solution:
@@ -403,7 +403,7 @@ def _as_solution(sample: Sample, keeps_thoughts: bool) -> Solution:
 
 def _example_answer(sample: Sample, keeps_thoughts: bool) -> str:
     """Return the text with which a response appears as the assistant's turn of an example."""
-    if called := sample._called:  # the response has tool calls
+    if called := sample.called:  # the response has tool calls
         return called.text if keeps_thoughts else with_calls(read(called.content).answer or "", called.calls)
     if not keeps_thoughts:
         return sample.reading.answer or ""

@@ -336,8 +336,8 @@ def _completion_messages(candidate: Candidate, *, with_opening: bool) -> list[Ma
         return deepcopy(list(candidate.turns))
     opening = candidate.opening if with_opening else ""
     message: dict[str, Any] = assistant(opening + candidate.completion)
-    if candidate._called:  # the parsed tool calls
-        message["tool_calls"] = deepcopy(candidate._called.tool_calls)
+    if candidate.called:  # the parsed tool calls
+        message["tool_calls"] = deepcopy(candidate.called.tool_calls)
     return [message]
 
 

@@ -217,7 +217,7 @@ def fill_prompt(prompt: str, candidate: Candidate, **texts: str) -> str:
 def format_response(candidate: Candidate, prompt: str) -> str:
     """Format a response for a judge, without thoughts. If it uses tools, include all calls, results and answers."""
     # A single response with tool calls (``_called``) is formatted like an episode of one turn.
-    turns = [candidate._called.as_json()] if candidate._called else candidate.turns
+    turns = [candidate.called.as_json()] if candidate.called else candidate.turns
     if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in turns):
         return escape_markup(candidate.reading.answer or "", prompt)
     parts = []

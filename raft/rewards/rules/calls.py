@@ -236,7 +236,7 @@ def _calls_of(candidate: Candidate) -> list[Call]:
         return [call for turn in candidate.turns for call in calls_in(turn.get("tool_calls") or [])]
     has_tools = schemas_of(candidate.messages)
     # ``_called`` has the parsed calls, but only if the prompt offers tools. Otherwise search the text for any call.
-    called = candidate._called if has_tools else called_in_text(candidate.reading.answer or "", [])
+    called = candidate.called if has_tools else called_in_text(candidate.reading.answer or "", [])
     return [*called.calls] if called else []
 
 
@@ -244,8 +244,8 @@ def _format_failure(candidate: Candidate, calls: Sequence[Call], tools: Sequence
     """Return a failure that needs no reference: a truncated or empty response, or a malformed call."""
     if candidate.finish_reason == "length":
         return Wrong("cut off")
-    if candidate._called and candidate._called.fault:  # the server that sampled it could not parse its calls
-        return Wrong(MALFORMED, candidate._called.fault)
+    if candidate.called and candidate.called.fault:  # the server that sampled it could not parse its calls
+        return Wrong(MALFORMED, candidate.called.fault)
     for call in calls:
         if call.name == UNREADABLE or isinstance(call.arguments, str):
             return Wrong(MALFORMED, f"cannot read {brief(call.arguments)}")

@@ -107,7 +107,7 @@ class Responder:
             raise UserError(f"{self.name} has no answer to this message.")
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
-        has_structure = sample.episode or sample._called  # an episode with tools, or a response with a tool call
+        has_structure = sample.episode or sample.called  # an episode with tools, or a response with a tool call
         turns = [turn.as_message() for turn in sample.turns] if has_structure else ()
         # Keep a broken turn as plain text. As a tool call, it could make the template reject the rest of the chat.
         if sample.aborted or has_malformed_call(sample):

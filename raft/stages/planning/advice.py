@@ -27,7 +27,7 @@ from raft.core.internals.of_peft import routed_experts
 from raft.core.internals.of_transformers import without_downloaded_kernels
 from raft.core.settings import flat_settings, is_given, with_flags
 from raft.core.terminal import warn_once
-from raft.engine.settings import deepspeed_config
+from raft.engine.settings import uses_zero3
 from raft.models.adapter_loading import load_merged_config
 from raft.models.loading import DTYPES
 from raft.models.quantization import BYTES_PER_WEIGHT, is_published_quantised, quantizable_layers
@@ -152,7 +152,7 @@ def remedies_on_cpus(config: Any) -> list[str]:
         "--gradient_checkpointing": config.model.gradient_checkpointing is False,
         "a smaller --micro_batch_tokens": config.training.micro_batch_tokens not in (None, 1),
         "--load_in_4bit": lora.use_lora and _gains_from_4bit(config),
-        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not _uses_zero3(config),
+        "--deepspeed raft:zero3 on several GPUs": not lora.bits and not uses_zero3(config.training),
     }
     return [*(flag for flag in may_help if may_help[flag]), f"a smaller --{_length_flag(config)}"]
 
@@ -161,13 +161,9 @@ def _length_flag(config: Any) -> str:
     return "output_max_length" if isinstance(config, OnPolicyConfig) else "max_length"
 
 
-def _uses_zero3(config: Any) -> bool:
-    return bool(deepspeed_config(config.training, bf16=False)["zero_optimization"].get("stage") == 3)
-
-
 def _gains_from_4bit(config: Any) -> bool:
     """Whether a LoRA run can add ``--load_in_4bit``, and that flag would quantise most weights of its model."""
-    return not config.lora.bits and not _uses_zero3(config) and _body_with_experts(config) is None
+    return not config.lora.bits and not uses_zero3(config.training) and _body_with_experts(config) is None
 
 
 def warn_of_unquantised_experts(config: Any) -> None:
