@@ -180,7 +180,7 @@ class CommandConfig:
 
 def default_groups(config_class: type[DataclassInstance]) -> dict[str, Group]:
     """Build each group of a config class with the command's defaults."""
-    return {group.name: group.default_factory() for group in fields(config_class)}  # type: ignore[misc]
+    return {group.name: group.default_factory() for group in fields(config_class)}  # type: ignore[operator]
 
 
 def flags_in(config: Any) -> Iterator[tuple[str, Flag, Any]]:
@@ -290,6 +290,6 @@ def with_derived[C](config: C, **flags: Any) -> C:
         if flag.name in flags:
             holds_placeholder = flag.default in ("auto", None) and value == flag.default
             fills_placeholder = holds_placeholder and flags[flag.name] != flag.default
-            origin = "default" if fills_placeholder else getattr(config, group_name).origin(flag.name)
+            origin: Origin = "default" if fills_placeholder else getattr(config, group_name).origin(flag.name)
             values.add({flag.name: flags[flag.name]}, origin)
     return with_given(config, values)

@@ -213,8 +213,6 @@ def test_ppo_reads_a_recipe_that_turns_the_anchor_off():
     assert parse(PpoRunConfig, ["--config", f"{RECIPES}/hh_rlhf/raft.yaml"], prog="").raft.raft_batch_size == 1024
 
 
-
-
 def test_other_algorithms_refuse_a_budget():
     with pytest.raises(UserError, match="--kl_budget: got 3 with --algorithm grpo, expected raft"):
         parse(AlignConfig, ["--algorithm", "grpo", "--kl_budget", "3"], prog="")

@@ -183,7 +183,7 @@ def test_a_mistake_is_named(commands, capsys, flags, message):
 @pytest.mark.parametrize("task", tasks.TASKS)
 def test_no_task_has_a_training_setting(task):
     config = parse(AlignConfig, ["--config", tasks.TASKS[task].config], prog="align")
-    given = given_settings(config).without_default_run(AlignConfig)
+    given = given_settings(config).without_default_run(AlignConfig.replaces_default_run)
     of_the_task = {"model_name_or_path", "dataset_path", "columns", "system", "prompt_template", "reward"}
     of_evaluation = {"eval_dataset_path", "eval_temperature", "eval_every_n_iterations"}
     assert given.keys() <= {*of_the_task, *of_evaluation, "output_max_length", "use_lora", "num_raft_iteration"}

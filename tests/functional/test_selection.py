@@ -260,9 +260,6 @@ def test_a_random_response_of_lower_reward() -> None:
     assert found == {(1, 0), (1, 2), (1, 4)}
 
 
-BEST_OF_FOUR_NORMALS = 1.029375
-
-
 def test_best_of_is_the_mean_over_all_subsets():
     generator = np.random.default_rng(0)
     for _ in range(30):
@@ -302,7 +299,3 @@ def test_interval_of_pass_at_4_covers_the_truth(a, b):
         estimates.append(share_estimate([best_of(4, one, one) for one in solved], 2))
     assert np.mean([one.mean for one in estimates]) == pytest.approx(truth, abs=0.02)
     assert np.mean([one.low <= truth <= one.high for one in estimates]) >= 0.92
-
-
-
-

@@ -131,7 +131,7 @@ def test_a_full_disk_costs_only_the_draft_layer(tmp_path, monkeypatch, capsys):
         path.write_bytes(b"half")
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(export_check, "_write", fail)
+    monkeypatch.setattr(export_check, "_write_safetensors", fail)
     export(base := build("Llama", tmp_path / "base"), saved := tmp_path / "saved")
     assert tensors(saved).keys() == tensors(base).keys() - DRAFT.keys()
     assert declared(saved) == 0
