@@ -208,7 +208,8 @@ class FunctionKind(Kind):
         if "learned" in self.spec.options:
             return self.spec.options["learned"] == "true"
         wrapped = self.function.func if isinstance(self.function, partial) else self.function
-        owners = self.function, wrapped, getattr(wrapped, "__self__", None)  # __self__ is the instance of a method
+        instance = getattr(wrapped, "__self__", None)  # if the function is a bound method
+        owners: list[Any] = [self.function, wrapped, instance]
         is_learned = next((owner.is_learned for owner in owners if hasattr(owner, "is_learned")), False)
         if not isinstance(is_learned, bool):
             raise UserError(f"{self.spec.flag}: is_learned: got {brief(is_learned)}, expected True or False.")

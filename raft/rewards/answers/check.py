@@ -182,16 +182,20 @@ def _has_conflicting_marks(
     """Tell whether another mark of the response holds something that is neither the reference nor a part of it."""
     wrong_verdicts = (Verdict.OTHER, Verdict.SEVERAL)
     wrong_marks = [mark for mark in given.marks if _check(mark, expected, options, any_subject) in wrong_verdicts]
-    if expected.letter_among(options) and not options:  # a value may be the text of the right choice
+    # Without the texts of the choices, a marked 5 may be the text of the correct choice B. Only other letters conflict.
+    if expected.letter_among(options) and not options:
         wrong_marks = [mark for mark in wrong_marks if mark.letters]
-    if not all(mark.values for mark in wrong_marks):
+    if not all(mark.values for mark in wrong_marks):  # a mark without a value cannot be a part of the reference
         return True
-    # The differing marks do not conflict if they hold pieces of the reference, such as the coordinates of a point.
+
     marked_parts = {part.spelling: part for mark in wrong_marks for part in mark.values[0].parts}
+    # The marks 1 and 2 are components of the point (1, 2).
     components = _components(expected.value)
     if all(any(same_value(component, part) for component in components) for part in marked_parts.values()):
         return False
-    return not same_value(expected.value, read_value(", ".join(marked_parts)))  # 2 and -2 are the parts of ±2
+    # The marks 2 and -2 together equal ±2.
+    joined_marks = read_value(", ".join(marked_parts))
+    return not same_value(expected.value, joined_marks)
 
 
 def _components(value: Value) -> tuple[Value, ...]:
@@ -205,18 +209,22 @@ def _components(value: Value) -> tuple[Value, ...]:
 
 def _picks_correct_letter(given: Response, expected: Reference, options: Mapping[str, Reference]) -> bool | None:
     """Tell whether the response picks the correct choice letter; None if letters cannot decide the comparison."""
+    # The reference is a letter: "B".
     if letter := expected.letter_among(options):
-        if given.marked_letters:
+        if given.marked_letters:  # "Answer: B"
             return given.marked_letters == {letter}
-        labels_by_text = {label for label, option in options.items() if _has_same_words(given, option)}
-        return (labels_by_text or given.letters) == {letter}
+        if labels_by_text := {label for label, option in options.items() if _has_same_words(given, option)}:
+            return labels_by_text == {letter}  # "Jupiter", which is the text of choice B
+        return given.letters == {letter}  # a letter that is only mentioned
+
+    # The reference is a letter with its text: "(B) Jupiter".
     if expected.choice:
         return _matches_labelled_choice(given, expected.choice, has_options=bool(options))
 
-    # The reference may be the text of a choice, which a response may name by its letter.
-    labels = {label for label, option in options.items() if option.plain == expected.plain}
-    if labels and given.marked_letters and not _has_same_words(given, expected):
-        return len(given.marked_letters) == 1 and given.marked_letters <= labels
+    # The reference is the text of a choice, "Jupiter", and the response names a letter instead.
+    correct_labels = {label for label, option in options.items() if option.plain == expected.plain}
+    if correct_labels and given.marked_letters and not _has_same_words(given, expected):
+        return len(given.marked_letters) == 1 and given.marked_letters <= correct_labels
     return None
 
 
@@ -427,23 +435,35 @@ class Response:
 
     def _comma_readings(self, text: str) -> list[str]:
         """List what the commas and points of an expression may mean: ``2,5`` is a list, 2.5, or either."""
-        # First the cases that the expression itself or the language decides.
         converted = to_decimal_points(text)
-        if converted == text or needs_decimal_commas(text):
+        if converted == text:  # "5", "0.25"
             return [converted]
-        if suggests_decimal_commas(text) and self._language.is_unsupported:
+        if needs_decimal_commas(text):  # "0,05"
+            return [converted]
+        if suggests_decimal_commas(text) and self._language.is_unsupported:  # "0,125" in German
             return [converted]
         if self._writes_points:
             return [text]
-        # A number such as 2,5: a decimal or a list.
-        if not has_thousands_or_decimal(text):
-            repeats_item = len(parts_of(text)) > len(read_value(text).parts)  # 5,5 is not the list "5, 5"
-            is_decimal = repeats_item or (self._has_commas and self._writes_commas)
-            return [converted] if is_decimal else [text, converted]
-        # A number such as 1,500 or 1.500: a decimal or thousands.
+        if has_thousands_or_decimal(text):
+            return self._thousands_or_decimal_readings(text, converted)
+        return self._list_or_decimal_readings(text, converted)
+
+    def _list_or_decimal_readings(self, text: str, converted: str) -> list[str]:
+        """Read a number such as ``2,5``. ``converted`` is its reading with a decimal comma, 2.5."""
+        repeats_item = len(parts_of(text)) > len(read_value(text).parts)
+        if repeats_item:  # 5,5 is not the list "5, 5"
+            return [converted]
+        if self._has_commas and self._writes_commas:  # both the references and the response have decimal commas
+            return [converted]
+        return [text, converted]
+
+    def _thousands_or_decimal_readings(self, text: str, converted: str) -> list[str]:
+        """Read a number such as ``1,500`` or ``1.500``. ``converted`` is its German reading: 1.5 or 1500."""
         if self._writes_commas:  # a model may still write an English 1.500
             return [converted] if "," in text else [text, converted]
-        return [text, to_decimal_points(text, converts_thousands=self._language is Language.EUROPEAN_SCRIPT)]
+        if self._language is Language.EUROPEAN_SCRIPT:
+            return [text, converted]
+        return [text, to_decimal_points(text, converts_thousands=False)]
 
     @cached_property
     def words(self) -> set[str]:

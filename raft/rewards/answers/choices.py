@@ -233,33 +233,46 @@ def _leading_letters(text: str) -> set[str]:
 def _continues_list(letter: re.Match[str], *, has_text: bool) -> bool:
     """Tell whether a matched letter is a further choice, as B is in "A, B".
 
-    The B of "A, and B is wrong" or "A (B was close)" is not, nor is the I of "(C) I and II".
-
     Args:
         has_text: whether the first letter is followed by the text of its choice.
     """
     separator, after = letter[0], letter.string[letter.end() : letter.end() + 20]
-    is_choice_text = has_text and not _LIST_SEPARATOR.search(separator) and not _NEXT_LABEL.match(after)
-    is_remark = " (" in separator and after.startswith(" ")
-    return not (is_choice_text or is_remark or _REJECTED.match(letter.string, letter.end()))
+    if _REJECTED.match(letter.string, letter.end()):  # "A, and B is wrong"
+        return False
+    if " (" in separator and after.startswith(" "):  # a remark: "A (B was close)"
+        return False
+    if has_text:  # the letter may start that text, as the I of "(C) I and II" does, unlike the B of "A. B. C."
+        return bool(_LIST_SEPARATOR.search(separator) or _NEXT_LABEL.match(after))
+    return True
 
 
 def _unmarked_letters(text: str, accepts_mention: bool) -> set[str]:
     """Pick the letters of a text with no marked answer: those it calls correct, concludes with, or starts with."""
     mentions = [match for match in [*_MENTION.finditer(text)][-MAX_MARKS:] if _is_proposed(match)]
+    # "B is correct."
     if called_correct := [match for match in mentions if _CALLED_CORRECT.match(text, match.end())]:
         return {letter for match in called_correct for letter in _list_around(match)}
+    # "Therefore, B."
     if concluded := [match for match in mentions if _CONCLUSION.search(_text_before(match))]:
         return _list_around(concluded[-1])
-    first, labels = _FIRST_LETTER.match(text), set(_LIST_ITEM.findall(text))
-    if first and _LABEL_END.match(text, first.end()) and len(labels) < 2:
+
+    # "B. Jupiter is the largest", unless the response goes through the choices with a line for each.
+    line_labels = set(_LIST_ITEM.findall(text))
+    lists_choices = len(line_labels) > 1
+    first = _FIRST_LETTER.match(text)
+    if first and _LABEL_END.match(text, first.end()) and not lists_choices:
         return _leading_letters(text)
+
+    # Fall back to the letter that is mentioned last.
     if not (mentions and accepts_mention):
         return set()
-    last = mentions[-1]  # if it only ends a list of all choices, the response has chosen them all
-    is_list_item = len(labels) > 1 and _LIST_ITEM.match(text, text.rfind("\n", 0, last.start()) + 1)
-    is_repeated = sum(match[1] == last[1] for match in mentions) > 1
-    return labels if is_list_item and not is_repeated else _list_around(last)
+    last = mentions[-1]
+    last_line_start = text.rfind("\n", 0, last.start()) + 1
+    ends_list = lists_choices and _LIST_ITEM.match(text, last_line_start)
+    is_mentioned_once = sum(match[1] == last[1] for match in mentions) == 1
+    if ends_list and is_mentioned_once:  # the lines "A. Mars" and "B. Jupiter" choose both, and not just B
+        return line_labels
+    return _list_around(last)
 
 
 def _text_before(letter: re.Match[str]) -> str:
@@ -282,36 +295,76 @@ def _list_around(letter: re.Match[str]) -> set[str]:
     return letters
 
 
+@dataclass(frozen=True)
+class _Sentence:
+    """A sentence near the end of a response, which may be a guess."""
+
+    text: str
+    is_hedged: bool = False  # "Maybe 389", or the "Or 390" that follows it
+
+    @property
+    def values(self) -> list[str]:
+        return _offered_values(self.text)
+
+    @property
+    def has_lead_in(self) -> bool:
+        """Whether the sentence is more than a single value: "The answer is 24", but not "24"."""
+        return self.values != [self.text]
+
+
 def final_guesses(response: str) -> list[str]:
-    """List the different values that a response offers at its end, with no work between them; [] if it has one."""
+    """List the different values that a response offers at its end, with no work between them.
+
+    The response guesses only if the list has several values.
+    """
     # The last sentence must offer only plain values, all of one quantity: "x = 3 or x = 4", but not "x = 3 or y = 4".
-    *earlier, last = _closing_sentences(response) or [""]
-    last_statement = _CONCLUDING_WORD.sub("", last)
-    guesses = _offered_values(last_statement)
-    if not all(map(_is_bare_value, guesses)) or len(set(map(_without_number, guesses))) != 1:
+    *earlier_texts, last_text = _closing_sentences(response) or [""]
+    last = _Sentence(_CONCLUDING_WORD.sub("", last_text))
+    if not all(map(_is_bare_value, last.values)) or len(set(map(_without_number, last.values))) != 1:
         return []
-    is_conclusion = last_statement != last  # it starts with a word such as "Thus"
-    has_lead_in = guesses != [last_statement]  # it is more than a bare value, as in "The answer is 24"
-    are_alternatives = len(guesses) > 1  # whether the wording shows that the values compete
-    # Walk backwards, and collect values until a sentence is a step of the work.
-    for previous, sentence in reversed([*pairwise(["", *earlier[-MAX_SENTENCES:]])]):
-        offered = _offered_values(sentence)
-        continues_hedge = sentence.lower().startswith("or ") and _HEDGE.search(previous)
-        is_hedged = bool(_HEDGE.search(sentence) or continues_hedge)
-        is_program_output = has_lead_in and offered == [sentence] and len(guesses) == 1  # "23.5", "The answer is 24"
-        is_other_quantity = any(_without_number(value) != _without_number(guesses[-1]) for value in offered)
-        is_work_step = is_conclusion or is_program_output or is_other_quantity
-        if not all(map(_is_bare_value, offered)) or (is_work_step and not is_hedged):
+
+    # Walk backwards, and collect guesses until a sentence is a step of the work.
+    is_conclusion = last.text != last_text  # "Thus, 24" marks the sentences before it as work
+    guesses = last.values
+    guessing_sentences: list[_Sentence] = []
+    for sentence in reversed(_with_hedges(earlier_texts[-MAX_SENTENCES:])):
+        if not all(map(_is_bare_value, sentence.values)):
             break
-        guesses = _last_distinct([*offered, *guesses])
-        if offered != [sentence]:
-            has_lead_in = True
-        is_worded_as_answer = _without_number(sentence) in (_without_number(last), "####")
-        if is_hedged or is_worded_as_answer:
-            are_alternatives = True
+        is_work = is_conclusion or _is_work_step(sentence, [*guessing_sentences, last], guesses)
+        if is_work and not sentence.is_hedged:
+            break
+        guessing_sentences.append(sentence)
+        guesses = _last_distinct([*sentence.values, *guesses])
     guesses = _last_distinct(guesses)
-    # Two values may be only a step and its result: "The result is 23.5", then "The answer is 24".
-    return guesses if are_alternatives or len(guesses) == _MAX_GUESSES else []
+
+    # Two values may be only a step and its result: "The result is 23.5", then "The answer is 24". So require evidence.
+    if len(guesses) == _MAX_GUESSES:
+        return guesses
+    if len(last.values) > 1:  # "It is 23 or 24."
+        return guesses
+    if any(sentence.is_hedged for sentence in guessing_sentences):  # "Maybe 23. The answer is 24."
+        return guesses
+    answer_wordings = (_without_number(last_text), "####")  # "The answer is 23. The answer is 24."
+    return guesses if any(_without_number(sentence.text) in answer_wordings for sentence in guessing_sentences) else []
+
+
+def _with_hedges(texts: list[str]) -> list[_Sentence]:
+    """Note for each of these consecutive sentences whether it is hedged."""
+    sentences = []
+    for previous, text in pairwise(["", *texts]):
+        continues_hedge = text.lower().startswith("or ") and _HEDGE.search(previous)
+        sentences.append(_Sentence(text, is_hedged=bool(_HEDGE.search(text) or continues_hedge)))
+    return sentences
+
+
+def _is_work_step(sentence: _Sentence, later_sentences: list[_Sentence], later_guesses: list[str]) -> bool:
+    """Tell whether a sentence of plain values leads to the later guesses, instead of competing with them."""
+    # It is about another quantity: "x = 3", then "y = 4".
+    if any(_without_number(value) != _without_number(later_guesses[-1]) for value in sentence.values):
+        return True
+    # It is the output of a program: "23.5", then "The answer is 24".
+    precedes_one_answer = len(later_guesses) == 1 and any(later.has_lead_in for later in later_sentences)
+    return precedes_one_answer and not sentence.has_lead_in
 
 
 def _closing_sentences(response: str) -> list[str]:

@@ -289,14 +289,20 @@ def _first_sentence(phrase: re.Match[str]) -> tuple[str, str]:
 
 def _starts_reasoning(phrase: re.Match[str], sentence: str, rest: str) -> bool:
     """Tell whether "Answer:" only heads a worked solution. ``rest`` is the text after its first ``sentence``."""
-    if sentence == "1" and _SECOND_STEP.search(rest):
+    if sentence == "1" and _SECOND_STEP.search(rest):  # a numbered list: "Answer: 1. Halve 48\n2. Add"
         return True
-    if "=" in rest and _ARITHMETIC_STEP.search(sentence):
+    if "=" in rest and _ARITHMETIC_STEP.search(sentence):  # "Answer: 48 / 2 = 24. 48 + 24 = 72"
         return True
-    is_opening_label = "is" not in phrase[0] and not has_digit(phrase.string[: phrase.start()])
-    is_continued = has_digit(rest) and not (_EXPLANATION.match(rest) or starts_chinese_reason(rest))
+
+    # What remains is a solution in words: "Answer: She sold 48 in April. So she sold 72."
+    if "is" in phrase[0] or has_digit(phrase.string[: phrase.start()]):  # "The answer is", or the work came earlier
+        return False
+    if not has_digit(rest):  # no later number could be the answer
+        return False
+    if _EXPLANATION.match(rest) or starts_chinese_reason(rest):  # "Answer: She sold 72. Explanation: ..."
+        return False
     max_words = 3 if sentence[:1].isdigit() else 1  # "72 paper clips" is an answer, "She sold 48" is a step
-    return is_opening_label and is_continued and _count_words(_mask_formulas(sentence)) > max_words
+    return _count_words(_mask_formulas(sentence)) > max_words
 
 
 def _count_words(prose: str) -> float:
@@ -314,24 +320,31 @@ def _announced_readings(
 ) -> tuple[str, ...]:
     """Read the answer in the sentence after an answer phrase. With ``is_strict``, the sentence must start with it."""
     spans = expressions_in(sentence)
-    if not spans:
+    if not spans:  # without a number or a formula, only a letter counts, such as "x" or "(B)"
         symbol = trimmed(sentence)
         return (symbol,) if _ONE_LETTER.fullmatch(symbol) and not is_strict else ()
-    first, *others = spans
-    starts_with_value = bool(_QUALIFIER.fullmatch(sentence[: first.start]))
-    has_verb = "is" in phrase  # "The answer is", as opposed to "Answer:"
+    first = spans[0]
+    starts_with_value = bool(_QUALIFIER.fullmatch(sentence[: first.start]))  # "72 clips", "about 72"
     if is_strict and not starts_with_value:
         return ()
-    if starts_with_value and others and sentence[first.end : others[0].start] == " to ":  # a range or a ratio
-        return (f"{first.text}:{others[0].text}",)
+
+    # A range or a ratio: "3 to 5".
+    if starts_with_value and len(spans) > 1 and sentence[first.end : spans[1].start] == " to ":
+        return (f"{first.text}:{spans[1].text}",)
+
+    # Chinese puts the result last, unless a value directly follows "the answer is".
+    has_verb = "is" in phrase  # "The answer is", as opposed to "Answer:"
     if _is_mostly_chinese(sentence) and not (starts_with_value and has_verb):
         ends, in_question = [span.end for span in spans], [span.text in question_numbers for span in spans]
         index = chinese_result_index(sentence, ends, in_question, is_first_clause=starts_with_value or has_verb)
         return (*_whole_line_reading(sentence, spans), *_readings(spans[index]))
+
+    # The usual case: "72 clips in 2 months", but not "48 clips + 24 = 72".
     if starts_with_value and not _OPERATION.match(sentence, first.end):
         return (*_whole_line_reading(sentence, spans), *_readings(first))
     if is_strict:
         return ()
+
     # In "48 and 24 more, so 72 in 2 months", the answer follows the last word that introduces a result.
     starts = [match.end() for match in _INTRODUCES_RESULT.finditer(sentence) if match.end() < spans[-1].end]
     start = max(starts, default=0)
@@ -513,14 +526,16 @@ def _is_word(match: re.Match[str], line: str) -> bool:
     word, before, after = match[0], match.string[: match.start()][-2:], match.string[match.end() :][:9]
     if _INDEXED_VARIABLE.match(word):
         return False
-    if len(word) == 1:  # a variable, except in "5 T-shirts", "a total" and "I get"
-        if before.endswith(" ") and _COMPOUND.match(after):
+    if len(word) == 1:  # a variable, with two exceptions
+        if before.endswith(" ") and _COMPOUND.match(after):  # "5 T-shirts"
             return True
-        return word in "aAI" and before[-1:] in " " and _AFTER_ARTICLE.match(line, match.end()) is not None
-    if len(word) > 3 or word.lower() in _SHORT_WORDS or not word.isalpha():
+        starts_word = not before or before.endswith(" ")
+        return word in "aAI" and starts_word and _AFTER_ARTICLE.match(line, match.end()) is not None  # "a total"
+    if len(word) > 3 or word.lower() in _SHORT_WORDS or not word.isalpha():  # "clips", "of", "I'm"
         return True
-    if len(word) == 3 and word != "abc" and any(vowel in word.lower() for vowel in "aeiou"):
+    if len(word) == 3 and word != "abc" and any(vowel in word.lower() for vowel in "aeiou"):  # "and"
         return True
+    # Two or three other letters are variables only next to mathematics: "2xy", "xy + 1".
     return not (_MATH_BEFORE.search(before) or _MATH_AFTER.match(after))
 
 

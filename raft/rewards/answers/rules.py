@@ -270,18 +270,17 @@ class Exact:
         return matches[-1][group] or ""
 
 
-def _float_spellings(answer: object, response: str) -> list[str]:
-    """List further accepted spellings of a reference that was loaded as a float, and so lost its own spelling.
-
-    The reference 4.0 accepts "4" and "4.0", since a table with empty cells turns integers into floats. The reference
-    2.5 accepts the response itself if that has the same value, such as "2.50".
-    """
-    if isinstance(answer, list | tuple):
-        return [text for item in answer if isinstance(item, float) for text in _float_spellings(item, response)]
-    if isinstance(answer, float) and not str(answer).endswith(".0"):
-        return [response] if _DECIMAL.fullmatch(response) and float(response) == answer else []
-    is_whole = isinstance(answer, WholeFloat | float) and str(answer).endswith(".0")
-    return [str(answer), str(answer).removesuffix(".0")] if is_whole else []
+def _float_spellings(cell: object, response: str) -> list[str]:
+    """List further accepted spellings of a reference that was loaded as a float, and so lost its own spelling."""
+    if isinstance(cell, list | tuple):
+        return [text for item in cell if isinstance(item, float) for text in _float_spellings(item, response)]
+    # A table with empty cells turns integers into floats, so the reference 4.0 accepts "4.0" and "4".
+    if isinstance(cell, WholeFloat | float) and str(cell).endswith(".0"):
+        return [str(cell), str(cell).removesuffix(".0")]
+    # The reference 2.5 accepts a response with the same value, such as "2.50".
+    if isinstance(cell, float) and _DECIMAL.fullmatch(response) and float(response) == cell:
+        return [response]
+    return []
 
 
 def _check_index_from(index_from: str) -> None:
@@ -342,22 +341,29 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
     if choices and isinstance(answer, WholeFloat) and answer not in choices.values():
         answer = answer.removesuffix(".0")
         texts = [answer]
-    text = texts[0].strip()
-    may_be_index = choices and len(texts) == 1 and text in map(str, range(len(choices) + 1))
-    if not may_be_index:
+    if not choices or len(texts) > 1:
+        return texts
+    number = texts[0].strip()
+    if number not in map(str, range(len(choices) + 1)):  # too large for an index, or not an integer
         return texts
     if index_from:
-        index = int(text) - int(index_from)
-        if 0 <= index < len(choices):
-            return [[*choices][index]]
-        expected = f"expected {index_from} to {len(choices) - 1 + int(index_from)} with index_from={index_from}"
-        return NoScore(f"was given an {column} that is not the {_INDEX_REASON}", f"got {text}, {expected}")
-    # Without index_from, the integer is usable only if it is a choice's label or text.
-    if text in choices or (text in choices.values() and _has_type_of_choices(answer, text, candidate)):
+        return _label_at_index(number, [*choices], column, index_from)
+    if number in choices:  # the choices are labelled 1, 2, 3
+        return texts
+    if number in choices.values() and _has_type_of_choices(answer, number, candidate):  # the text of a choice
         return texts
     # Do not guess whether indices start at 0 or 1. Only a 0 is unambiguous, so only the first choice could be rewarded.
     remedy = "write the letter of the choice; rule:math and rule:exact also take index_from=0 or index_from=1"
-    return NoScore(f"was given an {column} that is the {_INDEX_REASON}", f"{text} may count from 0 or 1; {remedy}")
+    return NoScore(f"was given an {column} that is the {_INDEX_REASON}", f"{number} may count from 0 or 1; {remedy}")
+
+
+def _label_at_index(number: str, labels: Sequence[str], column: str, index_from: str) -> list[str] | NoScore:
+    """Convert the index of a choice to its label: "2" gives ["B"] if ``index_from`` is "1"."""
+    index = int(number) - int(index_from)
+    if 0 <= index < len(labels):
+        return [labels[index]]
+    expected = f"expected {index_from} to {len(labels) - 1 + int(index_from)} with index_from={index_from}"
+    return NoScore(f"was given an {column} that is not the {_INDEX_REASON}", f"got {number}, {expected}")
 
 
 def _has_type_of_choices(answer: object, text: str, prompt: Candidate) -> bool:
@@ -388,12 +394,17 @@ def _objects(value: object) -> list[Mapping[object, object]]:
 
 def _has_unsupported_object(answer: object) -> bool:
     """Whether an answer contains an object from which ``_flatten`` would drop fields."""
+    if isinstance(answer, list | tuple):
+        return any(map(_has_unsupported_object, answer))
     if not isinstance(answer, Mapping):
-        return isinstance(answer, list | tuple) and any(map(_has_unsupported_object, answer))
-    filled = {name for name, value in answer.items() if value is not None}  # Parquet adds the fields of other rows
-    has_text_and_value = "text" in filled and "value" in filled  # these two may hold different things
-    is_only_text = filled.issubset(TEXT_FIELDS) and not has_text_and_value
-    return not (is_only_text or _has_qa_layout(answer)) or _has_unsupported_object([*map(answer.get, TEXT_FIELDS)])
+        return False
+    if not _has_qa_layout(answer):  # the other fields of such a layout are only metadata
+        filled = {name for name, value in answer.items() if value is not None}  # Parquet adds the fields of other rows
+        if not filled.issubset(TEXT_FIELDS):  # {"text": "Paris", "country": "France"}
+            return True
+        if "text" in filled and "value" in filled:  # two different things, as in {"text": "price", "value": 5}
+            return True
+    return any(_has_unsupported_object(answer.get(name)) for name in TEXT_FIELDS)
 
 
 def _flatten(answer: object) -> list[str]:
@@ -468,11 +479,12 @@ class Notation:
         if self.has_commas is not None:
             return self.has_commas
         unclear = next(filter(is_list_or_decimal, self._punctuated_answers(candidate)), None)
-        # The column's notation is unknown. If only this row has been seen, read it as English unless its language
-        # is unsupported.
-        if unclear is None or not (self.is_decided or _language_of_questions([candidate]).is_unsupported):
+        if unclear is None:  # the reference has no number such as 2,5
             return False
-        if suggests_decimal_commas(unclear):
+        # A server sees only this row. It reads 2,5 as an English list, unless the question's language is unsupported.
+        if not self.is_decided and not _language_of_questions([candidate]).is_unsupported:
+            return False
+        if suggests_decimal_commas(unclear):  # such as 0,1250
             return True
         detail = f"{brief(unclear, 80)} may have a decimal comma or be a list. {_COMMA_REMEDY}"
         return NoScore(f"was given an {self.column} with two readings", detail)
@@ -502,7 +514,8 @@ def _uses_decimal_commas(answers: Sequence[str], language: Language) -> bool | N
 def _language_of_questions(prompts: Sequence[Candidate]) -> Language:
     """Return the most common language of the questions. If all are too short, detect it on their joined text."""
     questions = [*map(question_of, prompts[:: len(prompts) // MAX_QUESTIONS + 1])]
-    languages = [language for language in map(language_of, questions) if language is not Language.UNKNOWN]
+    detected = map(language_of, questions)
+    languages: list[Language] = [language for language in detected if language is not Language.UNKNOWN]
     if not languages:
         return language_of("\n".join(questions), MIN_WORDS)
-    return max(Language, key=lambda language: languages.count(language))
+    return max(Language, key=languages.count)

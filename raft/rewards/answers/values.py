@@ -369,14 +369,22 @@ def _states_number(given: Value, expected: Number) -> bool:
             return True
         if allows_fraction and _REPEATING_DECIMAL.fullmatch(side):
             return True
-    # Last, accept an unusual notation of the number, such as {5}, 5 + 0i, 3:4 or 2 + 1/2. Read its first digit runs as
-    # a number, a fraction or a mixed fraction. Any further runs must be 0 or 1, which hide no calculation.
+    return _has_digits_of(given, expected, allows_fraction=allows_fraction)
+
+
+def _has_digits_of(given: Value, expected: Number, *, allows_fraction: bool) -> bool:
+    """Tell whether an answer is the number in an unusual notation, such as ``{5}``, ``5 + 0i``, ``3:4`` or ``2 + 1/2``.
+
+    Its first runs of digits must form the number. Any further runs must be 0 or 1, which hide no calculation.
+    """
     digit_runs = _DIGIT_RUN.findall(given.spelling.rpartition("=")[2].replace("{,}", ""))
+    unsigned = replace(expected, value=abs(expected.value))  # the runs have no sign
+    # Read one run as a number, two as a fraction, and three as a mixed fraction.
     templates = ("{}", "{}/{}", "{} {}/{}") if allows_fraction else ("{}",)
     for num_used, template in enumerate(templates[: len(digit_runs)], 1):
         number = read_number(template.format(*digit_runs))
         others_are_neutral = set(digit_runs[num_used:]) <= {"0", "1"}
-        if number and others_are_neutral and same_number(replace(expected, value=abs(expected.value)), number):
+        if number and others_are_neutral and same_number(unsigned, number):
             return True
     return False
 

@@ -17,7 +17,6 @@ import ast
 import re
 from collections.abc import Collection, Iterable
 from functools import lru_cache
-from itertools import filterfalse
 
 from raft.rewards.code.programs import global_names, parse_python, unparse, variable_names, walk_all, words_in
 
@@ -170,27 +169,35 @@ def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.
     try_blocks = [node for node in nodes if isinstance(node, ast.Try) and _only_reports(node, checked_names)]
     if not try_blocks:
         return body
-    # Find out whether the tests also have ordinary checks: outside these blocks and the helpers that they may call.
     checking_functions = [node for node in body if isinstance(node, FUNCTION_NODES) and has_checks(node)]
-    maybe_caught = {*walk_all([*try_blocks, *filterfalse(is_test, checking_functions)])}
-    has_uncaught_checks = any(_is_check(node) for node in nodes if node not in maybe_caught)
+    # An ordinary check is outside these blocks, and outside the helper functions that they may call.
+    helpers = [function for function in checking_functions if not is_test(function)]
+    maybe_caught = {*walk_all([*try_blocks, *helpers])}
+    has_ordinary_checks = any(_is_check(node) for node in nodes if node not in maybe_caught)
 
-    # Wrap the code whose failures would be swallowed.
     for block in try_blocks:
-        if any(map(_always_fails, block.body)):  # it expects an exception, and would catch its own "assert False"
-            block.body = [
-                _record_failures([node], "AssertionError") if _always_fails(node) else node for node in block.body
-            ]
-        elif _checks_results([*block.body, *block.orelse], {function.name for function in checking_functions}):
-            # Record every exception, or else a program that always raises would pass. But if the tests have ordinary
-            # checks too, "except: pass" means that the program may raise here, so record only failed assertions.
-            only_passes = all(isinstance(handler.body[0], ast.Pass) for handler in block.handlers)
-            recorded = "AssertionError" if has_uncaught_checks and only_passes else "Exception"
-            block.body = [_record_failures(block.body, recorded)]
+        _record_in_try(block, {function.name for function in checking_functions}, has_ordinary_checks)
     for test in filter(is_test, checking_functions):  # a runner may call it by another name
         test.body = [_record_failures(test.body, "Exception")]
     reraise = _RERAISE_UNLESS_SKIP if can_skip else _RERAISE
     return [*ast.parse("_raft_failures = []").body, *body, *ast.parse(reraise).body]
+
+
+def _record_in_try(block: ast.Try, checking_functions: Collection[str], has_ordinary_checks: bool) -> None:
+    """Make a ``try`` that would swallow failures record them first."""
+    # The block expects an exception, and would catch its own alarm: "try: f(-1); assert False". Record only that alarm.
+    if any(map(_always_fails, block.body)):
+        block.body = [
+            _record_failures([node], "AssertionError") if _always_fails(node) else node for node in block.body
+        ]
+        return
+    if not _checks_results([*block.body, *block.orelse], checking_functions):  # such as "try: import numpy"
+        return
+    only_passes = all(isinstance(handler.body[0], ast.Pass) for handler in block.handlers)
+    if has_ordinary_checks and only_passes:  # next to ordinary checks, "except: pass" means that the program may raise
+        block.body = [_record_failures(block.body, "AssertionError")]
+    else:  # record every exception, or else a program that always raises would pass
+        block.body = [_record_failures(block.body, "Exception")]
 
 
 def line_of_check(code: str, number: int) -> str:
@@ -253,26 +260,33 @@ def _always_fails(node: ast.AST) -> bool:
         return isinstance(node.test, ast.Constant) and not node.test.value
     if isinstance(node, ast.Expr):
         return _called_name(node.value) == "fail"
-    return _is_check(node)
+    return _is_check(node)  # "raise AssertionError"
 
 
 def _only_reports(block: ast.Try, checked_names: Collection[str]) -> bool:
     """Whether a ``try`` catches a failed assertion, and then only prints, counts or ignores it.
 
-    Any other ``try`` expects or evaluates the exception, so the tests' own result stands. The same holds if the handler
-    sets a variable in ``checked_names``, the names that checks read.
+    Args:
+        checked_names: the variables that the checks of the tests read.
     """
-    if any(map(_always_fails, block.orelse)):
+    if any(map(_always_fails, block.orelse)):  # "else: assert False" expects the exception
         return False
-    for handler in block.handlers:
-        caught = {*map(_called_name, ast.walk(handler.type))} if handler.type else {"Exception"}
-        if caught & {"AssertionError", "Exception", "BaseException"}:
-            prints = any(_called_name(part).startswith("print") for part in ast.walk(handler))
-            only_counts = all(isinstance(line, _PASSIVE_STATEMENTS) for line in handler.body)
-            names = [part for part in ast.walk(handler) if isinstance(part, ast.Name)]
-            sets_checked_name = any(isinstance(name.ctx, ast.Store) and name.id in checked_names for name in names)
-            return (prints or only_counts) and not (sets_checked_name or has_checks(handler))
-    return False
+    handler = next(filter(_catches_assertions, block.handlers), None)
+    if handler is None or has_checks(handler):  # a check in the handler evaluates the exception
+        return False
+    nodes = [*ast.walk(handler)]
+    assigned = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
+    if not assigned.isdisjoint(checked_names):  # "failed += 1", with "assert not failed" later
+        return False
+    prints = any(_called_name(node).startswith("print") for node in nodes)
+    return prints or all(isinstance(line, _PASSIVE_STATEMENTS) for line in handler.body)
+
+
+def _catches_assertions(handler: ast.ExceptHandler) -> bool:
+    if handler.type is None:  # a bare "except:"
+        return True
+    caught = {*map(_called_name, ast.walk(handler.type))}
+    return bool(caught & {"AssertionError", "Exception", "BaseException"})
 
 
 def _checks_results(statements: list[ast.stmt], checking_functions: Collection[str]) -> bool:
@@ -415,7 +429,11 @@ class _Watcher:
             return any(map(self._checks_program, ast.iter_child_nodes(node)))
         names = _identifiers(node)
         calls_check = any(name in self.checking_functions or name.startswith("assert") for name in names)
-        return (has_checks(node) or calls_check) and (self._uses_program(node) or not names & _RUNNER_NAMES)
+        if not (has_checks(node) or calls_check):
+            return False
+        if names & _RUNNER_NAMES:  # "assert result.wasSuccessful()" counts only if it also mentions the program
+            return self._uses_program(node)
+        return True
 
     def _looks_up_program(self, node: ast.AST) -> bool:
         """Whether code looks for a name in the program, as ``hasattr(stack, "peek")`` and ``globals()`` do."""

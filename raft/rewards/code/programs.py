@@ -12,6 +12,7 @@ import threading
 import warnings
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
 
 from raft.rewards.rules.languages import question_of
 from raft.rewards.source import Candidate
@@ -44,34 +45,43 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     Args:
         names: the names that the assertions need from the program; None for stdin/stdout tests.
     """
-    # Find the code in the answer, which is the response without its thoughts.
-    answer = candidate.reading.answer or ""
-    if answer == candidate.completion.strip():
-        answer = candidate.completion  # with the indentation of its first line
-    question = question_of(candidate)
-    before_fence, _, after_fence = answer.partition("```")
-    prompt_opens_block = question.count("```") % 2 == 1
-    if prompt_opens_block and before_fence.strip() and after_fence[:1].isspace():  # this fence closes that block
-        answer = before_fence
-    answer = inside_tags(answer, "answer")
+    answer = _text_with_code(candidate)
     blocks = fenced_blocks(answer, LANGUAGES)
     program = _join_blocks(blocks, names) if blocks else answer
     dedented = textwrap.dedent(program).strip()
+    if names is None or not dedented:
+        return dedented
 
     # If the prompt ends with an unfinished function, as in HumanEval, combine the code with the prompt's.
-    prompt_code, function = _unfinished_function(question) if names is not None else ("", None)
-    if not (function and dedented):
+    prompt_code, function = _unfinished_function(question_of(candidate))
+    if function is None:
         return dedented
     if function.name in _defined_names(dedented):  # it needs only the imports and helpers before that function
         return preceded_by(_lines_before(function, prompt_code), dedented)
+    return prompt_code + _indented_body(program, was_fenced=bool(blocks))
 
-    # The code is only the function's body. Append it, with the indentation that it needs.
-    first_line, *other_lines = program.strip("\n").split("\n")
+
+def _text_with_code(candidate: Candidate) -> str:
+    """Narrow a response to the part that has its code: after its thoughts, and inside any ``<answer>`` tag."""
+    answer = candidate.reading.answer or ""
+    if answer == candidate.completion.strip():  # it has no thoughts, so keep the indentation of its first line
+        answer = candidate.completion
+    # If the prompt ends inside a code block, the response starts with code, and its first fence closes that block.
+    prompt_opens_block = question_of(candidate).count("```") % 2 == 1
+    before_fence, _, after_fence = answer.partition("```")
+    if prompt_opens_block and before_fence.strip() and after_fence[:1].isspace():
+        answer = before_fence
+    return inside_tags(answer, "answer")
+
+
+def _indented_body(body: str, *, was_fenced: bool) -> str:
+    """Give the body of a function the indentation that it needs."""
+    first_line, *other_lines = body.strip("\n").split("\n")
     if first_line[:1].isspace():
-        return prompt_code + program
-    if not blocks and all(line[:1].isspace() or not line for line in other_lines):  # only the first lost its indent
-        return f"{prompt_code}    {program.strip()}"
-    return prompt_code + textwrap.indent(program, "    ")
+        return body
+    if not was_fenced and all(line[:1].isspace() or not line for line in other_lines):  # only the first lost its indent
+        return f"    {body.strip()}"
+    return textwrap.indent(body, "    ")
 
 
 def prompt_helpers(candidate: Candidate) -> str:
@@ -101,14 +111,17 @@ def _join_blocks(blocks: Sequence[str], names: Collection[str] | None) -> str:
     # For each block, the global names that it defines, and those that it needs from elsewhere.
     defines, needs = zip(*map(_global_names_if_valid, blocks), strict=True)
     for main in reversed(range(len(blocks))):
-        if names is not None and not _defined_names(blocks[main]) & {*names}:
-            continue
-        chosen = _needed_blocks(defines, needs, main, names or ())
-        if names is not None:  # the main block goes last, so that its definitions win when the tests run
-            chosen.sort(key=lambda index: index == main)
-        program = "\n".join(blocks[index] for index in chosen)
-        if names is not None or _READS_STDIN.search(program):
-            return preceded_by(_used_imports(blocks[:main], program), program)
+        if names is None:  # stdin/stdout tests
+            program = "\n".join(blocks[index] for index in _needed_blocks(defines, needs, main, ()))
+            if not _READS_STDIN.search(program):
+                continue
+        else:
+            if not _defined_names(blocks[main]) & {*names}:
+                continue
+            # The main block goes last, so that its definitions win when the tests run.
+            helpers = [blocks[index] for index in _needed_blocks(defines, needs, main, names) if index != main]
+            program = "\n".join([*helpers, blocks[main]])
+        return preceded_by(_used_imports(blocks[:main], program), program)
     return blocks[-1]
 
 
@@ -178,31 +191,46 @@ def fenced_blocks(answer: str, languages: Collection[str]) -> list[str]:
     return [textwrap.dedent(text) for text in tagged or untagged if text.strip()]
 
 
+@dataclass
+class _OpenBlock:
+    """A Markdown code block whose closing fence has not been read yet."""
+
+    fence: str
+    language: str
+    max_indentation: int  # of the closing fence; a fence further to the right is part of a docstring
+    lines: list[str] = field(default_factory=list)
+
+    def is_closing_line(self, line: str) -> bool:
+        """Whether a line starts with the closing fence."""
+        return line.lstrip().startswith(self.fence) and _indentation(line) <= self.max_indentation
+
+    def is_code_with_closing_fence(self, line: str) -> bool:
+        """Whether the closing fence directly follows a line of code. A fence in a comment does not count."""
+        return line.rstrip().endswith(self.fence) and line.strip() != self.fence and "#" not in line
+
+
 def _all_fenced_blocks(answer: str) -> Iterator[tuple[str, str]]:
-    """Yield the language and the text of each block. A fence at the end of a line of code closes it, too."""
-    fence, language = "", ""  # of the open block; fence is empty outside a block
-    lines: list[str] = []
-    margin = 0  # the largest indentation that a closing fence may have
+    """Yield the language and the text of each block."""
+    block: _OpenBlock | None = None
     for line in answer.replace("\r\n", "\n").split("\n"):
         # If a fence with a language follows an empty block, the earlier fence was only mentioned in prose.
-        if not fence or (_FENCE_WITH_LANGUAGE.match(line) and not any(lines)):
+        if block is None or (_FENCE_WITH_LANGUAGE.match(line) and not any(block.lines)):
             if opening := _OPENING_FENCE.search(line):
-                fence, language, lines = opening[1].strip(), opening[2].lower(), []
-                margin = _indentation(line) + 3  # a fence further to the right is part of a docstring
-                code, closing_fence, _ = opening[3].partition(fence)
+                block = _OpenBlock(opening[1].strip(), opening[2].lower(), max_indentation=_indentation(line) + 3)
+                code, closing_fence, _ = opening[3].partition(block.fence)
                 if closing_fence:  # the whole block is on this line
-                    fence = ""
-                    yield language, code
-        elif line.lstrip().startswith(fence) and _indentation(line) <= margin:
-            yield language, "\n".join(lines)
-            fence = ""
-        elif line.rstrip().endswith(fence) and line.strip() != fence and "#" not in line:
-            yield language, "\n".join([*lines, line.rstrip().removesuffix(fence)])
-            fence = ""
+                    yield block.language, code
+                    block = None
+        elif block.is_closing_line(line):
+            yield block.language, "\n".join(block.lines)
+            block = None
+        elif block.is_code_with_closing_fence(line):
+            yield block.language, "\n".join([*block.lines, line.rstrip().removesuffix(block.fence)])
+            block = None
         else:
-            lines.append(line)
-    if fence:
-        yield language, "\n".join(lines).rstrip().removesuffix(fence)
+            block.lines.append(line)
+    if block is not None:  # the answer ends inside a block
+        yield block.language, "\n".join(block.lines).rstrip().removesuffix(block.fence)
 
 
 def _indentation(line: str) -> int:

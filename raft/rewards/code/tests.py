@@ -367,12 +367,18 @@ def _resolve_names(body: list[ast.stmt], entry_point: str) -> tuple[str, set[str
     imports = "".join(_missing_import(name, attributes[name]) for name in sorted(modules))
     names = {name for name in undefined - modules if name == entry_point or not hasattr(builtins, name)}
     if not names and not _IMPORTS_PROGRAM.search(code):
-        # The tests call only built-ins, so the function to write has the name of one. Take the one that is most often
-        # called with plain values, such as sum in: assert abs(sum(1, 2) - 3) < 1e-6.
-        innermost = [call for call in calls if not variable_names([*call.args, *call.keywords])]
-        counts = Counter(name for call in innermost for name in variable_names([call.func]) & undefined)
-        names = {name for name, _ in counts.most_common(1)}
+        names = _builtin_under_test(calls, undefined)
     return imports, names
+
+
+def _builtin_under_test(calls: list[ast.Call], undefined: set[str]) -> set[str]:
+    """Guess the function to write if the tests call only built-ins. Return a set of at most one name.
+
+    It is the name that is most often called with plain values: ``sum`` in ``assert abs(sum(1, 2) - 3) < 1e-6``.
+    """
+    innermost = [call for call in calls if not variable_names([*call.args, *call.keywords])]
+    counts = Counter(name for call in innermost for name in variable_names([call.func]) & undefined)
+    return {name for name, _ in counts.most_common(1)}
 
 
 def _missing_import(name: str, used_attributes: set[str]) -> str:
@@ -482,11 +488,15 @@ def _refuse_uncalled(body: list[ast.stmt]) -> None:
     """Refuse a function with assertions that nothing calls, unless it may be a helper that these tests do not need."""
     reached = _reachable(body)
     other_checks_run = any(map(has_checks, reached))
-    for node in reversed(body):
-        if isinstance(node, FUNCTION_NODES) and node not in reached and any(map(has_checks, _reachable(body, [node]))):
-            is_named_like_test = node.name.startswith("check") or "test" in node.name
-            if is_named_like_test or not other_checks_run or not _num_required_args(node):
-                raise ValueError(f"nothing calls {node.name}, so its tests would not run; add a line that calls it")
+    uncalled = [node for node in body if isinstance(node, FUNCTION_NODES) and node not in reached]
+    for function in reversed(uncalled):
+        if not any(map(has_checks, _reachable(body, [function]))):
+            continue
+        # A spare helper, such as "def assert_close(a, b)", takes arguments, and is not named like a test.
+        is_named_like_test = function.name.startswith("check") or "test" in function.name
+        is_spare_helper = other_checks_run and _num_required_args(function) and not is_named_like_test
+        if not is_spare_helper:
+            raise ValueError(f"nothing calls {function.name}, so its tests would not run; add a line that calls it")
 
 
 def _translate_codewars(module: ast.Module, undefined: Collection[str]) -> ast.Module:

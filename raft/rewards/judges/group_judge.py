@@ -246,7 +246,8 @@ def _score_against_rival(win_rates: Sequence[float]) -> Judged:
 
 def _parse_ranking(labels: Sequence[str], reply: str) -> Ranking:
     """Convert a reply to a win rate per label. Tied responses get the mean of their places."""
-    places, num_ahead = {}, 0
+    places: dict[str, float] = {}  # 0 is the best place
+    num_ahead = 0
     for tier in read_tiers(after_thoughts(reply), labels):
         places |= dict.fromkeys(tier, num_ahead + (len(tier) - 1) / 2)
         num_ahead += len(tier)
@@ -279,19 +280,28 @@ def read_tiers(reply: str, labels: Sequence[str]) -> Tiers:
     label_follows = rf"(?=[\W\d]*(?:response\W*)?{any_label})"  # "1. Response R2"
     ranking_start = rf"(?im)(?:{heading_with_colon}|{bare_heading}|{only_labels}){label_follows}"
 
-    # A reply may have several rankings. Prefer a ranking after a colon, and then the ranking with the most labels.
-    # The keys are (has a colon, number of labels), and the values list (prominence of the heading, tiers).
-    by_clarity: dict[tuple[bool, int], list[tuple[int, Tiers]]] = {}
-    for heading in re.finditer(ranking_start, reply):
-        tiers = _tiers_after_heading(reply[heading.end() :], any_label)
-        has_colon = heading[0].endswith(":")
-        num_labels = sum(map(len, tiers)) or len(labels)  # do not fall back from an unclear ranking to a draft
-        by_clarity.setdefault((has_colon, num_labels), []).append((prominence(heading), tiers))
-    if not by_clarity:
+    # A reply may have several rankings, such as a draft and a final one. Keep only the clearest.
+    rankings = [_ranking_at(heading, any_label, len(labels)) for heading in re.finditer(ranking_start, reply)]
+    if not rankings:
         return []
-    clearest_rankings = by_clarity[max(by_clarity)]
+    best_clarity = max(ranking.clarity for ranking in rankings)
+    clearest = [(ranking.prominence, ranking.tiers) for ranking in rankings if ranking.clarity == best_clarity]
     # Take the last of them, unless it conflicts with one under a more prominent heading, such as "Final ranking:".
-    return conclusion(clearest_rankings) or []
+    return conclusion(clearest) or []
+
+
+class _WrittenRanking(NamedTuple):
+    tiers: Tiers
+    prominence: int  # of its heading
+    clarity: tuple[bool, int]  # first whether its heading ends with a colon, then how many labels it has
+
+
+def _ranking_at(heading: re.Match[str], any_label: str, num_labels: int) -> _WrittenRanking:
+    """Parse the ranking that follows a heading, and rate how clearly it is stated."""
+    tiers = _tiers_after_heading(heading.string[heading.end() :], any_label)
+    # An ambiguous ranking has no tiers. Count it as complete, so that an earlier draft does not replace it.
+    num_ranked = sum(map(len, tiers)) or num_labels
+    return _WrittenRanking(tiers, prominence(heading), clarity=(heading[0].endswith(":"), num_ranked))
 
 
 def _tiers_after_heading(text: str, any_label: str) -> Tiers:
@@ -302,26 +312,40 @@ def _tiers_after_heading(text: str, any_label: str) -> Tiers:
     if not lines:
         return []
 
-    # A line of only labels, such as "R2 > R1".
     first_line = lines[0]
-    first_labels = re.findall(any_label, first_line)
+    has_several_labels = len(re.findall(any_label, first_line)) > 1
     has_only_labels = re.fullmatch(rf"(?:\W*{any_label})+\W*", first_line)
-    if len(first_labels) > 1 and has_only_labels and not _is_list(lines, any_label):
-        has_signs = re.search("[>=]", first_line)  # then the other lines are only an explanation
-        return _reject_if_tie_missed(_tiers_in_line(first_line, any_label), "" if has_signs else "\n".join(lines[:2]))
+    if not (has_several_labels and has_only_labels) or _is_list(lines, any_label):
+        return _tiers_in_list_or_sentence(lines, any_label)
 
-    # A list with one place per line, or else a sentence.
+    tiers = _tiers_in_line(first_line, any_label)
+    if re.search("[>=]", first_line):  # "R2 > R1" is explicit, so the other lines are only an explanation
+        return tiers
+    return _reject_if_tie_missed(tiers, "\n".join(lines[:2]))  # "R2, R1" may be followed by "They are tied."
+
+
+def _tiers_in_list_or_sentence(lines: Sequence[str], any_label: str) -> Tiers:
+    """Parse a list with one place per line, or else the first line as a sentence: "R2 is best, then R1"."""
     items = _list_items(lines, any_label)
     last_item_index = items[-1].line_index if items else 0
     ranking_text = "\n".join(lines[: last_item_index + 2])  # the line after the list may mention a tie
-    if len(items) > 1 and all(item.number == "1" for item in items) and not _MENTIONS_TIE.search(ranking_text):
-        return []  # ambiguous: all are tied, or Markdown numbers every item "1."
-    tiers = _tiers_in_line(_list_as_line(items, any_label), any_label)
-    if len(items) < 2 or sum(map(len, tiers)) < max(2, len(set(first_labels))):  # the ranking is a sentence
-        tiers = _tiers_in_line(first_line, any_label)
-        before_last_label = re.split(rf"\b{tiers[-1][-1]}\b", first_line)[0] if tiers else ""
-        if any(letter.isalpha() and not letter.isascii() for letter in before_last_label):
-            return []  # words of another script between the labels may mean "is worse than"
+
+    if len(items) > 1:
+        if all(item.number == "1" for item in items) and not _MENTIONS_TIE.search(ranking_text):
+            return []  # ambiguous: all are tied, or Markdown numbers every item "1."
+        tiers = _tiers_in_line(_list_as_line(items, any_label), any_label)
+        # If the first line alone names more labels than the list ranks, that line is the ranking.
+        num_in_first_line = len(set(re.findall(any_label, lines[0])))
+        if sum(map(len, tiers)) >= max(2, num_in_first_line):
+            return _reject_if_tie_missed(tiers, ranking_text)
+
+    tiers = _tiers_in_line(lines[0], any_label)
+    if not tiers:
+        return []
+    last_label = tiers[-1][-1]
+    before_last_label = re.split(rf"\b{last_label}\b", lines[0])[0]
+    if any(letter.isalpha() and not letter.isascii() for letter in before_last_label):
+        return []  # words of another script between the labels may mean "is worse than"
     return _reject_if_tie_missed(tiers, ranking_text)
 
 

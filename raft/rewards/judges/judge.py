@@ -216,7 +216,7 @@ def fill_prompt(prompt: str, candidate: Candidate, **texts: str) -> str:
 
 def format_response(candidate: Candidate, prompt: str) -> str:
     """Format a response for a judge, without thoughts. If it uses tools, include all calls, results and answers."""
-    # A single response with tool calls (``_called``) is formatted like an episode of one turn.
+    # A single response with tool calls (``called``) is formatted like an episode of one turn.
     turns = [candidate.called.as_json()] if candidate.called else candidate.turns
     if not any(turn.get("tool_calls") or turn["role"] != "assistant" for turn in turns):
         return escape_markup(candidate.reading.answer or "", prompt)
@@ -266,22 +266,31 @@ def after_thoughts(reply: str) -> str:
     if json_fields(reply):
         return reply
 
-    # Remove thoughts in markup other than <think>.
-    if thoughts := _SERVER_THOUGHTS.match(reply):
-        reply = reply[thoughts.end() :]
-    elif reply.lstrip().startswith("<|"):  # a header, such as a channel
-        answer = without_header(reply)
-        reply = answer if answer != reply else read(reply).answer or ""
-    elif not reply.lstrip().startswith(THINK):
-        split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
-        # ``tags[0]`` is the opening tag. Without one, a closing tag at the very end is only a mention.
-        if split and (split.tags[0] or (split.rest or "").strip()):
-            reply = without_header(split.rest or "")
-
-    # Remove thoughts in <think> tags.
-    after_last_closing_tag = _split_at_tag(END_THINK, reply)[-1]
+    text = _without_other_markup(reply)
+    after_last_closing_tag = _split_at_tag(END_THINK, text)[-1]
     answer = _split_at_tag(THINK, after_last_closing_tag)[0]  # thoughts that never end are not an answer
     return re.sub(r"(?s)\A\s*<response>(.*)</response>\s*\Z", r"\1", answer)  # Granite wraps its answer
+
+
+def _without_other_markup(reply: str) -> str:
+    """Remove the thoughts at the start of a reply, if they are in markup other than ``<think>``."""
+    if thoughts := _SERVER_THOUGHTS.match(reply):  # "<reasoning>...</reasoning> Score: 7"
+        return reply[thoughts.end() :]
+    if reply.lstrip().startswith("<|"):  # a header, such as "<|channel|>final<|message|>"
+        if (answer := without_header(reply)) != reply:
+            return answer
+        return read(reply).answer or ""
+    if reply.lstrip().startswith(THINK):  # the caller removes these thoughts
+        return reply
+
+    # The reply starts with another model's opening tag, or has only a closing tag because the prompt had the opening.
+    split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
+    if not split:
+        return reply
+    opening_tag, after_closing_tag = split.tags[0], split.rest or ""
+    if not opening_tag and not after_closing_tag.strip():  # a lone closing tag at the very end is only a mention
+        return reply
+    return without_header(after_closing_tag)
 
 
 def _split_at_tag(tag: str, text: str) -> list[str]:
@@ -327,10 +336,16 @@ def conclusion[T](verdicts: Sequence[tuple[int, T]]) -> T | None:
     last_prominence, last = verdicts[-1]
     top_prominence = max(level for level, _ in verdicts)
     top_verdicts = [verdict for level, verdict in verdicts if level == top_prominence]
-    agrees_with_top = last == top_verdicts[-1]
+    last_if_confirmed = last if last == top_verdicts[-1] else None
+
+    # The most prominent verdicts agree, so the last one must too. "Final score: 7. My score: 5" is unclear.
     if all(verdict == top_verdicts[-1] for verdict in top_verdicts):
-        return last if agrees_with_top else None
-    # Differing verdicts are drafts or partial scores. The last verdict sums them up, unless it is a mere mention.
-    if last_prominence > MENTION or (top_prominence > MENTION and agrees_with_top):
+        return last_if_confirmed
+    # They differ, so they are drafts or partial scores, which the last one sums up: "Score: 5. Score: 7" gives 7.
+    if last_prominence > MENTION:
         return last
-    return None
+    # There are only differing mentions: "a score of 5 or a score of 7".
+    if top_prominence == MENTION:
+        return None
+    # A mention follows them, and must repeat the last of them: "Score: 5. Score: 7. So a score of 7."
+    return last_if_confirmed

@@ -198,22 +198,37 @@ def _possible_ratings(
     """
     verdicts, mentions = [], []
     for match in _labelled_ratings(text, label):
-        level = FINAL if match[0].startswith("[") else prominence(match)  # "[RESULT] 7" is final
-        gap, following = match["gap"], text[match.end() :]
-        may_start_list = "\n" in gap and match["number"] == "1" and re.match(r"[.)][^\w\n]+\w", following)
-        if may_start_list:  # as in "Rating:\n1. Clarity"
-            has_second_item = re.search(r"\n[^\w\n]*2[.)]", following)
-            if not has_second_item:
-                mentions.append(match)
-        elif re.search(r"[:=>|\[\]]", gap):  # as in "Score: 7" or "| Score | 7 |"
-            verdicts.append((level, match))
-        elif level != IN_SENTENCE and not re.match(r" *\w", following):  # "Score 7." is weaker than "Score: 7"
-            verdicts.append((level - 1, match))
-        elif level != IN_SENTENCE or text.endswith(" a ", 0, match.start()):  # not the verb, as in "it would score 10"
+        level = _rating_prominence(match)
+        if level == MENTION:
             mentions.append(match)
-    if all(level == IN_SENTENCE for level, _ in verdicts):  # next to a clear verdict, brackets are code or a matrix
+        elif level is not None:
+            verdicts.append((level, match))
+    # Next to a clear verdict, such as a sentence that starts with "Score: 7", brackets are code or a matrix.
+    has_clear_verdict = any(level > IN_SENTENCE for level, _ in verdicts)
+    if not has_clear_verdict:
         verdicts += [(MENTION, match) for match in bracketed or mentions]
     return sorted(verdicts, key=lambda verdict: verdict[1].start())
+
+
+def _rating_prominence(rating: re.Match[str]) -> int | None:
+    """Rate how clearly a number after a label is the judge's rating; None if it is something else."""
+    text, gap = rating.string, rating["gap"]  # the gap is between the label and the number
+    following = text[rating.end() :]
+
+    # In "Rating:\n1. Clarity", the 1 numbers a list if a second item follows.
+    if "\n" in gap and rating["number"] == "1" and re.match(r"[.)][^\w\n]+\w", following):
+        has_second_item = re.search(r"\n[^\w\n]*2[.)]", following)
+        return None if has_second_item else MENTION
+
+    label_level = FINAL if rating[0].startswith("[") else prominence(rating)  # "[RESULT] 7" is final
+    if re.search(r"[:=>|\[\]]", gap):  # "Score: 7", "| Score | 7 |"
+        return label_level
+    # No colon or similar sign follows the label.
+    if label_level == IN_SENTENCE:  # "it gets a score 7" is a mention, but in "it would score 10" the label is a verb
+        return MENTION if text.endswith(" a ", 0, rating.start()) else None
+    if re.match(r" *\w", following):  # the sentence continues: "Score 7 would be too high"
+        return MENTION
+    return label_level - 1  # "Score 7." is weaker than "Score: 7"
 
 
 def _is_complete(rating: re.Match[str]) -> bool:

@@ -412,19 +412,24 @@ class ContractTokenizer:
                 f"response, so the response to {messages[-1]['content'][:60]!r} would be cut off. Use shorter prompts "
                 "or a reward model with a longer context."
             )
-        if self.is_pair and isinstance(self._pair_texts(messages, response), str):  # the prompt is empty
-            return self.tokenizer(response, truncation=True, max_length=limit).input_ids
         if self.is_pair:
-            prompt, num_special = _prompt_text(messages), self.tokenizer.num_special_tokens_to_add(pair=True)
-            num_excess = len(tokens) - limit
-            cuts_prompt_only = from_left and num_excess < self.prompt_length(messages) - num_special
-            if from_left and not cuts_prompt_only:  # the entire prompt is cut off
-                prompt = ""
-            truncation = "only_first" if cuts_prompt_only else "only_second"
-            return self.tokenizer(prompt, response, truncation=truncation, max_length=limit).input_ids
+            return self._truncate_one_side_of_pair(messages, response, num_excess=len(tokens) - limit)
         if self._adds_special_tokens:  # let the tokenizer truncate, so that the special tokens survive
             return self.tokenizer(self.text(messages, response), truncation=True, max_length=limit).input_ids
         return tokens[-limit:] if from_left else tokens[:limit]
+
+    def _truncate_one_side_of_pair(self, messages: Sequence[Message], response: str, num_excess: int) -> list[int]:
+        """Encode a text pair that is ``num_excess`` tokens too long, truncated on the left or on the right."""
+        prompt, limit = _prompt_text(messages), self.contract.max_length
+        if isinstance(self._pair_texts(messages, response), str):  # the prompt is empty, so there is only one text
+            return self.tokenizer(response, truncation=True, max_length=limit).input_ids
+        if self.contract.truncation_side != "left":  # the response loses its end
+            return self.tokenizer(prompt, response, truncation="only_second", max_length=limit).input_ids
+        num_prompt_tokens = self.prompt_length(messages) - self.tokenizer.num_special_tokens_to_add(pair=True)
+        if num_excess < num_prompt_tokens:  # the prompt loses its start
+            return self.tokenizer(prompt, response, truncation="only_first", max_length=limit).input_ids
+        # The entire prompt is lost, and the response may lose its start.
+        return self.tokenizer("", response, truncation="only_second", max_length=limit).input_ids
 
     def prompt_length(self, messages: Sequence[Message]) -> int:
         """Count the tokens of a prompt, and the special tokens that the tokenizer adds to every text."""

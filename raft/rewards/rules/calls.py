@@ -16,7 +16,6 @@ import re
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from functools import cache
 from typing import Any, ClassVar
 
 from raft.core.errors import UserError, brief
@@ -123,7 +122,9 @@ class CallsRule:
                 return call.name
             return call.name, frozenset(_leaves(_arguments(call), schemas[call.name], isinstance(call, Expected)))
 
-        extra, missing = _unmatched(calls, expected, group_of, lambda call, wanted: not difference(call, wanted))
+        matching = _Matching(calls, expected, group_of, fits=lambda call, wanted: not difference(call, wanted))
+        missing = matching.pair_expected_calls()
+        extra = matching.unpaired_calls()
         # If a tool has both an extra and a missing call, the response has called it with a wrong argument.
         first_missing = {wanted.name: wanted for wanted in reversed(missing)}
         for call in extra:
@@ -235,7 +236,7 @@ def _calls_of(candidate: Candidate) -> list[Call]:
     if candidate.turns:
         return [call for turn in candidate.turns for call in calls_in(turn.get("tool_calls") or [])]
     has_tools = schemas_of(candidate.messages)
-    # ``_called`` has the parsed calls, but only if the prompt offers tools. Otherwise search the text for any call.
+    # ``called`` has the parsed calls, but only if the prompt offers tools. Otherwise search the text for any call.
     called = candidate.called if has_tools else called_in_text(candidate.reading.answer or "", [])
     return [*called.calls] if called else []
 
@@ -277,48 +278,69 @@ class _Copies:
         return self.indices[len(self.partners) :]
 
 
-def _unmatched(
-    calls: Sequence[Call],
-    expected: Sequence[Expected],
-    group_of: Callable[[Call | Expected], Hashable],
-    fits: Callable[[Call, Expected], bool],
-) -> tuple[list[Call], list[Expected]]:
-    """Pair as many calls as possible with expected calls of their group. Return the unpaired calls of both sides.
+class _Matching:
+    """A pairing of as many calls as possible with expected calls.
 
     One call may fit several expected calls, so this is a maximum bipartite matching, by Kuhn's algorithm.
+
+    Args:
+        group_of: gives a key. Only calls with the same key are compared.
+        fits: tells whether a call is correct for an expected call.
     """
-    groups: dict[Hashable, dict[str, _Copies]] = defaultdict(lambda: defaultdict(_Copies))
-    for index, call in enumerate(calls):
-        groups[group_of(call)][repr(call)].indices.append(index)
 
-    @cache
-    def fitting(expected_index: int) -> list[_Copies]:
-        wanted = expected[expected_index]
-        return [copies for copies in groups[group_of(wanted)].values() if fits(calls[copies.indices[0]], wanted)]
+    def __init__(
+        self,
+        calls: Sequence[Call],
+        expected: Sequence[Expected],
+        group_of: Callable[[Call | Expected], Hashable],
+        fits: Callable[[Call, Expected], bool],
+    ) -> None:
+        self._calls, self._expected, self._group_of, self._fits = calls, expected, group_of, fits
+        self._groups: dict[Hashable, dict[str, _Copies]] = defaultdict(lambda: defaultdict(_Copies))
+        for index, call in enumerate(calls):
+            self._groups[group_of(call)][repr(call)].indices.append(index)
+        self._fitting_cache: dict[int, list[_Copies]] = {}
+        self._tried: set[_Copies] = set()  # the calls visited since the last successful pairing
 
-    def assign(expected_index: int, tried: set[_Copies]) -> bool:
+    def pair_expected_calls(self) -> list[Expected]:
+        """Find a call for each expected call. Return the expected calls that get none."""
+        missing = []
+        for index, wanted in enumerate(self._expected):
+            if self._pair(index):
+                self._tried.clear()
+            else:  # keep the tried calls, since they would fail again
+                missing.append(wanted)
+        return missing
+
+    def unpaired_calls(self) -> list[Call]:
+        """List the response's calls that have no partner, in their order."""
+        all_copies = [copies for group in self._groups.values() for copies in group.values()]
+        return [self._calls[index] for index in sorted(index for copies in all_copies for index in copies.unpaired)]
+
+    def _pair(self, expected_index: int) -> bool:
         """Pair an expected call with a free call, or with a call whose partner can move to another call."""
-        for copies in sorted(fitting(expected_index), key=lambda copies: not copies.unpaired):
-            if copies in tried:
+        free_first = sorted(self._fitting(expected_index), key=lambda copies: not copies.unpaired)
+        for copies in free_first:
+            if copies in self._tried:
                 continue
-            tried.add(copies)
+            self._tried.add(copies)
             if copies.unpaired:
                 copies.partners.append(expected_index)
                 return True
             for slot, partner in enumerate(copies.partners):
-                if assign(partner, tried):
+                if self._pair(partner):  # the partner has moved, so take its place
                     copies.partners[slot] = expected_index
                     return True
         return False
 
-    missing, tried = [], set[_Copies]()
-    for index, wanted in enumerate(expected):
-        if assign(index, tried):
-            tried.clear()
-        else:  # keep tried, since the same calls would fail again
-            missing.append(wanted)
-    extra = sorted(index for group in groups.values() for copies in group.values() for index in copies.unpaired)
-    return [calls[index] for index in extra], missing
+    def _fitting(self, expected_index: int) -> list[_Copies]:
+        """List the calls that fit an expected call."""
+        if expected_index not in self._fitting_cache:
+            wanted = self._expected[expected_index]
+            group = self._groups[self._group_of(wanted)].values()
+            fitting = [copies for copies in group if self._fits(self._calls[copies.indices[0]], wanted)]
+            self._fitting_cache[expected_index] = fitting
+        return self._fitting_cache[expected_index]
 
 
 def _arguments(call: Call | Expected) -> dict[str, Any]:

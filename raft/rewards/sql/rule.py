@@ -487,9 +487,18 @@ def same_rows(rows: Rows, expected: Rows, *, ordered: bool) -> bool:
     container: Any = list if ordered else Counter
     if container(rows) == container(expected):
         return True
-    # Search depth first for an order of the columns, extending it while it matches the first expected columns.
-    columns, expected_columns = Counter(zip(*rows, strict=True)), [*zip(*expected, strict=True)]
-    partial_orders: list[list[Any]] = [[]]
+    return _matches_with_reordered_columns(rows, expected, container)
+
+
+def _matches_with_reordered_columns(rows: Rows, expected: Rows, container: Any) -> bool:
+    """Search depth first for an order of the columns under which ``rows`` equals ``expected``.
+
+    Args:
+        container: collects rows for comparison: ``list`` if their order counts, and otherwise ``Counter``.
+    """
+    columns = Counter(zip(*rows, strict=True))  # a Counter, so that identical columns are tried only once
+    expected_columns = [*zip(*expected, strict=True)]
+    partial_orders: list[list[Any]] = [[]]  # each is a list of N columns that match the first N expected columns
     for _ in range(MAX_SEARCH_STEPS):
         if not partial_orders:
             break
@@ -497,7 +506,8 @@ def same_rows(rows: Rows, expected: Rows, *, ordered: bool) -> bool:
         if len(chosen) == len(expected_columns):
             return True
         expected_start = container(zip(*expected_columns[: len(chosen) + 1], strict=True))
-        for column in columns - Counter(chosen):
+        unused_columns = columns - Counter(chosen)
+        for column in unused_columns:
             if container(zip(*chosen, column, strict=True)) == expected_start:
                 partial_orders.append([*chosen, column])
     return False
