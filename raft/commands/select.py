@@ -37,11 +37,11 @@ from raft.rewards.references import CONTRADICTION
 from raft.rollout.discards import (
     LOW_TIE,
     OUTDONE,
+    discard_cut_off_samples,
     discard_low_ties,
     is_cut_off,
     resolve_cut_off,
     rewards_for_pairs,
-    set_aside_truncated,
 )
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import Sample, rewards_of, turns_as_json
@@ -167,7 +167,7 @@ def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) 
             sample.discarded = sample.discarded or row["discarded"]
             sample.reward = sample.low_reward = None
         elif model_ends_responses and not is_from_run:
-            set_aside_truncated([sample])
+            discard_cut_off_samples([sample])
 
 
 def _discard_ties(

@@ -300,8 +300,8 @@ class PreferenceLossConfig(Group):
     )
 
     def check(self) -> None:
-        flags_of_other_losses = self._given.keys() - DEFAULTS[self.loss_type].keys()
-        for name in flags_of_other_losses:
+        if flags_of_other_losses := self._given.keys() - DEFAULTS[self.loss_type].keys():
+            name = next(iter(flags_of_other_losses))
             allowed = " or ".join(loss for loss, options in DEFAULTS.items() if name in options)
             raise UserError(f"--{name}: got a value with --loss_type {self.loss_type}, expected --loss_type {allowed}.")
 

@@ -8,7 +8,6 @@ import json
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import suppress
 from copy import deepcopy
 from dataclasses import fields
 from functools import lru_cache
@@ -129,8 +128,7 @@ def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
     import yaml
 
     text = _NO_BREAK_SPACE_AFTER_KEY.sub(r"\1 ", text)
-    with suppress(ValueError):
-        json.loads(text)  # raises unless the text is JSON, which skips the next line
+    if _is_json(text):
         text = text.replace("\t", " ")  # JSON is valid YAML, except for its tabs
     loader = yaml.SafeLoader(text)
     root = loader.get_single_node()
@@ -141,6 +139,14 @@ def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
         raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")
     lines = dict(_key_lines(root, path, (), set()))
     return _construct(loader, root, path), lines
+
+
+def _is_json(text: str) -> bool:
+    try:
+        json.loads(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _construct(loader: yaml.SafeLoader, root: yaml.Node, path: str | Path) -> dict[Any, Any]:

@@ -348,8 +348,8 @@ class Group(BaseModel):
     @classmethod
     def _converted(cls, values: Mapping[str, Any]) -> dict[str, Any]:
         flags = cls.flags()
-        unknown_names = values.keys() - flags.keys()
-        for name in unknown_names:
+        if unknown_names := values.keys() - flags.keys():
+            name = next(iter(unknown_names))
             raise UserError(f'{cls.__name__} has no flag "{name}".{did_you_mean(name, flags)}')
         return {name: flags[name].convert(value, f"--{name}") for name, value in values.items()}
 

@@ -227,31 +227,38 @@ class HttpClient:
         if hang_message := self._hang_message():
             raise Unanswered(f"{attempts.no_response} {hang_message}.") from failure
 
-        # Give up if the time is used up. ``settings.retries`` is the client's value, ``attempts.retries`` this
-        # request's, and None stands for the default.
-        has_default_retries = self.settings.retries is None
-        if has_default_retries and attempts.downtime >= LONGEST_WAIT and attempts.num_failed > 1:
-            if attempts.retries is None:
+        # ``settings.retries`` is the client's value, ``attempts.retries`` this request's, and None is the default.
+        client_has_default = self.settings.retries is None
+        request_has_default = attempts.retries is None
+
+        # Give up if the time is used up. A single slow attempt does not suffice.
+        if client_has_default and attempts.downtime >= LONGEST_WAIT and attempts.num_failed > 1:
+            if request_has_default:
                 self._has_answered = False  # the requests after this one must not wait all over again
             minutes = attempts.downtime / 60
             raise Unanswered(f"{attempts.no_response} for {minutes:.0f} minutes: {failure}.") from failure
 
         # Give up if the quick retries are used up, unless a known server may be restarting.
-        is_quick_retry = attempts.num_failed <= (QUICK_RETRIES if attempts.retries is None else attempts.retries)
-        overrides_retries = attempts.retries != self.settings.retries
-        if isinstance(failure, TimedOut) and overrides_retries and not self._repeats_timeouts:
-            is_quick_retry = False
-        waits_for_restart = attempts.retries is None and self._has_answered
+        is_quick_retry = self._has_quick_retry_left(attempts, failure)
+        waits_for_restart = request_has_default and self._has_answered
         if not is_quick_retry and not waits_for_restart:
             tried = "1 attempt" if attempts.num_failed == 1 else f"{attempts.num_failed} attempts"
             raise Unanswered(f"{attempts.no_response} after {tried}: {failure}.") from failure
 
         # Try again, with a warning if the wait is getting long.
-        if has_default_retries and (not is_quick_retry or attempts.downtime > LONGEST_PAUSE):
+        if client_has_default and (not is_quick_retry or attempts.downtime > LONGEST_PAUSE):
             self._warn_of_downtime(failure, attempts.downtime)
         seconds = attempts.backoff if is_quick_retry else PAUSE_WHILE_AWAY
         attempts.downtime += seconds
         return seconds
+
+    def _has_quick_retry_left(self, attempts: _Attempts, failure: TransientError) -> bool:
+        if attempts.retries is None:
+            return attempts.num_failed <= QUICK_RETRIES
+        has_own_retries = attempts.retries != self.settings.retries  # as in request(..., retries=1)
+        if has_own_retries and isinstance(failure, TimedOut) and not self._repeats_timeouts:
+            return False
+        return attempts.num_failed <= attempts.retries
 
     def _timeout(self) -> float:
         """Return the timeout of the next attempt, in seconds. A subclass can adapt it to the server's speed."""

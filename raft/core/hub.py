@@ -45,7 +45,7 @@ def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | N
         unless_absent: set this for a file that must not be missed. If the request fails, and the file may exist, the
             function raises UserError with this text as the remedy.
     """
-    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+    from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import HFValidationError
 
     reason = unreachable()
@@ -56,16 +56,28 @@ def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | N
     except Exception as error:
         if not is_connection_error(error):
             raise
-        # The request has failed. That is an error only for a required file that may exist.
-        responses = (getattr(exception, "response", None) for exception in (error, error.__cause__))
-        status = next((response.status_code for response in responses if response is not None), None)
-        # The cache knows that the file is absent if it has recorded so, or if it holds a full download of the
-        # repository, which .gitattributes indicates.
-        is_answer_cached = try_to_load_from_cache(model, name) or (folder_of(model) / ".gitattributes").is_file()
-        if unless_absent and not is_answer_cached and status not in (401, 403, 404):
-            cause = reason or (f"status {status}" if status else "no answer")
-            raise UserError(f"{model}: cannot find out whether it has {name} ({cause}). {unless_absent}") from error
-        return None
+        if not unless_absent:  # the file is optional
+            return None
+        status = _status_of(error)
+        if status in (401, 403, 404) or _cache_knows_of(model, name):  # the file is absent or forbidden
+            return None
+        cause = reason or (f"status {status}" if status else "no answer")
+        raise UserError(f"{model}: cannot find out whether it has {name} ({cause}). {unless_absent}") from error
+
+
+def _status_of(error: Exception) -> int | None:
+    """Return the HTTP status in an error of the hub's client or in its cause; None if no response arrived."""
+    responses = (getattr(exception, "response", None) for exception in (error, error.__cause__))
+    return next((response.status_code for response in responses if response is not None), None)
+
+
+def _cache_knows_of(model: str, name: str) -> bool:
+    """Whether the local cache can tell if a hub model has a file."""
+    from huggingface_hub import try_to_load_from_cache
+
+    if try_to_load_from_cache(model, name):  # the cached file, or a record that it does not exist
+        return True
+    return (folder_of(model) / ".gitattributes").is_file()  # only a download of the whole repository has this file
 
 
 def is_connection_error(error: Exception) -> bool:

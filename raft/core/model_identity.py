@@ -142,13 +142,16 @@ class Reference:
 
 def _are_equal(stored: Reference | None, other: Reference | None) -> bool:
     """Compare two models. Merges of the same sources are equal, though machines round them differently."""
-    if not (stored and other):
+    if stored is None or other is None:  # two Nones are equal, as for the base of an adapter on a hub model
         return stored is other
-    has_same_settings = not stored.settings or stored.settings == other.settings
-    if stored.weights == other.weights and has_same_settings:
+    ignores_settings = not stored.settings  # a reference may have been stored without this digest
+    if stored.weights == other.weights and (ignores_settings or stored.settings == other.settings):
         return True
-    are_copies = bool(stored.adapter) and stored.dtype == other.dtype
-    return are_copies and _are_equal(stored.adapter, other.adapter) and _are_equal(stored.base, other.base)
+    if not stored.adapter:  # not a merged copy, so only its digests identify it
+        return False
+    if stored.dtype != other.dtype:
+        return False
+    return _are_equal(stored.adapter, other.adapter) and _are_equal(stored.base, other.base)
 
 
 def is_output(name: str) -> bool:

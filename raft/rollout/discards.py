@@ -1,17 +1,17 @@
-"""Decide which responses must not be selected for training: truncated responses, ties at a low score, aborted samples.
+"""Decide which samples to *discard*, that is, to exclude from selection for training.
 
-* Favouring a *cut-off* (truncated) response teaches the model not to stop, so it never beats a finished one. Selection
-  discards it, and the other algorithms rank it last. If all responses are truncated, their rewards decide.
-* A bad response must not be selected merely because all its competitors are as bad. A checker marks wrong responses. A
-  plain reward function that returns 0 or 1 does not, but ties at a low score reveal them.
-* A sample is *aborted* if the model wrote something that prevents continuing or encoding it. It counts as truncated.
+* A sample is *cut off* if it reached a length limit. Favouring it teaches the model not to stop, so selection discards
+  it, and the other algorithms rank it below the finished samples. If all samples are cut off, their rewards decide.
+* A bad sample must not be selected merely because all its competitors are as bad. A *checker*, a reward that says
+  whether a response is correct, marks such samples. A plain reward function does not, but *low ties* reveal them.
+* A sample is *aborted* if the model wrote something that prevents continuing or encoding it. It counts as cut off.
 
-A *checker* is a reward that says whether a response is correct. A *group* is the samples that compete for selection:
-those of one prompt, or the whole batch under ``--collection_strategy top``.
+A *group* is the samples that compete for selection: those of one prompt, or the whole batch under
+``--collection_strategy top``. Selection reads ``Sample.reward``, so discarding moves the reward out of that field::
 
-A discarded sample has its reason in ``discarded``, and its reward moves from ``reward`` to ``low_reward``. Truncated
-samples are handled in two steps. :func:`set_aside_truncated` discards them all, with the reason ``NO_EOS``, and
-:func:`resolve_cut_off` later restores some.
+                reward   low_reward   known_reward (whichever is set)   discarded
+    before      0.7      None         0.7                               None
+    after       None     0.7          0.7                               the reason
 """
 
 import math
@@ -41,63 +41,70 @@ _MIN_GAIN = 0.5  # see _required_reward
 
 # Thresholds of favours_cut_off.
 MANY_CUT_OFF = 0.25  # fraction of the responses
-MIN_EXCESS = 0.1  # truncation rate of the selected responses minus the truncation rate of all responses
+MIN_EXCESS = 0.1  # cut-off rate of the selected responses minus that of all responses
 MIN_CUT_OFF_COUNT = 2
 
 
 def is_cut_off(sample: Sample) -> bool:
-    """Whether a limit truncated the model's output. A complete answer followed by a user reply is not truncated."""
+    """Whether a limit ended the model's output. An episode that reaches its limit after a user's turn is finished."""
     return sample.finish_reason == "length" and sample.turns[-1].role != "user"
 
 
-def _is_cut_in_thoughts(sample: Sample) -> bool:
-    """Whether a limit truncated the model's reasoning, before any answer."""
+def _is_cut_off_in_thoughts(sample: Sample) -> bool:
+    """Whether the sample was cut off during its reasoning, before any answer."""
     return is_cut_off(sample) and sample.as_candidate().lacks_answer
 
 
 def rewards_for_pairs(samples: Sequence[Sample], prompts: Sequence[Hashable], rewards: Rewards) -> Rewards:
     """Return the rewards from which to build preference pairs, so that unfinished reasoning never beats an answer.
 
-    A response that was truncated during its thoughts gets None if it ties or beats its prompt's best answer. With a
-    lower reward, it keeps that reward, and can be the rejected side of a pair.
+    A sample that was cut off during its thoughts gets None if it ties or beats its prompt's best answer. With a lower
+    reward, it keeps that reward, and can be the rejected side of a pair.
     """
-    are_cut = [*map(_is_cut_in_thoughts, samples)]
-    best: dict[Hashable, float] = {}
-    for prompt, reward, is_cut in zip(prompts, rewards, are_cut, strict=True):
-        if not (is_cut or reward is None or math.isnan(reward)):
-            best[prompt] = max(reward, best.get(prompt, reward))
-    return [
-        None if reward is None or (is_cut and reward >= best.get(prompt, math.inf)) else reward
-        for prompt, reward, is_cut in zip(prompts, rewards, are_cut, strict=True)
-    ]
+    only_thoughts = [*map(_is_cut_off_in_thoughts, samples)]
+    best_answer_reward: dict[Hashable, float] = {}
+    for prompt, reward, has_only_thoughts in zip(prompts, rewards, only_thoughts, strict=True):
+        if has_only_thoughts or reward is None or math.isnan(reward):
+            continue
+        best_answer_reward[prompt] = max(reward, best_answer_reward.get(prompt, reward))
+
+    pair_rewards: list[float | None] = []
+    for prompt, reward, has_only_thoughts in zip(prompts, rewards, only_thoughts, strict=True):
+        matches_best_answer = reward is not None and reward >= best_answer_reward.get(prompt, math.inf)
+        pair_rewards.append(None if has_only_thoughts and matches_best_answer else reward)
+    return pair_rewards
 
 
 def with_cut_off_last(samples: Sequence[Sample], prompts: Sequence[Hashable], rewards: Rewards) -> Floats:
-    """Give each truncated response its prompt's lowest reward minus one standard deviation of all rewards.
+    """Give each cut-off sample its prompt's lowest reward minus one standard deviation of all rewards.
 
-    If a finished response is wrong (by a checker, or by a tie at a low score), nothing is subtracted, so that the wrong
-    response is not favoured either. A prompt without a finished response keeps its rewards.
+    If a finished sample is wrong (by a checker, or by a low tie), nothing is subtracted, so that the wrong sample is
+    not favoured either. A prompt without a finished sample keeps its rewards.
     """
-    values = np.array(rewards, dtype=np.float64)
-    groups: dict[Hashable, list[int]] = {}
+    values = np.array(rewards, dtype=np.float64)  # None becomes NaN
+    groups: dict[Hashable, list[int]] = {}  # the indices of the samples that have a reward, by prompt
     for i in np.flatnonzero(~np.isnan(values)).tolist():
         groups.setdefault(prompts[i], []).append(i)
-    margin = float(np.nanstd(values)) if groups and np.nanmax(values) > np.nanmin(values) else 1.0
+    rewards_vary = bool(groups) and np.nanmax(values) > np.nanmin(values)
+    margin = float(np.nanstd(values)) if rewards_vary else 1.0
     ties = LowTies(samples, values.tolist(), prompts)
-    for prompt, group in groups.items():
+
+    def is_wrong(i: int) -> bool:
+        if samples[i].correct is None:  # no checker has decided
+            return ties.is_low_tie(values[i], prompts[i])
+        return samples[i].correct is False
+
+    for group in groups.values():
         finished = [i for i in group if not is_cut_off(samples[i])]
-        if not finished:
-            continue
-        has_wrong = any(samples[i].correct is False for i in finished) or any(
-            samples[i].correct is None and ties.is_low_tie(values[i], prompt) for i in finished
-        )
-        truncated = [i for i in group if is_cut_off(samples[i])]
-        values[truncated] = values[group].min() - (0.0 if has_wrong else margin)
+        cut_off = [i for i in group if is_cut_off(samples[i])]
+        if finished:
+            penalty = 0.0 if any(map(is_wrong, finished)) else margin
+            values[cut_off] = values[group].min() - penalty
     return values
 
 
-def set_aside_truncated(samples: Iterable[Sample]) -> None:
-    """Discard the truncated samples. Their rewards move to ``low_reward``, and still count in the mean."""
+def discard_cut_off_samples(samples: Iterable[Sample]) -> None:
+    """Discard every cut-off sample, with the reason ``NO_EOS``. :func:`resolve_cut_off` later restores some."""
     for sample in samples:
         if is_cut_off(sample) and not sample.discarded:
             _discard(sample, NO_EOS)
@@ -112,51 +119,61 @@ def resolve_cut_off(
     *,
     skips: bool = True,
 ) -> None:
-    """Decide for each group of competing samples which discards of :func:`set_aside_truncated` stand.
-
-    * A group without a finished sample gets its truncated samples back.
-    * Finished samples that score far below the truncated ones are discarded too. If the reward prefers truncated
-      responses, the finished responses are the worst, and teach nothing good.
-    * Samples truncated during their thoughts are always set aside, unless the group has no other samples.
-    * A random selection gets all samples back: as a control, it must depend neither on rewards nor on lengths.
+    """Review each group after :func:`discard_cut_off_samples`, and restore its cut-off samples if it needs them.
 
     Args:
         prompts: equal for the samples of one prompt.
         strategy, batch_size, per_prompt: ``--collection_strategy``, ``--raft_batch_size`` and ``--keep_per_prompt``.
-        skips: if false, keep the far worse finished samples, and restore the truncated samples to compete with them.
+        skips: a switch for groups whose finished samples are far worse than their cut-off samples. True: discard those
+            too, even if the group then has nothing to train on. False: restore the cut-off samples instead.
     """
     num_kept = batch_size if strategy == "top" else per_prompt
-    by_group: dict[Hashable, list[Sample]] = {}
+    groups: dict[Hashable, list[Sample]] = {}
     for prompt, sample in zip(prompts, samples, strict=True):
-        by_group.setdefault(None if strategy == "top" else prompt, []).append(sample)
+        groups.setdefault(None if strategy == "top" else prompt, []).append(sample)
 
-    for group in by_group.values():
-        _restore(sample for sample in group if sample.discarded == OUTDONE)  # from an earlier call; decided again below
-
-        # Samples that end during their thoughts compete only if there are no others, or in a random selection.
-        competing = [sample for sample in group if not _is_cut_in_thoughts(sample)]
-        if competing and strategy != "random":
-            set_aside_truncated(filter(_is_cut_in_thoughts, group))
-        else:
-            competing = group
-
-        # Without finished samples, or in a random selection, the truncated samples come back.
-        truncated = [sample for sample in competing if sample.discarded == NO_EOS and sample.low_reward is not None]
-        finished_rewards = [sample.reward for sample in competing if sample.reward is not None]
-        if strategy == "random" or not finished_rewards or not truncated:
-            _restore(truncated)
+    for group in groups.values():
+        _restore(sample for sample in group if sample.discarded == OUTDONE)  # undo any earlier call, and decide again
+        if strategy == "random":  # this control must depend neither on rewards nor on lengths
+            _restore(_discarded_as_cut_off(group))
             continue
 
-        # The truncated samples stay discarded, unless the finished ones are far worse and must not be skipped.
-        required = _required_reward(competing, truncated, num_kept)
-        if _reaches(_mean_of_best(finished_rewards, num_kept), required):
-            continue
-        if not skips:
-            _restore(truncated)
-            continue
-        for sample in competing:
-            if sample.reward is not None and not _reaches(sample.reward, required):
-                _discard(sample, OUTDONE)
+        with_answer = [sample for sample in group if not _is_cut_off_in_thoughts(sample)]
+        if with_answer:  # samples that have only thoughts compete only if there are no others
+            discard_cut_off_samples(filter(_is_cut_off_in_thoughts, group))
+        _resolve_group(with_answer or group, num_kept, may_discard_finished=skips)
+
+
+def _resolve_group(group: Sequence[Sample], num_kept: int, *, may_discard_finished: bool) -> None:
+    """Compare a group's finished samples with its discarded cut-off samples, and decide which can be selected."""
+    cut_off = _discarded_as_cut_off(group)
+    if not cut_off:
+        return
+
+    # No finished sample is left, so the cut-off samples compete with each other.
+    finished_rewards = [sample.reward for sample in group if sample.reward is not None]
+    if not finished_rewards:
+        _restore(cut_off)
+        return
+
+    # The usual case: the best finished samples are good enough, so the cut-off samples stay discarded.
+    required = _required_reward(group, cut_off, num_kept)
+    if _reaches(_mean_of_best(finished_rewards, num_kept), required):
+        return
+
+    # The finished samples are far worse, such as a reward of 1 against cut-off samples with 8 and 9. Training on them
+    # would teach nothing good. Discard them too, or else let the cut-off samples compete with them.
+    if not may_discard_finished:
+        _restore(cut_off)
+        return
+    for sample in group:
+        if sample.reward is not None and not _reaches(sample.reward, required):
+            _discard(sample, OUTDONE)
+
+
+def _discarded_as_cut_off(samples: Iterable[Sample]) -> list[Sample]:
+    """Return the samples that were discarded for being cut off, and have a reward to restore."""
+    return [sample for sample in samples if sample.discarded == NO_EOS and sample.low_reward is not None]
 
 
 def _discard(sample: Sample, reason: str) -> None:
@@ -168,15 +185,16 @@ def _restore(samples: Iterable[Sample]) -> None:
         sample.discarded, sample.low_reward, sample.reward = None, None, sample.low_reward
 
 
-def _required_reward(members: Sequence[Sample], truncated: Sequence[Sample], num_kept: int) -> float:
-    """Compute the reward below which a finished response is far worse than the truncated ones.
+def _required_reward(group: Sequence[Sample], cut_off: Sequence[Sample], num_kept: int) -> float:
+    """Compute the reward below which a finished sample is far worse than the group's ``cut_off`` samples.
 
-    It lies ``_MIN_GAIN`` of the way from the group's mean reward to the mean of its best ``num_kept``, truncated
-    responses included. With a mean of 2 and a best of 6, the required reward is 4.
+    It lies ``_MIN_GAIN`` of the way from the mean reward of the whole group to the mean of the ``num_kept`` samples
+    that would win if cut-off samples could compete. With a mean of 2 and a best of 6, the required reward is 4.
     """
-    mean = fmean(sample.known_reward for sample in members if sample.known_reward is not None)
-    competing = [*(sample.reward for sample in members), *(sample.low_reward for sample in truncated)]
-    best_mean = _mean_of_best([reward for reward in competing if reward is not None], num_kept)
+    mean = fmean(sample.known_reward for sample in group if sample.known_reward is not None)  # discarded or not
+    finished_rewards = [sample.reward for sample in group if sample.reward is not None]
+    cut_off_rewards = [sample.low_reward for sample in cut_off if sample.low_reward is not None]
+    best_mean = _mean_of_best(finished_rewards + cut_off_rewards, num_kept)
     return min(best_mean, mean + _MIN_GAIN * (best_mean - mean))
 
 
@@ -189,55 +207,78 @@ def _reaches(reward: float, needed: float) -> bool:
 
 
 def favours_cut_off(samples: Sequence[Sample], *, pushes_down: bool) -> bool:
-    """Whether many selected samples are truncated.
+    """Whether training favours cut-off samples. Aborted samples do not count as cut off here.
 
-    If the update also penalises unselected samples (``pushes_down``), truncation must be ``MIN_EXCESS`` more frequent
-    among the selected samples than overall.
+    Args:
+        pushes_down: whether the update also makes the unselected samples less likely, as a policy gradient does.
     """
-    are_cut = [is_cut_off(sample) and not sample.aborted for sample in samples]
-    selected_cut = [is_cut for is_cut, sample in zip(are_cut, samples, strict=True) if sample.selected]
-    if sum(selected_cut) < max(MIN_CUT_OFF_COUNT, MANY_CUT_OFF * len(selected_cut)):
+    all_cut_off = [is_cut_off(sample) and not sample.aborted for sample in samples]
+    selected_cut_off = [is_cut for is_cut, sample in zip(all_cut_off, samples, strict=True) if sample.selected]
+    if sum(selected_cut_off) < max(MIN_CUT_OFF_COUNT, MANY_CUT_OFF * len(selected_cut_off)):
         return False
-    return not pushes_down or sum(selected_cut) / len(selected_cut) >= sum(are_cut) / len(are_cut) + MIN_EXCESS
+    if not pushes_down:
+        return True
+    # Such an update favours cut-off samples only if they are more frequent among the selected samples than overall.
+    selected_rate, overall_rate = sum(selected_cut_off) / len(selected_cut_off), sum(all_cut_off) / len(all_cut_off)
+    return selected_rate >= overall_rate + MIN_EXCESS
 
 
 class LowTies:
-    """The ties among the scores of a batch, where NaN stands for no score.
+    """A detector of *low ties*: low scores that several samples of a batch share, such as the 0 of a 0/1 reward.
 
-    A score is low if it is in the lower half of the batch's range, or if it is <= 0 while another score is positive.
-    If all scores are equal, they are low unless they are positive.
+    Args:
+        scores: one per sample; NaN for a sample without a score.
+        groups: equal for the samples of one group.
     """
 
     def __init__(self, samples: Sequence[Sample], scores: Iterable[float], groups: Sequence[Hashable]) -> None:
-        self._by_group: dict[Hashable, list[float]] = {}
+        self._scores_by_group: dict[Hashable, list[float]] = {}
         self._responses_by_score: dict[float, set[tuple[Hashable, str]]] = {}  # the distinct (group, text) pairs
+        self._count_by_score = Counter[float]()
         for sample, score, group in zip(samples, scores, groups, strict=True):
             if not math.isnan(score):
-                self._by_group.setdefault(group, []).append(score)
+                self._scores_by_group.setdefault(group, []).append(score)
                 self._responses_by_score.setdefault(score, set()).add((group, sample.response))
-        self._counts = Counter(score for group_scores in self._by_group.values() for score in group_scores)
-        lowest, highest = min(self._responses_by_score, default=0), max(self._responses_by_score, default=0)
-        self._low_limit = (lowest + highest) / 2 if lowest < highest else 0
-        if highest > 0:  # one heavy penalty must not make 0 a good score
-            self._low_limit = max(self._low_limit, 0)
+                self._count_by_score[score] += 1
+        self._max_low_score = _max_low_score([*self._count_by_score])
 
     def is_low_tie(self, score: float, group: Hashable) -> bool:
-        """Whether ``score`` is a low tie: it is low, and several responses of this group have it."""
-        if score > self._low_limit or self._counts[score] < 2:
+        """Whether a score of this group is low, and is tied in a way that suggests a wrong response."""
+        if score > self._max_low_score or self._count_by_score[score] < 2:
             return False
-        if len(self._responses_by_score) <= 2:  # with a binary reward, a tie with other prompts' responses suffices
+
+        # With a binary reward, a tie anywhere in the batch suffices: a group's only 0 is as wrong as the other zeros.
+        if len(self._count_by_score) <= 2:
             return True
-        scores = self._by_group[group]
-        # Identical responses tie under any reward, so their tie counts only if they beat no other response.
-        return scores.count(score) > 1 and (len(self._responses_by_score[score]) > 1 or score == min(scores))
+
+        # With any other reward, the tie must be within the group.
+        group_scores = self._scores_by_group[group]
+        if group_scores.count(score) < 2:
+            return False
+        if len(self._responses_by_score[score]) > 1:  # different responses of the batch have this score
+            return True
+
+        # Only copies of one response have this score. Copies tie under any reward, so they must also rank last.
+        return score == min(group_scores)
+
+
+def _max_low_score(scores: Sequence[float]) -> float:
+    """Return the score up to which a batch's scores count as low: usually the middle of their range."""
+    lowest, highest = min(scores, default=0), max(scores, default=0)
+    if lowest == highest:  # all 0 is low, and all 1 is not
+        return 0
+    middle = (lowest + highest) / 2
+    if highest > 0:  # with scores -10, 0 and 1, the one heavy penalty must not make 0 a good score
+        return max(middle, 0)
+    return middle
 
 
 def discard_low_ties(
     samples: Sequence[Sample], scores: Sequence[float], groups: Sequence[Hashable], num_kept: int
 ) -> None:
-    """If a response that would be selected ties at a low score, discard its group's responses up to that score.
+    """If a sample that would be selected has a low tie, discard its group's samples up to that score.
 
-    A response that a checker calls correct stays.
+    A sample that a checker calls correct stays.
 
     Args:
         scores: one per sample, without penalties; NaN for a sample without a score.
@@ -249,10 +290,12 @@ def discard_low_ties(
         if not math.isnan(score) and not sample.discarded:
             members.setdefault(group, []).append((score, sample))
     for group, scored in members.items():
-        selected = sorted((score for score, _ in scored), reverse=True)[:num_kept]
-        tied = next((score for score in selected if ties.is_low_tie(score, group)), None)
+        winning_scores = sorted((score for score, _ in scored), reverse=True)[:num_kept]
+        tied_score = next((score for score in winning_scores if ties.is_low_tie(score, group)), None)
+        if tied_score is None:
+            continue
         for score, sample in scored:
-            if tied is not None and score <= tied and not sample.correct:
+            if score <= tied_score and not sample.correct:
                 _discard(sample, LOW_TIE)
 
 
@@ -287,8 +330,11 @@ def warn_of_aborted(samples: Sequence[Sample], prefix: str = "") -> None:
 
 
 def has_malformed_call(sample: Sample) -> bool:
-    """Whether a sample has a tool call that its text cannot reproduce: see ``raft.data.chat.sampled_responses``."""
-    has_parsed_calls = sample.episode or sample.called
-    if not has_parsed_calls and uses_tools(sample.prompt.messages):
-        return is_malformed(*split_calls(sample.response))
-    return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)
+    """Whether a sample has a tool call that would change if it were written as text and parsed again."""
+    is_episode = sample.episode is not None  # a conversation with tools, whose calls were parsed turn by turn
+    has_parsed_call = sample.called is not None  # a single response in which a tool call was recognised
+    if is_episode or has_parsed_call or not uses_tools(sample.prompt.messages):
+        return any(is_malformed(turn.content, turn.calls) for turn in sample.turns)
+    # The prompt offers tools, but no call was recognised. The text may still contain a broken one.
+    content, calls = split_calls(sample.response)
+    return is_malformed(content, calls)

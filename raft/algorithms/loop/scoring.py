@@ -38,11 +38,11 @@ from raft.rewards.source import MIN_FAILED, NO_RIVAL, Candidate
 from raft.rollout.discards import (
     MANY_CUT_OFF,
     cause_of,
+    discard_cut_off_samples,
     discard_low_ties,
     favours_cut_off,
     is_cut_off,
     resolve_cut_off,
-    set_aside_truncated,
 )
 from raft.rollout.length_limits import ends_responses
 from raft.rollout.samples import POLICY, Sample, first_tries
@@ -339,7 +339,7 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
         expects_eos = template == "chat" or ends_responses(num_ended, len(policy_samples), is_raw=template == "raw")
         progress.memory[_EXPECTS_EOS_KEY] = expects_eos
     if avoids_cut_off(config, progress):
-        set_aside_truncated(samples)
+        discard_cut_off_samples(samples)
 
 
 def avoids_cut_off(config: OnPolicyConfig, progress: Progress) -> bool:
@@ -376,7 +376,7 @@ def resolve_cut_off_responses(
         skips: also discard finished responses that score far below a cut-off one.
     """
     if avoids_cut_off(config, progress):
-        set_aside_truncated(samples)
+        discard_cut_off_samples(samples)
     # This applies even with --output_max_length_from: a response cut off in its reasoning loses to a finished one.
     if config.discard.discard_unfinished is None and config.needs.selects:
         raft = config.raft

@@ -44,17 +44,22 @@ def remembering_words() -> Iterator[None]:
 
 def encoded(backend: Any, texts: Sequence[str]) -> list[list[int]]:
     """Encode texts with a ``tokenizers.Tokenizer`` that neither truncates nor pads; add no special tokens."""
-    encoders = _word_caches.get()
-    if encoders is None and len(texts) >= _MIN_TEXTS:
-        encoders = {}
-    if encoders is not None:
-        if backend not in encoders:
-            encoders[backend] = _WordEncoder(backend)
-        if (ids := encoders[backend].encode(texts)) is not None:
-            return ids
+    encoder = _word_encoder(backend, len(texts))
+    if encoder is not None and (ids := encoder.encode(texts)) is not None:
+        return ids
     # In parts, because an encoding takes many times the memory of its IDs.
     parts = (texts[start : start + _MIN_TEXTS] for start in range(0, len(texts), _MIN_TEXTS))
     return [encoding.ids for part in parts for encoding in backend.encode_batch_fast(part, add_special_tokens=False)]
+
+
+def _word_encoder(backend: Any, num_texts: int) -> _WordEncoder | None:
+    """Return an encoder that caches words; None if its cache would not pay off."""
+    encoders = _word_caches.get()
+    if encoders is None:  # outside remembering_words(), the cache serves only one call
+        return _WordEncoder(backend) if num_texts >= _MIN_TEXTS else None
+    if backend not in encoders:
+        encoders[backend] = _WordEncoder(backend)
+    return encoders[backend]
 
 
 class _WordEncoder:
@@ -96,15 +101,8 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     model, added_tokens = backend.model, backend.get_added_tokens_decoder().values()
     if type(model).__name__ != "BPE" or model.dropout or any(token.single_word for token in added_tokens):
         return None
-    normalizers = [step for step in _steps(backend.normalizer) if step["type"] != "NFC"]
-    pre_tokenizers = _steps(backend.pre_tokenizer)
-    # The characters after which a space is a boundary: at most the visible ones of ASCII.
-    safe_ends = {chr(code) for code in range(ord("!"), ord("~") + 1)}
-    if _only_marks_spaces(normalizers, pre_tokenizers):  # SentencePiece, whose merges may cross a space
-        if model.ignore_merges or model.continuing_subword_prefix or model.end_of_word_suffix:
-            return None
-        safe_ends &= _unmerged_ends(backend)
-    elif normalizers or not _splits_at_spaces(pre_tokenizers):  # not a known byte-level BPE either
+    safe_ends = _safe_word_ends(backend)
+    if not safe_ends:
         return None
     for token in added_tokens:  # an added token may contain a space, or swallow the next space
         content = token.content + " " if token.rstrip else token.content
@@ -112,6 +110,22 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     if not safe_ends:
         return None
     return re.compile(f" (?<=[{re.escape(''.join(sorted(safe_ends)))}] )")  # a space after one of these characters
+
+
+def _safe_word_ends(backend: Any) -> set[str]:
+    """Return the characters that a BPE never merges with a following space: at most the visible ones of ASCII."""
+    visible_ascii = {chr(code) for code in range(ord("!"), ord("~") + 1)}
+    normalizers = [step for step in _steps(backend.normalizer) if step["type"] != "NFC"]
+    pre_tokenizers = _steps(backend.pre_tokenizer)
+
+    if _only_marks_spaces(normalizers, pre_tokenizers):  # SentencePiece, as in Llama 2, whose merges may cross a space
+        model = backend.model
+        if model.ignore_merges or model.continuing_subword_prefix or model.end_of_word_suffix:
+            return set()  # these settings treat a separate word differently from the same word inside a text
+        return visible_ascii & _unmerged_ends(backend)
+    if not normalizers and _splits_at_spaces(pre_tokenizers):  # byte-level BPE, as in GPT-2
+        return visible_ascii
+    return set()
 
 
 def _steps(stage: Any) -> list[dict[str, Any]]:

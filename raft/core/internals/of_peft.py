@@ -289,9 +289,11 @@ def fuse_adapters(model: nn.Module) -> None:
 
 def _fused_forward(layer: Any, inputs: torch.Tensor, *arguments: Any, **options: Any) -> Any:
     """Add the adapters' outputs in place while training a plain LoRA layer in fp32. Otherwise run peft's forward."""
-    is_plain = not (layer.lora_variant or any(layer.lora_bias.values()) or arguments or options)
-    is_plain &= inputs.dtype == torch.float32 and not torch.is_autocast_enabled(inputs.device.type)
-    if not (is_plain and torch.is_grad_enabled()) or layer.disable_adapters or layer.merged:
+    is_plain_lora = not layer.lora_variant and not any(layer.lora_bias.values())  # a variant is DoRA, for example
+    adds_adapters = not layer.disable_adapters and not layer.merged
+    is_fp32 = inputs.dtype == torch.float32 and not torch.is_autocast_enabled(inputs.device.type)
+    can_fuse = is_plain_lora and adds_adapters and is_fp32 and torch.is_grad_enabled()
+    if arguments or options or not can_fuse:
         return type(layer).forward(layer, inputs, *arguments, **options)
     rows = inputs.reshape(-1, inputs.shape[-1])
     outputs = layer.base_layer(rows)

@@ -71,15 +71,20 @@ def prefill(model: Any, prompts: Sequence[Sequence[int]], pad_token_id: int, len
 
 def _parts(prompts: Sequence[Sequence[int]]) -> list[list[int]]:
     """Split the prompt indices into parts, keeping prompts with a long shared prefix together."""
-    parts, num_tokens, previous = list[list[int]](), 0, list[int]()
-    for index in sorted(range(len(prompts)), key=lambda i: [*prompts[i]]):
+    parts: list[list[int]] = []
+    part_size = 0  # tokens of the last part, in which a shared prefix counts once
+    previous_prompt: list[int] = []
+    for index in sorted(range(len(prompts)), key=lambda i: [*prompts[i]]):  # sorting puts equal prefixes together
         prompt = [*prompts[index]]
-        num_shared = common_prefix_length([previous, prompt])
-        if not parts or num_tokens >= max(_TOKENS_PER_PART, _MIN_PART_PER_PREFIX_TOKEN * num_shared):
-            parts.append([])
-            num_tokens = num_shared = 0
-        parts[-1].append(index)
-        num_tokens, previous = num_tokens + len(prompt) - num_shared, prompt
+        num_shared = common_prefix_length([previous_prompt, prompt])
+        is_full = part_size >= max(_TOKENS_PER_PART, _MIN_PART_PER_PREFIX_TOKEN * num_shared)
+        if parts and not is_full:
+            parts[-1].append(index)
+            part_size += len(prompt) - num_shared
+        else:
+            parts.append([index])
+            part_size = len(prompt)
+        previous_prompt = prompt
     return parts
 
 

@@ -86,34 +86,62 @@ def rollout(
     draw = Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
     length = max(map(len, prompts), default=0) + sampling.max_tokens
     streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams(length)))
-    chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, 1 if streams else rollout_batch_size)
+    chunk_size = 1 if streams else rollout_batch_size
+    chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, chunk_size)
     with (
         patched(backend, {"notes_exits": notes_exits}),
         shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, on_tokens),
         _reporting(backend, draw, total, on_ended) as report,
     ):
-        if streams:  # every chunk is then one response, so that the journal stores each as soon as it ends
-            rank_chunks = share_of_rank(total, num_samples)
-            rank_prompts = [prompts[chunks[number].prompt_indices[0]] for number in rank_chunks]
-            keys = [draw.key(chunks[number].sample_ids[0]) for number in rank_chunks]
-            finished = {  # responses that the journal has from before a resume
-                i: GeneratedResponse.from_json(units.known[n][0]) for i, n in enumerate(rank_chunks) if n in units.known
-            }
-            for ended in backend.stream(rank_prompts, keys, sampling, finished, rollout_batch_size, on_tokens):
-                for i, response in ended.items():
-                    units.finish(rank_chunks[i], [response.as_json()])
-                    report(keys[i], response)
-                if signals.requested():  # the run was asked to stop
-                    break
+        work = _RankWork(backend, prompts, sampling, draw, chunks, units, on_tokens, report)
+        if streams:
+            work.sample_stream(share_of_rank(total, num_samples), num_slots=rollout_batch_size)
         else:
-            for number in units:  # each turn of the loop claims a chunk that no other rank has taken
-                chunk = chunks[number]
-                keys = [*map(draw.key, chunk.sample_ids)]
-                generated = backend.generate(prompts, chunk.prompt_indices, keys, sampling, on_tokens)
-                units.finish(number, [response.as_json() for response in generated])
-                for key, response in zip(keys, generated, strict=True):
-                    report(key, response)
+            work.sample_chunks()
     return [*map(GeneratedResponse.from_json, in_sample_order(chunks, units.results))]
+
+
+@dataclass(frozen=True)
+class _RankWork:
+    """One rank's part of a rollout. Finished chunks go to the journal's ``units``, and responses to ``report``."""
+
+    backend: Backend
+    prompts: Sequence[Sequence[int]]
+    sampling: SamplingParams
+    draw: Draw
+    chunks: Sequence[Chunk]
+    units: journal.Units
+    on_tokens: Callable[[int], None]
+    report: Callable[[Sequence[int], GeneratedResponse], None]
+
+    def sample_chunks(self) -> None:
+        """Sample fixed batches until none is left."""
+        for number in self.units:  # each turn of the loop claims a chunk that no other rank has taken
+            chunk = self.chunks[number]
+            keys = [*map(self.draw.key, chunk.sample_ids)]
+            responses = self.backend.generate(self.prompts, chunk.prompt_indices, keys, self.sampling, self.on_tokens)
+            self.units.finish(number, [response.as_json() for response in responses])
+            for key, response in zip(keys, responses, strict=True):
+                self.report(key, response)
+
+    def sample_stream(self, chunk_numbers: Sequence[int], num_slots: int) -> None:
+        """Sample these chunks by continuous batching. Each has one response, which is stored as soon as it ends."""
+        units, report = self.units, self.report
+        prompts, keys = [], []
+        resumed: dict[int, GeneratedResponse] = {}  # responses that the journal already has, by index in ``prompts``
+        for i, number in enumerate(chunk_numbers):
+            chunk = self.chunks[number]
+            prompts.append(self.prompts[chunk.prompt_indices[0]])
+            keys.append(self.draw.key(chunk.sample_ids[0]))
+            if number in units.known:
+                resumed[i] = GeneratedResponse.from_json(units.known[number][0])
+
+        for ended in self.backend.stream(prompts, keys, self.sampling, resumed, num_slots, self.on_tokens):
+            for i, response in ended.items():
+                units.finish(chunk_numbers[i], [response.as_json()])
+                report(keys[i], response)
+            if signals.requested():  # the run was asked to stop
+                break
 
 
 @contextmanager

@@ -51,8 +51,8 @@ ERROR = "Error: "  # the start of a failed call's result
 _MAX_ERROR_LENGTH = 200  # characters; only a shorter result can be an error that the tool has caught and returned
 _NEARLY_ALL = 0.9
 _VARYING_ID = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # memory addresses and session IDs, which vary
-# The errors of a call that cannot be parsed, names no tool, or has wrong arguments. %s stands for the tools' names.
-_MODEL_MISTAKE = ERROR + r"(SyntaxError \(the call|LookupError \(no tool|TypeError \((the arguments|\S*\b(%s)\(\)))"
+# How the error of a call starts if the call cannot be parsed, names no tool, or has arguments that are not an object.
+_INVALID_CALL_ERRORS = ("SyntaxError (the call", "LookupError (no tool", "TypeError (the arguments")
 
 
 class Agent:
@@ -194,7 +194,7 @@ class StartAgain(Exception):
 
 
 class InvalidCall(Exception):
-    """A tool call that is malformed or timed out. The error message goes back to the model."""
+    """A tool call that is malformed. The error message goes back to the model."""
 
 
 @dataclass
@@ -326,20 +326,26 @@ class Sessions:
 
     def _result(self, session: Session, future: Future[str]) -> str:
         """Return a call's result as text. For a failed call, return the error message."""
-        error: BaseException | None = CallTimedOut()
+        error: BaseException | None = CallTimedOut()  # unless the call has ended
         if future.done():
             self._restart_if_main_thread_needed(session, future)
             error = future.exception()
-        if not error and len(future.result()) < _MAX_ERROR_LENGTH and (why := needs_main_thread(future.result())):
-            self.use_main_thread(session, why)  # the tool has caught its error, and returned the message
-        if isinstance(error, CallTimedOut):
-            error = InvalidCall(f"no result within {self.timeout:g} seconds")
         if error:
             session.num_failed_calls += 1
-            text = f"{ERROR}{error if isinstance(error, InvalidCall) else describe_error(error)}"
+            text = ERROR + self._describe_failure(error)
         else:
             text = future.result()
+            # The tool may have caught an error about its thread, and returned the message as its result.
+            if len(text) < _MAX_ERROR_LENGTH and (why := needs_main_thread(text)):
+                self.use_main_thread(session, why)
         return text[:MAX_RESULT_LENGTH].encode(errors="replace").decode()
+
+    def _describe_failure(self, error: BaseException) -> str:
+        if isinstance(error, CallTimedOut):
+            return f"no result within {self.timeout:g} seconds"
+        if isinstance(error, InvalidCall):
+            return str(error)
+        return describe_error(error)
 
 
 def _submit(session: Session, job: Callable[[], Any]) -> Future[Any]:
@@ -364,31 +370,48 @@ def check_calls(samples: Sequence[Sample], *draws: Draw) -> None:
     if failure := common_failure(samples):
         for draw in draws:
             discard_units(draw.name)
-        remedy = "Use a chat template that accepts these turns" if _are_aborted(samples) else "Mend the tool"
+        blames_template = _are_nearly_all_aborted(samples)
+        remedy = "Use a chat template that accepts these turns" if blames_template else "Mend the tool"
         raise UserError(f"{failure}. {remedy}.")
 
 
-def _are_aborted(samples: Sequence[Sample]) -> bool:
+def _are_nearly_all_aborted(samples: Sequence[Sample]) -> bool:
     num_aborted = sum(bool(sample.episode and sample.aborted) for sample in samples)
     return num_aborted >= max(MIN_FAILED, _NEARLY_ALL * len(samples))
 
 
 def common_failure(samples: Sequence[Sample]) -> str | None:
-    """Describe the error if nearly all episodes were aborted, or nearly all tool calls failed with the same error.
+    """Describe the error if nearly all episodes were aborted, or nearly all tool calls failed with the same error."""
+    if _are_nearly_all_aborted(samples):
+        return describe_aborted(samples)
+    errors = Counter(error for sample in samples for error in _errors_of_tools(sample))
+    if not errors:
+        return None
+    commonest_error, count = errors.most_common(1)[0]
+    num_calls = sum(turn.role == "tool" for sample in samples for turn in sample.turns)
+    if count < max(MIN_FAILED, _NEARLY_ALL * num_calls):
+        return None
+    return f"{count} of {num_calls} tool calls failed alike: {visible(commonest_error[:300])}"
+
+
+def _errors_of_tools(sample: Sample) -> list[str]:
+    """List the errors in an episode that suggest a broken tool, with varying IDs replaced by "...".
 
     The model's own mistakes do not count. Nor do errors after a successful call: a game raises errors once it is over.
     """
-    if _are_aborted(samples):
-        return describe_aborted(samples)
-    errors, total = Counter[str](), 0
-    for sample in samples:
-        results = [turn.content for turn in sample.turns if turn.role == "tool"]
-        names = "|".join(re.escape(call.name) for turn in sample.turns for call in turn.calls)
-        failed = takewhile(lambda text: text.startswith(ERROR), results)
-        total += len(results)
-        if sample.episode and sample.episode.num_failed_calls:
-            errors.update(_VARYING_ID.sub("...", text) for text in failed if not re.match(_MODEL_MISTAKE % names, text))
-    for text, count in errors.most_common(1):
-        if count >= max(MIN_FAILED, _NEARLY_ALL * total):
-            return f"{count} of {total} tool calls failed alike: {visible(text[:300])}"
-    return None
+    if not (sample.episode and sample.episode.num_failed_calls):
+        return []
+    results = [turn.content for turn in sample.turns if turn.role == "tool"]
+    tool_names = [call.name for turn in sample.turns for call in turn.calls]
+    first_errors = takewhile(lambda text: text.startswith(ERROR), results)
+    return [_VARYING_ID.sub("...", text) for text in first_errors if not _is_model_mistake(text, tool_names)]
+
+
+def _is_model_mistake(result: str, tool_names: Sequence[str]) -> bool:
+    """Whether the result of a failed call says that the model wrote an invalid call."""
+    error = result.removeprefix(ERROR)
+    if error.startswith(_INVALID_CALL_ERRORS):
+        return True
+    # Python reports wrong arguments with the tool's name: "TypeError (Game.move() missing 1 required ...)".
+    any_name = "|".join(map(re.escape, tool_names))
+    return bool(re.match(rf"TypeError \(\S*\b({any_name})\(\)", error))

@@ -128,13 +128,18 @@ def name_and_code(text: str) -> tuple[str, str]:
 
     Both parts may contain ``=``, so split at the first ``=`` that an existing file follows, or else at the last ``=``.
     """
-    # Try each possible start of CODE. Without a break, the loop leaves the last one in ``start`` and ``code``.
-    starts = [0, *(offset + 1 for offset, character in enumerate(text) if character == "=")]
-    for start in starts:
-        code = text[start:]
-        if os.path.isfile(code.rpartition(":")[0] or code):
-            break
-    return text[:start].removesuffix("="), code
+    if _names_existing_file(text):  # runs/lr=1/env.py:Game
+        return "", text
+    for offset, character in enumerate(text):
+        if character == "=" and _names_existing_file(text[offset + 1 :]):  # game=runs/lr=1/env.py:Game
+            return text[:offset], text[offset + 1 :]
+    name, _, code = text.rpartition("=")  # a module, as in game=package.module:Game
+    return name, code
+
+
+def _names_existing_file(code: str) -> bool:
+    """Whether the file of ``FILE.py`` or ``FILE.py:CLASS`` exists."""
+    return os.path.isfile(code.rpartition(":")[0] or code)
 
 
 def names_data(target: str) -> bool:

@@ -230,17 +230,17 @@ class Episodes(Sampler):
         known: Mapping[int, list[TurnRequest]],
     ) -> Iterator[dict[int, Record]]:
         """Play ``size`` episodes at a time. Yield their records as they end in a stream, and otherwise all together."""
-        turns: TurnSampler = Rounds(self.sampler, call.params, on_tokens)
+        turn_sampler: TurnSampler = Rounds(self.sampler, call.params, on_tokens)
         patience: float | None = PATIENCE
         if self.template and call.slots:
             width = call.limit + call.params.max_tokens
-            turns = TurnSlots(call.slots.model, self.template.tokenizer, call.params, size, width, on_tokens)
+            turn_sampler = TurnSlots(call.slots.model, self.template.tokenizer, call.params, size, width, on_tokens)
         elif self.template:
             patience = None  # a model without slots would pay for each slow reply with a small batch
 
-        play = Scheduler(self.agent, self.template, turns, lambda number: self._start(call, number), size, patience)
+        schedule = Scheduler(self.agent, self.template, turn_sampler, partial(self._start, call), size, patience)
         ended: dict[int, RunningEpisode] = {}
-        for just_ended in play(numbers, known):
+        for just_ended in schedule(numbers, known):
             ended |= just_ended
             if ended and (call.streams or len(ended) == len(numbers)):
                 records = self._finish({number: ended[number] for number in numbers if number in ended})
@@ -464,20 +464,17 @@ class RunningEpisode:
     def add_answer(self, answer: Sample, template: ConversationTemplate | None) -> None:
         """Add a turn that the sampler wrote. The tool calls of a truncated turn are dropped."""
         self.finish_reason, self.aborted = answer.finish_reason, answer.aborted
-        content, calls = "", list[Call]()
         messages = self.prompt.messages
-        prefill = "" if self.turns else messages[-1].get(PREFILL, "")
-        # Split the answer into text and tool calls: a local model's from its tokens, any other from its text.
+        prefill = "" if self.turns else messages[-1].get(PREFILL, "")  # the first answer's start, if the prompt has it
+        content, calls = "", list[Call]()  # these stay empty if parsing fails
         with self._aborting(UNREAD):
-            if template:
-                content, calls = template.tool_turns.read(messages, answer.response_tokens, answer.prompt.tail, prefill)
-            elif schemas := schemas_of(messages):
-                called = answer.called_in_tokens or called_in_text(prefill + answer.response, schemas)
-                content, calls = (called.content, [*called.calls]) if called else ("", [])
-        content = content.removeprefix(prefill.strip()).lstrip()  # the prefilled text is already in the prompt
-        has_calls = calls and answer.finish_reason != "length"
+            content, calls = _text_and_calls(answer, messages, prefill, template)
+        if calls and answer.finish_reason != "length":
+            turn = Turn(content.removeprefix(prefill.strip()).lstrip(), tuple(calls))
+        else:
+            turn = Turn(answer.response)
         self.answers[len(self.turns)] = answer
-        self.turns.append(Turn(content, tuple(calls)) if has_calls else Turn(answer.response))
+        self.turns.append(turn)
         self.extend(answer.response_tokens, is_sampled=True)
 
     @contextmanager
@@ -502,11 +499,27 @@ class RunningEpisode:
                     [*self.prompt.messages, *turns], messages, self.last.response_tokens
                 )
         self.turns += replies
-        if self.aborted or len(self.answers) == max_turns or len(self.tokens) + len(tokens) >= self.budget:
+        is_out_of_turns = len(self.answers) == max_turns
+        is_out_of_tokens = len(self.tokens) + len(tokens) >= self.budget
+        if self.aborted or is_out_of_turns or is_out_of_tokens:
             self.finish_reason = "length"
             return False
         self.extend(tokens, is_sampled=False)
         return True
+
+
+def _text_and_calls(
+    answer: Sample, messages: Sequence[Message], prefill: str, template: ConversationTemplate | None
+) -> tuple[str, list[Call]]:
+    """Parse the tool calls of an answer to the prompt ``messages``, and return them with the text around them."""
+    if template:  # a local model, whose tokens are parsed
+        return template.tool_turns.read(messages, answer.response_tokens, answer.prompt.tail, prefill)
+    schemas = schemas_of(messages)
+    if not schemas:  # the prompt offers no tools
+        return "", []
+    # An endpoint may have parsed the calls already. Otherwise, search the text.
+    called = answer.called_in_tokens or called_in_text(prefill + answer.response, schemas)
+    return (called.content, [*called.calls]) if called else ("", [])
 
 
 def _replayed_turns(number: int, sample: Sample) -> list[TurnRequest]:

@@ -157,7 +157,7 @@ class ModelSampler(Sampler):
 
         # A beginning that ends with EOS, a stop string or the length limit is already a whole response.
         responses: dict[int, GeneratedResponse] = {}
-        unfinished: dict[int, Sequence[int]] = {}
+        unfinished: dict[int, tuple[int, ...]] = {}
         for i, beginning in enumerate(draw.beginnings):
             if response := cut_at_end([*beginning], len(beginning)):
                 responses[i] = response

@@ -105,6 +105,14 @@ def served_prompt(endpoint: Endpoint, template: ConversationTemplate, messages: 
     return None
 
 
+class _CheckedPrompt(NamedTuple):
+    """The messages of a prompt as a client sends them and as training rendered them, and its tokens in training."""
+
+    sent: Sequence[Message]
+    in_training: Sequence[Message]
+    tokens: list[int]
+
+
 class PromptCheck:
     """A comparison of the prompts that a server renders with the prompts of training.
 
@@ -119,27 +127,23 @@ class PromptCheck:
     ) -> None:
         self._template, self._show = template, show
         self._shows_prompts, self._text_finding = False, ""
-        encoded = ((sent, in_training, template.encode_prompt(in_training)) for sent, in_training in prompts)
-        self._prompts = sorted(encoded, key=lambda prompt: len(prompt[2]))  # fewest tokens first
+        encoded = (_CheckedPrompt(sent, trained, template.encode_prompt(trained)) for sent, trained in prompts)
+        self._prompts = sorted(encoded, key=lambda prompt: len(prompt.tokens))
 
     def compare_texts(self, endpoint: Endpoint) -> None:
         """Compare the text of the shortest prompts, and remember the first difference for :meth:`findings`."""
-        for messages, in_training, tokens in self._prompts[:_NUM_COMPARED_TEXTS]:
-            served, forms = self._show(endpoint, self._template, messages), self._forms(in_training, tokens)
-            self._shows_prompts |= served is not None
-            if served is not None and served not in forms:
-                num_equal = {form: len(common_start([served, form])) for form in forms}
-                closest = max(forms, key=num_equal.__getitem__)
-                start = max(0, num_equal[closest] - 10)  # quote some equal text too
-                quoted = slice(start, start + _QUOTED_CHARACTERS)
-                self._text_finding = (
-                    f"its chat template differs from training. From character {start} of a prompt, the server writes "
-                    f"{served[quoted]!r}, where training had {closest[quoted]!r}."
-                    f"{self._thinking_remedy(endpoint, messages, forms)}"
-                )
+        for prompt in self._prompts[:_NUM_COMPARED_TEXTS]:
+            served = self._show(endpoint, self._template, prompt.sent)
+            correct_texts = self._correct_texts(prompt.in_training, prompt.tokens)
+            if served is None:
+                continue
+            self._shows_prompts = True
+            if served not in correct_texts:
+                remedy = self._thinking_remedy(endpoint, prompt.sent, correct_texts)
+                self._text_finding = _template_finding(served, correct_texts) + remedy
                 return
 
-    def _forms(self, messages: Sequence[Message], tokens: list[int]) -> list[str]:
+    def _correct_texts(self, messages: Sequence[Message], tokens: list[int]) -> list[str]:
         """List the texts that a correctly configured server may show for a prompt.
 
         Decoded tokens can differ from the rendered text: SentencePiece adds a space after each special token, and
@@ -151,7 +155,7 @@ class PromptCheck:
 
     def findings(self, endpoint: Endpoint) -> Iterator[str]:
         """Yield a finding for each difference. Prompts that the endpoint has already counted are not sent again."""
-        counts = [Count(len(tokens), endpoint.num_prompt_tokens_of(messages)) for messages, _, tokens in self._prompts]
+        counts = [Count(len(prompt.tokens), endpoint.num_prompt_tokens_of(prompt.sent)) for prompt in self._prompts]
         # A served count is -1 if the server refused the prompt, and 0 if its reply had no count.
         failed = [count.trained for count in counts if count.served < 0]
         answered = [count.trained for count in counts if count.served >= 0]
@@ -162,35 +166,47 @@ class PromptCheck:
             )
         if self._text_finding:
             yield self._text_finding
-        if not self._can_count(endpoint, counts):
+        if not self._has_stable_counts(endpoint, counts):
             yield "its counts of tokens change between equal requests, so a cut prompt or a BOS would not be noticed."
             return
         counts = [count for count in counts if count.served > 0]
         if not (counts or self._shows_prompts):
             yield "its chat template could not be checked: it neither shows prompts nor counts tokens."
-        has_bos = any(tokens[:1] == [self._template.tokenizer.bos_token_id] for *_, tokens in self._prompts)
+        has_bos = any(prompt.tokens[:1] == [self._template.tokenizer.bos_token_id] for prompt in self._prompts)
         is_same_text = (not self._text_finding) if self._shows_prompts else None
         yield from count_findings(counts, has_bos=has_bos, is_same_text=is_same_text)
 
-    def _can_count(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
+    def _has_stable_counts(self, endpoint: Endpoint, counts: Sequence[Count]) -> bool:
         """Whether the server's token counts are stable. Some omit cached tokens, as a repeated request shows."""
-        for (messages, *_), count in zip(self._prompts, counts, strict=True):
-            if 0 < count.served < count.trained:
-                again = (endpoint.ask(messages, SamplingParams(0, max_tokens=1)) for _ in range(2))
+        for prompt, count in zip(self._prompts, counts, strict=True):
+            if 0 < count.served < count.trained:  # test only the first count that is too low
+                again = (endpoint.ask(prompt.sent, SamplingParams(temperature=0, max_tokens=1)) for _ in range(2))
                 return all(reply.num_prompt_tokens == count.served for reply in again)
         return True
 
-    def _thinking_remedy(self, endpoint: Endpoint, messages: Sequence[Message], forms: Sequence[str]) -> str:
-        """Return advice if turning thinking off makes the server render one of the expected ``forms``; else ""."""
+    def _thinking_remedy(self, endpoint: Endpoint, messages: Sequence[Message], correct_texts: Sequence[str]) -> str:
+        """Return advice if turning thinking off makes the server render one of the ``correct_texts``; else ""."""
         no_thinking = copy(endpoint)
         no_thinking.unsent = endpoint.unsent - {SETTINGS_KEY}
         no_thinking.settings = endpoint.settings | {"enable_thinking": False}
-        if self._show(no_thinking, self._template, messages) not in forms:
+        if self._show(no_thinking, self._template, messages) not in correct_texts:
             return ""
         return (
             " The server turns thinking on. Start llama-server with --reasoning off, or let your clients send "
             f'{SETTINGS_KEY} {{"enable_thinking": false}}.'
         )
+
+
+def _template_finding(served: str, correct_texts: Sequence[str]) -> str:
+    """Quote the place where the server's prompt departs from the most similar correct text."""
+    num_equal = {text: len(common_start([served, text])) for text in correct_texts}
+    closest = max(correct_texts, key=lambda text: num_equal[text])
+    start = max(0, num_equal[closest] - 10)  # quote some equal text too
+    quoted = slice(start, start + _QUOTED_CHARACTERS)
+    return (
+        f"its chat template differs from training. From character {start} of a prompt, the server writes "
+        f"{served[quoted]!r}, where training had {closest[quoted]!r}."
+    )
 
 
 class Count(NamedTuple):
@@ -213,15 +229,22 @@ def split_off_cut(counts: Sequence[Count]) -> tuple[list[Count], list[Count]]:
     counts = sorted(counts)
     if not counts:
         return [], []
-    max_served, usual_surplus = max(count.served for count in counts), counts[0].surplus
-    # All prompts are truncated if they get one count that is too low, despite different lengths or at a typical limit.
-    is_constant = usual_surplus < 0 and all(count.served == max_served for count in counts)
-    if is_constant and (counts[0].trained < counts[-1].trained or max_served % _CONTEXT_STEP == 0):
-        return [], counts
-    # Otherwise, the prompts from the first unusual surplus on are truncated if each should exceed the largest count.
-    num_complete = next((i for i, count in enumerate(counts) if count.surplus != usual_surplus), len(counts))
-    if all(count.trained + usual_surplus > max_served for count in counts[num_complete:]):
-        return counts[:num_complete], counts[num_complete:]
+    shortest, longest = counts[0], counts[-1]
+    max_served = max(count.served for count in counts)
+
+    # Even the shortest prompt may be truncated. Then every prompt gets the same count, which is too low.
+    if shortest.surplus < 0 and all(count.served == max_served for count in counts):
+        if shortest.trained < longest.trained:  # trained 600 and 700, served 500 and 500
+            return [], counts
+        if max_served % _CONTEXT_STEP == 0:  # trained 600, served 512, which looks like a context length
+            return [], counts
+
+    # Otherwise the shortest prompt shows the surplus of a complete prompt. Later prompts with another surplus are
+    # truncated if none of them could fit: trained 100, 600 and 700, served 101, 512 and 512.
+    num_complete = next((i for i, count in enumerate(counts) if count.surplus != shortest.surplus), len(counts))
+    complete, suspects = counts[:num_complete], counts[num_complete:]
+    if all(count.trained + shortest.surplus > max_served for count in suspects):
+        return complete, suspects
     return counts, []
 
 
@@ -232,14 +255,15 @@ def count_findings(counts: Sequence[Count], *, has_bos: bool, is_same_text: bool
         has_bos: whether the prompts of training start with a BOS.
         is_same_text: whether the server's rendered text equals that of training; None if the server shows no text.
     """
-    complete, cut = split_off_cut(counts)
-    if cut:
+    complete, truncated = split_off_cut(counts)
+    if truncated:
+        longest = truncated[-1]
         yield (
-            f"it cuts {len(cut)} of {len(counts)} prompts: it counts {cut[-1].served} tokens in one that had "
-            f"{cut[-1].trained}. Give it a context of {cut[-1].trained} tokens plus a response, in Ollama with num_ctx."
+            f"it cuts {len(truncated)} of {len(counts)} prompts: it counts {longest.served} tokens in one that had "
+            f"{longest.trained}. Give it a context of {longest.trained} tokens plus a response, in Ollama with num_ctx."
         )
     differing = [count for count in complete if count.surplus]
-    if not differing or is_same_text is False:
+    if not differing or is_same_text is False:  # a different text has its own finding, and explains the counts
         return
     example = f"it counts {differing[0].served} tokens in a prompt that had {differing[0].trained}"
     surpluses = {count.surplus for count in complete}
@@ -252,8 +276,10 @@ def count_findings(counts: Sequence[Count], *, has_bos: bool, is_same_text: bool
     else:
         if is_same_text:
             cause = "its tokenizer"
-        else:  # a template shifts all counts equally
-            cause = "its chat template" if len(surpluses) == 1 else "its chat template or its tokenizer"
+        elif len(surpluses) == 1:  # a template shifts all counts equally
+            cause = "its chat template"
+        else:
+            cause = "its chat template or its tokenizer"
         yield f"{cause} differs from training in {len(differing)} of {len(complete)} prompts: {example}."
 
 
