@@ -164,12 +164,8 @@ class PolicyGradient(Configured):
         prompts = [sample.prompt_index for sample in samples]
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
 
-        if self.config.needs.selects:  # raft++ gives each selected sample the advantage 1
-            selected = select(self.config.raft, samples, generator)
-            unselected = np.setdiff1d(np.arange(len(samples)), selected)
-            rewards[unselected] = math.nan
-            estimate = advantages(self.title, rewards, prompts)
-            return replace(estimate, values=estimate.has_reward.astype(float))
+        if self.config.needs.selects:
+            return self._advantages_of_selected(samples, rewards, generator)
         if ranks_cut_off_last(self.config, run.progress):
             rewards = with_cut_off_last(samples, prompts, rewards)
             has_finished_response = any(sample.reward is not None and not is_cut_off(sample) for sample in samples)
@@ -179,6 +175,16 @@ class PolicyGradient(Configured):
         if self.config.raft.collection_strategy == "random":
             rewards = shuffled(rewards, prompts, generator)
         return advantages(self.title, rewards, prompts)
+
+    def _advantages_of_selected(
+        self, samples: Sequence[Sample], rewards: Floats, generator: np.random.Generator
+    ) -> Advantages:
+        """Select samples as RAFT does, and give each of them the advantage 1. This is raft++."""
+        selected = select(self.config.raft, samples, generator)
+        unselected = np.setdiff1d(np.arange(len(samples)), selected)
+        rewards[unselected] = math.nan  # as if they were discarded
+        estimate = advantages(self.title, rewards, [sample.prompt_index for sample in samples])
+        return replace(estimate, values=estimate.has_reward.astype(float))
 
     def with_signs(
         self,
@@ -200,30 +206,31 @@ class PolicyGradient(Configured):
         penalties = np.array([penalty(sample, self.config.raft) for sample in samples])
         unpenalized = np.round(rewards + penalties, 6)
 
-        # If every reward has a passing score, replace the total by 1 for passing all of them, and 0 otherwise.
-        specs = self.config.reward.specs()
-        pass_scores = {spec.name: 0.0 for spec in specs if spec.kind == "rule"} | dict(checkers or {})
-        reward_names = {spec.name for spec in specs}
-        if any(sample.environment_columns() for sample in samples):
-            reward_names.add("environment")
-        all_have_pass_scores = reward_names <= pass_scores.keys()
-        if all_have_pass_scores:
-            passes = [
-                all(sample.scores.get(name, score) >= score for name, score in pass_scores.items())
-                for sample in samples
-            ]
+        passes = self._passes_all_rewards(samples, checkers or {})
+        if passes is not None:  # replace the total reward by 1 or 0
             unpenalized = np.where(np.isnan(unpenalized), unpenalized, passes)
             memory["rewards_are_binary"] = True
-
-        # Otherwise, decide once from the values.
-        distinct_rewards = np.unique(unpenalized[~np.isnan(unpenalized)])
-        if len(distinct_rewards) > 1:
+        elif len(np.unique(unpenalized[~np.isnan(unpenalized)])) > 1:  # only the first unequal rewards decide
             memory.setdefault("rewards_are_binary", is_binary(unpenalized))
 
         # Apply the signs, and subtract the penalties again.
         result = signed(unpenalized) - penalties if memory.get("rewards_are_binary") else rewards
         is_wrong = [sample.correct is False for sample in samples]  # regardless of the other sources' scores
         return np.where(is_wrong, np.minimum(result, -1 - penalties), result)
+
+    def _passes_all_rewards(self, samples: Sequence[Sample], checkers: Mapping[str, float]) -> list[bool] | None:
+        """Tell for each sample whether it reaches every passing score. None if a reward has no such score."""
+        specs = self.config.reward.specs()
+        passing_scores = {spec.name: 0.0 for spec in specs if spec.kind == "rule"} | dict(checkers)
+        reward_names = {spec.name for spec in specs}
+        if any(sample.environment_columns() for sample in samples):
+            reward_names.add("environment")
+        if any(name not in passing_scores for name in reward_names):  # such as a reward model
+            return None
+        return [
+            all(sample.scores.get(name, passing) >= passing for name, passing in passing_scores.items())
+            for sample in samples
+        ]
 
     def with_old_logprobs(self, run: OnPolicyRun, rows: Sequence[TokenRow]) -> list[TokenRow]:
         """Add log-probabilities of the policy before its first step, and of the reference policy for a KL term."""

@@ -138,13 +138,20 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     # config object that a script has built lacks this mark, and keeps its rate.
     if "learning_rate" in schema.flags:
         values.rewrite({"learning_rate": values.get("learning_rate", schema.defaults["learning_rate"])})
-
     _check_required(schema, values)
-    for flag in schema.flags.values():  # replace raft:NAME by the path of that bundled file
-        value = values.get(flag.name, flag.default)
-        if flag.options.reads and (path := located(value, f"--{flag.name}")) != value:
-            values.rewrite({flag.name: path})
+    _locate_bundled_files(schema, values)
     return with_given(config_class(**schema.groups), values)
+
+
+def _locate_bundled_files(schema: Schema, values: Given) -> None:
+    """Replace each input such as ``raft:prompts`` by the path of that bundled file."""
+    for flag in schema.flags.values():
+        if not flag.options.reads:
+            continue
+        value = values.get(flag.name, flag.default)
+        path = located(value, f"--{flag.name}")
+        if path != value:
+            values.rewrite({flag.name: path})
 
 
 def _check_required(schema: Schema, values: Given) -> None:
@@ -299,7 +306,8 @@ def _outdated_defaults(schema: Schema, merged: Given, resumed: Given) -> set[str
     may_change = {name for name, flag in schema.flags.items() if flag.options.on_resume == "next_iteration"}
     set_now = {name for name in merged if merged.origin(name) in ("user", "file")}
     deleted = set(merged.get(ORIGINS_KEY, "").split())  # the choices that the user has removed from config.yaml
-    changed = {name for name in may_change & (set_now | deleted) if merged.get(name) != resumed.get(name)}
+    touched = set_now | deleted
+    changed = {name for name in touched if name in may_change and merged.get(name) != resumed.get(name)}
 
     # Follow the rules of the inherited defaults, because a default may depend on another default.
     inherited = set(filter(merged.is_inherited, may_change))
@@ -339,13 +347,20 @@ class _RepeatedRun:
 
     def applied_to(self, fresh: Given) -> Given:
         """Add the earlier run's defaults that still hold to ``fresh``, and print which are kept and which are not."""
-        # Of the defaults that a new run could derive differently, keep those that no change has outdated.
-        changed = self._changed_flags(fresh)
-        outdated = self._dependent_defaults(fresh, changed) - _MACHINE_DEPENDENT_FLAGS
-        differing = {
+        # Only the stored defaults that a new run could derive differently need a decision.
+        undecided = {
             name: value for name, value in self._stored_defaults.items() if self._may_get_other_default(name, fresh)
         }
-        kept = {name: value for name, value in differing.items() if name not in outdated | _MACHINE_DEPENDENT_FLAGS}
+        changed = self._changed_flags(fresh)
+        dependent = self._dependent_defaults(fresh, changed)
+        kept, renewed_for_change, renewed_for_machine = {}, {}, {}
+        for name, value in undecided.items():
+            if name in _MACHINE_DEPENDENT_FLAGS:
+                renewed_for_machine[name] = value
+            elif name in dependent:
+                renewed_for_change[name] = value
+            else:
+                kept[name] = value
 
         values = Given(fresh)
         values.add(kept, "inherited")
@@ -353,14 +368,17 @@ class _RepeatedRun:
             if self.stored.is_of_default_run(name) and fresh.is_of_default_run(name):
                 values[name] = value
 
-        # Print the result.
-        renewed = outdated & differing.keys()
-        causes = [name for name in changed if self._dependent_defaults(fresh, {name}) & renewed] or changed
-        self._note_renewed(f"because you changed {', '.join(sorted(causes))}", differing, outdated, fresh)
-        self._note_renewed("for this machine", differing, _MACHINE_DEPENDENT_FLAGS, fresh)
+        causes = self._causes(renewed_for_change, changed, fresh)
+        self._note_renewed(f"because you changed {', '.join(causes)}", renewed_for_change, fresh)
+        self._note_renewed("for this machine", renewed_for_machine, fresh)
         if kept_texts := [f"{name} {value}" for name, value in kept.items() if name not in self._computed_flags]:
             note(f"--config: keeping the earlier run's {', '.join(kept_texts)}")
         return values
+
+    def _causes(self, renewed: Collection[str], changed: set[str], fresh: Given) -> list[str]:
+        """Name the ``changed`` flags on which a ``renewed`` default depends; all of them if no single one does."""
+        causes = [name for name in changed if self._dependent_defaults(fresh, {name}).intersection(renewed)]
+        return sorted(causes or changed)
 
     @property
     def _rules(self) -> Sequence[Default]:
@@ -422,12 +440,12 @@ class _RepeatedRun:
         given = fresh.only(lambda name: fresh.origin(name) != "default")
         return dependent_flags(changed, rules, Flags(given, fresh, self.schema.defaults))
 
-    def _note_renewed(self, reason: str, stored: Mapping[str, Any], names: Collection[str], fresh: Given) -> None:
-        """Print the ``stored`` defaults among ``names``, which the new run chooses again."""
+    def _note_renewed(self, reason: str, renewed: Mapping[str, Any], fresh: Given) -> None:
+        """Print the defaults that the new run chooses again. ``renewed`` has their values in the earlier run."""
         texts = []
-        for name, before in stored.items():
+        for name, before in renewed.items():
             is_computed = name in self._computed_flags
-            if name not in names or (is_computed and before is None):  # with None, the earlier run chose no value
+            if is_computed and before is None:  # the earlier run chose no value
                 continue
             # The run prints a computed or machine-dependent value later, once it knows the value.
             is_known = not is_computed and name not in _MACHINE_DEPENDENT_FLAGS

@@ -10,6 +10,7 @@ import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -37,15 +38,22 @@ _SETTER = re.compile(r"(replace|update|Config|\.set_\w+)$")  # functions whose k
 _API_EXAMPLE = 'raft.align(model_name_or_path="MODEL", dataset_path="prompts.jsonl", reward=my_function)'
 
 # Shell scripts
-_ASSIGNMENT = re.compile(  # a line NAME=VALUE, whose value is an (array), a word, or a quoted text
-    r"""^[ \t]*(?:export\s+|declare -a\s+)?(\w+)=(\([^()]*\)|[^\s;"']*|"[^"]*"|'[^']*')[ \t;]*(?:#.*)?$""", re.MULTILINE
+_ASSIGNMENT = re.compile(
+    r"^[ \t]*(?:export\s+|declare -a\s+)?"
+    r"(\w+)="  # the variable's name
+    r"""(\([^()]*\)|[^\s;"']*|"[^"]*"|'[^']*')"""  # its value: an (array), a word, or a quoted text
+    r"[ \t;]*(?:#.*)?$",  # only a comment may follow
+    re.MULTILINE,
 )
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[@\]|:?-([^{}]*))?\}|(\w+))")  # ${X}, ${X[@]}, ${X:-default} or $X
 _PARENT_DIR_VARIABLE = re.compile(r"^(\w+)=\$\(cd .*dirname .*/\.\.\W+pwd\)$", re.MULTILINE)  # X=$(cd .../.. && pwd)
 _COMMAND_END = re.compile(r"[|;]|[0-9&]*>|&&?$")  # a pipe, a redirection or another command
 _GPU_NUMBER = re.compile(r"(?:^|(?<=[:,]))\d+")  # in 0,1 or localhost:0,1
-# "$@" or "$*", or a variable or a settings file directly after the program, as in train.py $ARGS
-_MORE_ARGUMENTS = re.compile(r"""\$\{?[@*]|(\.py|\btrain)[\s\\]+["']?(\$|[^\s-]\S*\.(ya?ml|json)\b)""")
+_MORE_ARGUMENTS = re.compile(
+    r"\$\{?[@*]"  # "$@" or "$*"
+    r"""|(\.py|\btrain)[\s\\]+["']?"""  # or the program, directly followed by
+    r"(\$|[^\s-]\S*\.(ya?ml|json)\b)"  # a variable or a settings file: train.py $ARGS, train.py job.yaml
+)
 _STAGE_BY_PROGRAM = {  # by a word in the program's name; the first match wins
     "sft": "sft", "dpo": "dpo", "grpo": "grpo", "ppo": "ppo", "reward": "reward", "merge": "merge",
     "raft_align": "align", "train_rm": "reward", "finetune": "sft",
@@ -126,31 +134,39 @@ class _PythonScript:
     def value_of(self, node: ast.expr, depth: int = 0) -> Any:
         """Evaluate an expression. A loaded model or data set becomes its name, and a function ``FILE:NAME``."""
 
-        def evaluate(inner: ast.expr) -> Any:
-            return self.value_of(inner, depth + 1)
-
         code = ast.unparse(node)
-        # Replace a constant by its definition. Beyond the depth limit, a bare name makes the result stay as code.
-        node = self.constants.get(code, node) if depth < _MAX_DEPTH else ast.Name(code)
+        if depth >= _MAX_DEPTH:
+            node = ast.Name(code)  # a bare name cannot be evaluated, so the value stays as code
+        elif code in self.constants:  # LR, after LR = 1e-5
+            node = self.constants[code]
+        evaluate = partial(self.value_of, depth=depth + 1)
+
         if isinstance(node, ast.List):
             return [*map(evaluate, node.elts)]
         if isinstance(node, ast.Dict) and all(isinstance(key, ast.Constant) for key in node.keys):
             return {evaluate(key): evaluate(value) for key, value in zip(node.keys, node.values, strict=True) if key}
-        if isinstance(node, ast.BinOp) and type(node.op) in _OPERATORS:
+        if isinstance(node, ast.BinOp) and type(node.op) in _OPERATORS:  # 4 * 1024
             operands = [evaluate(node.left), evaluate(node.right)]
             if all(type(operand) is int for operand in operands):
                 return _OPERATORS[type(node.op)](*operands)
         if isinstance(node, ast.Call) and _called_name(node) in ("from_pretrained", "load_dataset") and node.args:
-            options = {item.arg: evaluate(item.value) for item in node.keywords if item.arg in ("split", "data_files")}
-            name = evaluate(node.args[0])
-            subset = evaluate(node.args[1]) if len(node.args) > 1 else ""
-            return options.get("data_files") or f"{name}:{subset}:{options.get('split', '')}".rstrip(":")
-        if code in self.functions:
+            return self._loaded_name(node, depth + 1)
+        if code in self.functions:  # my_reward, which the script defines
             return f"{self.path}:{code}"
         try:
             return ast.literal_eval(node)
         except ValueError, TypeError:
             return f"`{code}`"
+
+    def _loaded_name(self, call: ast.Call, depth: int) -> Any:
+        """Name what a call loads: ``load_dataset("gsm8k", "main", split="test")`` gives ``gsm8k:main:test``."""
+        options = {keyword.arg: keyword.value for keyword in call.keywords}
+        if "data_files" in options and (files := self.value_of(options["data_files"], depth)):
+            return files
+        name = self.value_of(call.args[0], depth)
+        subset = self.value_of(call.args[1], depth) if len(call.args) > 1 else ""
+        split = self.value_of(options["split"], depth) if "split" in options else ""
+        return f"{name}:{subset}:{split}".rstrip(":")
 
     def keywords_of(self, *functions: str) -> dict[str, Any]:
         """Evaluate the keyword arguments with which the script calls these functions. ``**x`` has the key ``**``."""
@@ -327,18 +343,29 @@ def _with_unread_flags(launch: Launch, path: Path) -> Launch:
 
 def _read_shell_code(text: str, environment: Mapping[str, str]) -> Launch:
     """Find the command with the most flags in shell code, and expand the variables that the code sets."""
+    text = _one_command_per_line(text)
+    variables = _assigned_variables(text, environment)
+    return _with_most_flags([_parse_command(words, variables) for words in _split_commands(text)])
+
+
+def _one_command_per_line(text: str) -> str:
+    """Remove comment lines from shell code, and join the lines that end with a backslash."""
     text = re.sub(r"(?m)(^[ \t]*#.*\n)+(?=[ \t]*-)", "", text)  # comment lines between flags do not end a command
     text = re.sub(r"(?m)^[ \t]*#.*|`#[^`\n]*`", "", text)  # other comment lines, and `# comments in backticks`
-    text = re.sub(r"\\[ \t]*(#.*)?\n", " ", text)  # join continued lines
+    return re.sub(r"\\[ \t]*(#.*)?\n", " ", text)
+
+
+def _assigned_variables(text: str, environment: Mapping[str, str]) -> dict[str, str]:
+    """Return ``environment``, plus the variables that shell code sets with ``NAME=VALUE``."""
     variables = dict(environment)
     for name, value in _ASSIGNMENT.findall(text):
-        if value.startswith("("):
+        if value.startswith("("):  # the array (a "b") becomes a,b
             value = ",".join(item.strip("\"'") for item in value[1:-1].split())
         value = _expand(value.strip("\"'"), variables)
-        is_script_argument = re.fullmatch(r"\$\d", value)
+        is_script_argument = re.fullmatch(r"\$\d", value)  # as in MODEL=$1
         if value and not is_script_argument:
             variables.setdefault(name, value)  # the first assignment is the default; later ones are in branches
-    return _with_most_flags([_parse_command(words, variables) for words in _split_commands(text)])
+    return variables
 
 
 def _split_commands(text: str) -> Iterator[list[str]]:
@@ -378,17 +405,21 @@ def _parse_command(written: list[str], variables: Mapping[str, str]) -> Launch:
     program = " ".join(words[start : start + 2]) if words[start] == "trl" else Path(words[start]).name
     stage = next((stage for name, stage in _STAGE_BY_PROGRAM.items() if name in program), None)
 
-    # Count the nodes and the processes, from the launcher's flags and the environment variables.
-    assignments = dict(re.findall(r"(\w+)=(\S+)", " ".join(words[:start])))
-    launcher = {**variables, **assignments, **flags_of(words[:start])}
-    num_nodes = next(_numbers([launcher], "nnodes", "num_nodes", "num_machines"), 0) or 1
-    gpus = _GPU_NUMBER.findall(str(launcher.get("include", launcher.get("CUDA_VISIBLE_DEVICES", ""))))
-    per_node = (
-        next(_numbers([launcher], "nproc_per_node", "num_gpus"), 0)
-        or next(_numbers([launcher], "num_processes"), 0) // num_nodes  # accelerate counts all nodes
-        or len(gpus)
-    )
+    assignments = dict(re.findall(r"(\w+)=(\S+)", " ".join(words[:start])))  # such as CUDA_VISIBLE_DEVICES=0,1
+    num_nodes, per_node = _count_processes({**variables, **assignments, **flags_of(words[:start])})
     return Launch(flags_of(words[start + 1 :]), stage, num_nodes, per_node or None)
+
+
+def _count_processes(launcher: dict[str, Any]) -> tuple[int, int]:
+    """Return the nodes, and the processes on each (0 if unknown), from a launcher's flags and environment variables."""
+    num_nodes = next(_numbers([launcher], "nnodes", "num_nodes", "num_machines"), 0) or 1
+    if per_node := next(_numbers([launcher], "nproc_per_node", "num_gpus"), 0):  # torchrun or deepspeed
+        return num_nodes, per_node
+    on_all_nodes = next(_numbers([launcher], "num_processes"), 0)  # accelerate
+    if on_all_nodes >= num_nodes:
+        return num_nodes, on_all_nodes // num_nodes
+    gpu_list = launcher.get("include", launcher.get("CUDA_VISIBLE_DEVICES", ""))  # deepspeed --include localhost:0,1
+    return num_nodes, len(_GPU_NUMBER.findall(str(gpu_list)))
 
 
 def flags_of(words: Sequence[str]) -> dict[str, Any]:

@@ -208,8 +208,10 @@ def _stage_defaults(translation: Translation, launch: Launch, tool: str) -> dict
     """Return the tool's defaults for this command. For an unknown tool, list the important flags as unknown."""
     table, command = _DEFAULTS.get(tool, {}), translation.command
     if command not in table:
-        others = {"sft": ["packing", "train_on"], "reward": [*_REWARD], "dpo": [*_PREFERENCE]}
-        return dict.fromkeys(["learning_rate"] if command == "ppo" else [*_OPTIMIZER_FLAGS, *others[command]], _UNKNOWN)
+        if command == "ppo":
+            return {"learning_rate": _UNKNOWN}
+        flags_by_command = {"sft": ["packing", "train_on"], "reward": [*_REWARD], "dpo": [*_PREFERENCE]}
+        return dict.fromkeys([*_OPTIMIZER_FLAGS, *flags_by_command[command]], _UNKNOWN)
     defaults = table[command] | table.get(translation.settings.get("loss_type", ""), {})
     if command == "sft" and launch.flags.get("stage") == "pt":
         defaults |= table.get("pt", {})
@@ -242,24 +244,34 @@ def _lora_defaults(translation: Translation, launch: Launch, tool: str) -> tuple
 def _apply_defaults(translation: Translation, launch: Launch, tool: str, defaults: dict[str, Any]) -> list[str]:
     """Write the defaults that the other tool certainly used. Return the names of the settings that remain unknown."""
     unknown = []
-    unread_keys = launch.unread | translation.unmatched.keys()  # keys that the file may set to an unknown value
     for name, value in defaults.items():
         if name in translation.settings:
             continue
-        keys = f"{name} {NAMES_ELSEWHERE.get(name, '')} {_ALSO_SET_BY.get(name, '')}".split()
         if name == "spoiled_pairs":  # our synthetic bad responses, which no other tool adds
             translation.set(name, False, "remove this line to also teach that loops and padding are bad")
-        elif value is _UNKNOWN or launch.is_incomplete or unread_keys.intersection(keys):
+        elif value is _UNKNOWN or _may_be_overridden(name, translation, launch):
             unknown.append(name)
-        elif (
-            name == "max_length"
-            and (context := _context_length(_model_config(translation, launch)))
-            and context < value
-        ):
-            translation.set(name, context, f"the model's context; the default of {tool} is {value}")
         else:
-            translation.set(name, value, f"the default of {tool}")
+            _set_default(translation, launch, tool, name, value)
     return unknown
+
+
+def _may_be_overridden(name: str, translation: Translation, launch: Launch) -> bool:
+    """Whether the file may set the flag ``name`` to a value that could not be read, as in ``--lr $RATE``."""
+    if launch.is_incomplete:
+        return True
+    keys = f"{name} {NAMES_ELSEWHERE.get(name, '')} {_ALSO_SET_BY.get(name, '')}".split()
+    return any(key in launch.unread or key in translation.unmatched for key in keys)
+
+
+def _set_default(translation: Translation, launch: Launch, tool: str, name: str, value: Any) -> None:
+    """Set a flag to the tool's default. Lower ``max_length`` to the model's context, such as BERT's 512 tokens."""
+    if name == "max_length":
+        context = _context_length(_model_config(translation, launch))
+        if context and context < value:
+            translation.set(name, context, f"the model's context; the default of {tool} is {value}")
+            return
+    translation.set(name, value, f"the default of {tool}")
 
 
 def _model_config(translation: Translation, launch: Launch) -> dict[str, Any]:
@@ -284,31 +296,48 @@ def _context_length(config: dict[str, Any]) -> int | None:
 
 def _match_trl_format(translation: Translation, launch: Launch, row: dict[str, Any]) -> None:
     """Set the chat template and the loss mask as TRL would choose them from the first row of the data."""
-    reason = "TRL applies the chat template only to lists of messages"
-    reply = row.get("completion", row.get("chosen"))
-    has_markup = re.search(r"Human:|<\|\w+\|>|\[INST\]", str(row))  # such strings are read as turns here
-    is_rewritten = launch.flags.get("formatting_func") or launch.calls & {"map", "apply_chat_template"}
-    if isinstance(reply, str) and isinstance(row.get("prompt"), str) and not (has_markup or is_rewritten):
-        translation.set("template", "raw", reason)
-        if translation.command == "reward":
-            translation.notes.append("a classifier from another tool reads these strings without the EOS that TRL adds")
-    elif isinstance(reply, str) or not row:
-        translation.notes.append(f"{reason}. For prompts and responses in strings without markup, set template: raw")
-    masks_prompt = launch.flags.get("completion_only_loss") is not False
-    if isinstance(reply, list) and masks_prompt and translation.settings.get("train_on") == "responses":
-        if len(reply) == 1:
-            translation.set("train_on", "last_response", "assistant_only_loss, within the completion")
-        else:
-            translation.notes.append("assistant turns in the prompt column are trained too, unlike in TRL")
-    if translation.command == "dpo" and not isinstance(reply, str):
+    response = row.get("completion", row.get("chosen"))  # a string, a list of messages, or None
+    if isinstance(response, str) or not row:
+        _match_trl_template(translation, launch, row, response)
+    if isinstance(response, list):
+        _match_trl_loss_mask(translation, launch, num_messages=len(response))
+    if translation.command == "dpo" and not isinstance(response, str):
         translation.notes.append("a response ends at its end token here; TRL also counts a line break after it")
+
+
+def _match_trl_template(translation: Translation, launch: Launch, row: dict[str, Any], response: Any) -> None:
+    """Turn the chat template off for plain strings, as TRL does. If the data may be otherwise, only add a note."""
+    reason = "TRL applies the chat template only to lists of messages"
+    has_strings = isinstance(row.get("prompt"), str) and isinstance(response, str)
+    has_markup = re.search(r"Human:|<\|\w+\|>|\[INST\]", str(row))  # such strings are read as turns here
+    script_rewrites_rows = launch.flags.get("formatting_func") or launch.calls & {"map", "apply_chat_template"}
+    if not has_strings or has_markup or script_rewrites_rows:
+        translation.notes.append(f"{reason}. For prompts and responses in strings without markup, set template: raw")
+        return
+    translation.set("template", "raw", reason)
+    if translation.command == "reward":
+        translation.notes.append("a classifier from another tool reads these strings without the EOS that TRL adds")
+
+
+def _match_trl_loss_mask(translation: Translation, launch: Launch, num_messages: int) -> None:
+    """Train only on the ``num_messages`` of the column "completion", as TRL does by default."""
+    if launch.flags.get("completion_only_loss") is False:  # TRL trains on the prompt column too
+        return
+    if translation.settings.get("train_on") != "responses":
+        return
+    if num_messages == 1:
+        translation.set("train_on", "last_response", "assistant_only_loss, within the completion")
+    else:
+        translation.notes.append("assistant turns in the prompt column are trained too, unlike in TRL")
 
 
 def _truncation_notes(translation: Translation, tool: str, row: dict[str, Any]) -> Iterator[str]:
     """Yield notes on how truncation and packing differ. ``row`` is the data's first row, or empty if unknown."""
     settings, command = translation.settings, translation.command
     is_text = "text" in row or any(column.startswith("text=") for column in settings.get("columns", ()))
-    if (tool, command) in _TRUNCATION_NOTES and (tool != "TRL" or is_text or not row):
+    may_be_text = is_text or not row
+    is_relevant = tool != "TRL" or may_be_text  # TRL's note is only about plain texts
+    if (tool, command) in _TRUNCATION_NOTES and is_relevant:
         yield _TRUNCATION_NOTES[tool, command]
     if command == "reward" and tool != "TRL":
         yield "a pair over max_length loses the start of its prompt here, and keeps the end of its responses"

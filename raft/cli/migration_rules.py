@@ -145,8 +145,12 @@ def _deepspeed(value: Any, job: Job) -> Result:
     stage = re.search(r"(?:z|zero|stage)_?([0-3])", Path(value).stem.lower())  # as in ds_z3_config.json
     if not stage:
         return f"use the ZeRO stage of {value}: raft:zero2, for example"
-    offload = "_offload" if "offload" in value and "no_offload" not in value and stage[1] in "23" else ""
-    return {"deepspeed": f"raft:zero{stage[1]}{offload}"} if stage[1] != "0" else {}
+    if stage[1] == "0":
+        return {}
+    names_offloading = "offload" in value and "no_offload" not in value
+    if names_offloading and stage[1] in ("2", "3"):
+        return {"deepspeed": f"raft:zero{stage[1]}_offload"}
+    return {"deepspeed": f"raft:zero{stage[1]}"}
 
 
 def _beta(value: Any, job: Job) -> Result:
@@ -204,6 +208,15 @@ def _other_scorer(value: Any, job: Job) -> Result:
     return "serve the model with raft serve-reward, or call your server in a function: reward: rewards.py:NAME"
 
 
+def _initial_model(value: Any, job: Job) -> Result:
+    """Keep ``model_name_or_path``, unless the key of an earlier stage's model or adapter sets that flag."""
+    if "sft_model_path" in job.settings:
+        return {}
+    if job.adapter and job.command != "merge":  # see _earlier_adapter
+        return {}
+    return {"model_name_or_path": value}
+
+
 def _earlier_adapter(value: Any, job: Job) -> Result:
     """Start from the adapter of an earlier stage; a new adapter needs it merged."""
     get = job.settings.get
@@ -232,10 +245,8 @@ def _stage(value: Any, job: Job) -> Result:
 def _dataset_mixer(value: Any, job: Job) -> Result:
     """Convert alignment-handbook's ``dataset_mixer``, which maps data sets to fractions. All use the same splits."""
     splits = job.settings.get("dataset_splits", ["train", "test"])
-    train, test = (
-        [_hub_name(name, None, split) for name in value for split in splits if word in split]
-        for word in ("train", "test")
-    )
+    train = [_hub_name(name, None, split) for name in value for split in splits if "train" in split]
+    test = [_hub_name(name, None, split) for name in value for split in splits if "test" in split]
     _note_fractions(value, job)
     return {"dataset_path": ",".join(train)} | ({"eval_dataset_path": ",".join(test)} if test else {})
 
@@ -282,8 +293,12 @@ def _max_samples(value: Any, job: Job) -> Result:
 def _lora_rank(value: Any, job: Job) -> Result:
     if not value:
         return {"use_lora": False}
-    alpha = {} if "lora_alpha" in job.settings else {"lora_alpha": 2 * value}
-    return {"lora_r": value, **alpha} | ({} if "finetuning_type" in job.settings else {"use_lora": True})
+    settings = {"lora_r": value}
+    if "lora_alpha" not in job.settings:
+        settings["lora_alpha"] = 2 * value  # LLaMA-Factory's default
+    if "finetuning_type" not in job.settings:
+        settings["use_lora"] = True
+    return settings
 
 
 def _ppo_buffer_size(value: Any, job: Job) -> Result:
@@ -325,14 +340,19 @@ def _num_train_epochs(value: Any, job: Job) -> Result:
 
 
 def _mask_if(when: bool, train_on: str) -> Rule:
-    """Make the rule for a switch that selects a loss mask if it has the value ``when``."""
+    """Make the rule for a switch that selects a loss mask if it has the value ``when``.
+
+    For example, ``_mask_if(False, "all")`` turns ``completion_only_loss: false`` into ``train_on: all``.
+    """
 
     def rule(value: Any, job: Job) -> Result:
         if _is_on(value) != when:
             return {}
         if job.command != "sft":
             return "only responses are trained" if train_on == "all" else {}
-        return {"train_on": "responses" if _is_on(job.settings.get("assistant_only_loss")) else train_on}
+        if _is_on(job.settings.get("assistant_only_loss")):  # this key overrides the other switches
+            return {"train_on": "responses"}
+        return {"train_on": train_on}
 
     return rule
 
@@ -372,9 +392,14 @@ def _new_tokens(value: Any, job: Job) -> Result:
     """Join the file's lists of new tokens, both ordinary and special. Skip other lists that the script computes."""
     if job.command != "sft":
         return _embedding_rows_reason(value, job)
-    lists = (job.settings.get(key, []) for key in ("add_tokens", "add_special_tokens", "new_special_tokens"))
-    literal = (tokens for tokens in lists if not UNEVALUATED_CODE.search(str(tokens)) or tokens is value)
-    return {"add_tokens": [token for tokens in literal for token in _as_list(tokens)]}
+    all_tokens = []
+    for key in ("add_tokens", "add_special_tokens", "new_special_tokens"):
+        tokens = job.settings.get(key, [])
+        is_other_key = tokens is not value
+        if is_other_key and UNEVALUATED_CODE.search(str(tokens)):  # such as $SPECIAL_TOKENS
+            continue
+        all_tokens += _as_list(tokens)
+    return {"add_tokens": all_tokens}
 
 
 def _saved_modules(value: Any, job: Job) -> Result:
@@ -452,12 +477,7 @@ RULES: dict[str, Rule] = {
     "loss_type": _loss_type,
     "mask_history": _mask_if(True, "last_response"),
     "max_samples": _max_samples,
-    # An earlier stage's model or adapter takes precedence, and its own key then sets the flag.
-    "model_name_or_path": lambda value, job: (
-        {}
-        if "sft_model_path" in job.settings or (job.adapter and job.command != "merge")
-        else {"model_name_or_path": value}
-    ),
+    "model_name_or_path": _initial_model,
     "modules_to_save": _saved_modules,
     "neat_packing": lambda value, job: {"packing": True} if _is_on(value) else {},
     "new_special_tokens": _new_tokens,

@@ -131,7 +131,7 @@ def _write_on_rank_0(config: StageConfig, write: Callable[[], str]) -> str:
     # The ranks meet at a barrier of a group with a long timeout: the others now, and rank 0 after it has written.
     wait_group: Any = torch.distributed.new_group(backend="gloo", timeout=_MERGE_TIMEOUT)
 
-    def write_and_report() -> str:
+    def write_and_release_others() -> str:
         try:
             return write()
         finally:
@@ -139,7 +139,7 @@ def _write_on_rank_0(config: StageConfig, write: Callable[[], str]) -> str:
 
     if not distributed.is_main():
         torch.distributed.barrier(wait_group)
-    return from_rank_0(write_and_report)
+    return from_rank_0(write_and_release_others)
 
 
 def _copies_directory(config: StageConfig, *sources: str) -> Path:
@@ -292,7 +292,10 @@ def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Pat
     has_one_rope = "rope_theta" in (text_part(settings).get(ROPE) or {})
     if not (has_one_rope and context):
         raise UserError(f"{_ROPE_FLAG}: {name} does not have one RoPE for all its layers. {_EDIT_CONFIG_HINT}")
-    has_factor = float(factor_text) == old_scaling.get("factor") if factor_text else context >= max_length
+    if factor_text:  # yarn:4 asks for exactly this factor
+        has_factor = float(factor_text) == old_scaling.get("factor")
+    else:  # yarn accepts any factor that is large enough
+        has_factor = context >= max_length
     if old_scaling.get("rope_type") == kind and has_factor:
         return name
     positions = describe_positions(text_part(settings))

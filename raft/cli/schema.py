@@ -124,27 +124,42 @@ def _split_at_flags(schema: Schema, argv: Sequence[str]) -> Iterator[tuple[str, 
     The command's positional flag gets the values before the first flag, or else the surplus values of another flag:
     ``--seed 1 RUN`` equals ``RUN --seed 1``.
     """
-    words, positional = list(argv), schema.positional
-    leading = _pop_values(words) if positional else []
-    if positional and leading:
-        yield positional.name, leading
-        positional = None  # it takes values only once
+    words = list(argv)
+    unfilled = schema.positional  # the positional flag, until it has got its values
+    if unfilled:
+        leading_values = _pop_values(words)
+        if leading_values:
+            yield unfilled.name, leading_values
+            unfilled = None
     while words:
-        word = words.pop(0)
-        if not word.startswith("--"):
-            raise _stray_value(schema, word)
-        name, equals, value = word[2:].partition("=")
-        values = [value] if equals else _pop_values(words)
-        flag = schema.flags.get(_underscored(name))
-        takes_one_value = flag and flag != positional and not flag.is_list
-        if positional and values and flag and takes_one_value:
-            # The flag keeps its first value. A switch does so only if that value is a word such as true or false.
-            takes_first = not flag.is_switch or values[0].lower() in TRUE_WORDS + FALSE_WORDS
-            values, surplus = (values[:1], values[1:]) if takes_first else ([], values)
+        name, values = _pop_flag(schema, words)
+        flag = schema.flags.get(name)
+        if unfilled and flag and flag != unfilled:
+            num_taken = _num_values_taken(flag, values)
+            values, surplus = values[:num_taken], values[num_taken:]
             if surplus:
-                yield positional.name, surplus
-                positional = None
-        yield _underscored(name), values
+                yield unfilled.name, surplus
+                unfilled = None
+        yield name, values
+
+
+def _pop_flag(schema: Schema, words: list[str]) -> tuple[str, list[str]]:
+    """Remove ``--name=value`` or ``--name value ...`` from the start of ``words``. Return the name and the values."""
+    word = words.pop(0)
+    if not word.startswith("--"):
+        raise _stray_value(schema, word)
+    name, equals, value = word[2:].partition("=")
+    values = [value] if equals else _pop_values(words)
+    return _underscored(name), values
+
+
+def _num_values_taken(flag: Flag, values: list[str]) -> int:
+    """Count how many of the values after a flag belong to it."""
+    if flag.is_list or not values:
+        return len(values)
+    if flag.is_switch:  # "--use_lora false RUN" has one value, and "--use_lora RUN" has none
+        return 1 if values[0].lower() in TRUE_WORDS + FALSE_WORDS else 0
+    return 1
 
 
 def _pop_values(words: list[str]) -> list[str]:

@@ -216,12 +216,18 @@ def discard_by_length(continuations: Sequence[Sample], params: SamplingParams, m
     for sample in continuations:
         if sample.discarded == WRONG:
             continue
-        length = len(sample.response_tokens)
-        should_have_ended = length < params.max_tokens or sample.prompt_index in prompts_that_end
-        if sample.finish_reason == "eos" and length <= params.min_tokens:
-            sample.discarded = "branch too short"
-        elif sample.finish_reason == "length" and should_have_ended:
-            sample.discarded = "branch too long"
-        else:
-            continue
-        sample.reward = sample.low_reward = None  # without a low_reward, it does not count in the mean reward either
+        if reason := _length_fault(sample, params, prompt_must_end=sample.prompt_index in prompts_that_end):
+            sample.discarded = reason
+            sample.reward = sample.low_reward = None  # without a low_reward, it does not count in the mean reward
+
+
+def _length_fault(sample: Sample, params: SamplingParams, *, prompt_must_end: bool) -> str | None:
+    """Return the reason to discard a continuation for its length, or None."""
+    length = len(sample.response_tokens)
+    if sample.finish_reason == "eos":
+        return "branch too short" if length <= params.min_tokens else None
+    if sample.finish_reason != "length":  # a stop string has ended it
+        return None
+    if length < params.max_tokens:  # it was cut off at the lower limit of greedy_params, so it probably loops
+        return "branch too long"
+    return "branch too long" if prompt_must_end else None

@@ -253,28 +253,43 @@ def apply_teacher_thoughts(sample: Sample, keeps_thoughts: bool | None) -> Sampl
     if keeps_thoughts is None or sample.finish_reason == "length":
         return sample
 
-    def render(thoughts: str, answer: str | None) -> str:
-        return with_thoughts(thoughts if keeps_thoughts else "", answer or "")
+    if sample.episode:
+        return _with_rewritten_episode(sample, keeps_thoughts)
+    return _with_rewritten_response(sample, keeps_thoughts)
 
-    if episode := sample.episode:
-        turns = [*episode.turns]
-        for i, turn in enumerate(episode.turns):
-            thoughts = turn.reading.thoughts or episode.thoughts.get(i, "")
-            if turn.role == "assistant" and thoughts:
-                turns[i] = replace(turn, content=render(thoughts, turn.reading.answer))
-        if tuple(turns) == episode.turns:
-            return sample
-        response = next(turn.content for turn in reversed(turns) if turn.role == "assistant")
-        sample = replace(sample, episode=replace(episode, turns=tuple(turns), loss_mask=[], thoughts={}))
+
+def _with_rewritten_response(sample: Sample, keeps_thoughts: bool) -> Sample:
+    """Write a single response as ``<think>thoughts</think>answer``, or only as its answer."""
+    if not sample.reading.thoughts:
+        return sample
+    thoughts = sample.reading.thoughts if keeps_thoughts else ""
+    if tool_turn := sample.called:  # the response has tool calls, which must follow the rewritten text
+        text = with_thoughts(thoughts, read(tool_turn.content).answer or "")
+        response = with_calls(text, tool_turn.calls)
     else:
-        thoughts = sample.reading.thoughts
-        if not thoughts:
-            return sample
-        if called := sample.called:  # the response has tool calls, which must follow the rewritten text
-            response = with_calls(render(thoughts, read(called.content).answer), called.calls)
-        else:
-            response = render(thoughts, sample.reading.answer)
-        sample = replace(sample, called_in_tokens=None)
+        response = with_thoughts(thoughts, sample.reading.answer or "")
+    return _with_new_text(replace(sample, called_in_tokens=None), response)
+
+
+def _with_rewritten_episode(sample: Sample, keeps_thoughts: bool) -> Sample:
+    """Write each assistant turn of an episode with its thoughts, or without them."""
+    episode = sample.episode
+    assert episode is not None
+    turns = [*episode.turns]
+    for i, turn in enumerate(episode.turns):
+        thoughts = turn.reading.thoughts or episode.thoughts.get(i, "")  # in the text, or in a separate field
+        if turn.role == "assistant" and thoughts:
+            content = with_thoughts(thoughts if keeps_thoughts else "", turn.reading.answer or "")
+            turns[i] = replace(turn, content=content)
+    if tuple(turns) == episode.turns:
+        return sample
+    last_response = next(turn.content for turn in reversed(turns) if turn.role == "assistant")
+    episode = replace(episode, turns=tuple(turns), loss_mask=[], thoughts={})
+    return _with_new_text(replace(sample, episode=episode), last_response)
+
+
+def _with_new_text(sample: Sample, response: str) -> Sample:
+    """Replace the text of a sample's response, and drop the tokens of the old text."""
     prompt = replace(sample.prompt, tail="")  # the new text does not continue a <think> that the prompt has opened
     return replace(sample, prompt=prompt, response=response, response_tokens=[], as_sampled=None)
 
@@ -318,18 +333,28 @@ class WrittenResponses(Sampler):
     def responses_per_prompt(self, prompts: Sequence[Prompt], wanted: int) -> int:
         """Return the largest number of responses to one prompt. Report rows that match no training prompt."""
         training_keys = {key for prompt in prompts for key in _possible_keys(prompt)}
-        # The file and line of the first response to each prompt that the run does not train on.
-        unused = {key: entries[0][0] for key, entries in self.responses.items() if key not in training_keys}
-        held_out = [location for key, location in unused.items() if key in self._held_out]
-        unknown = [location for key, location in unused.items() if key not in self._held_out]
+        self._report_unused_rows(training_keys)
+        return max(len(self._responses_to(prompt)) for prompt in prompts)
+
+    def _report_unused_rows(self, training_keys: set[_PromptKey]) -> None:
+        """Warn of the file's prompts that the run does not train on. Raise UserError if it trains on none of them."""
+        held_out, unknown = [], []  # the file and line of each such prompt's first response
+        for key, entries in self.responses.items():
+            if key in training_keys:
+                continue
+            location, _ = entries[0]
+            if key in self._held_out:
+                held_out.append(location)
+            else:
+                unknown.append(location)
+
         expected = "a training prompt of --dataset_path, word for word, as unsolved.jsonl has it"
-        if len(unused) == len(self.responses):
+        if len(held_out) + len(unknown) == len(self.responses):
             fault = f"{unknown[0]}: found an unknown prompt" if unknown else f"{held_out[0]}: found a held-out prompt"
             raise UserError(f"{self.where}: {fault}, expected {expected}.")
         for ignored, reason in ((unknown, f"expected {expected}"), (held_out, "held-out prompts are never trained on")):
             if ignored:
                 warn_once(f"{self.where}: ignoring {', '.join(ignored[:10])} ({len(ignored)} in all): {reason}")
-        return max(len(self._responses_to(prompt)) for prompt in prompts)
 
     def answers(self, prompt: Prompt) -> bool:
         """Whether the file has a response to a prompt."""

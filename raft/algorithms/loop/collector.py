@@ -146,7 +146,7 @@ class Collector:
         # Now that each prompt has all its responses, discard those that should not be selected.
         samples += candidates
         self._resolve_cut_off(config, samples)
-        if self._skips_bad_responses:
+        if self._discards_bad_responses:
             self.progress.memory[_SKIPS_LOW_TIES_KEY] = True
             skip_low_ties(config, self.scorer.rewards, samples)
         return samples
@@ -217,16 +217,19 @@ class Collector:
 
     def _resolve_cut_off(self, config: OnPolicyConfig, samples: Sequence[Sample]) -> None:
         """Decide which cut-off responses stay discarded, once their prompts get no more responses."""
-        resolve_cut_off_responses(config, self.progress, samples, skips=self._skips_bad_responses)
+        resolve_cut_off_responses(config, self.progress, samples, discards_far_worse=self._discards_bad_responses)
 
     @property
-    def _skips_bad_responses(self) -> bool:
+    def _discards_bad_responses(self) -> bool:
         """Whether to discard responses that tie at a low reward, or score far below a cut-off response.
 
         The exception is a run of an earlier version that resumes during an iteration's training. It has selected its
         samples without this rule, and must train on the same ones.
         """
-        return not self.progress.steps_taken or bool(self.progress.memory.get(_SKIPS_LOW_TIES_KEY))
+        resumes_training = self.progress.steps_taken > 0
+        if not resumes_training:
+            return True
+        return bool(self.progress.memory.get(_SKIPS_LOW_TIES_KEY))  # only a run that has used the rule has this key
 
     @contextmanager
     def _sampler_kept_ready(self, config: OnPolicyConfig) -> Iterator[None]:

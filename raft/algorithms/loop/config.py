@@ -463,10 +463,12 @@ class AlignConfig(OnPolicyConfig):
         if needs.pool:  # it accepts all flags of the groups ``guidance`` and ``pool``
             return
         exempt: tuple[str, ...]
-        if needs.ratios:
-            expected, exempt = "raft: importance weights need samples of the current policy", ()
-        else:  # without importance weights, it can train on guided responses and on those of other models
-            expected, exempt = "raft", ("candidates", "candidates_per_prompt", *vars(self.guidance))
+        if needs.ratios:  # such as grpo
+            expected = "raft: importance weights need samples of the current policy"
+            exempt = ()
+        else:  # such as online-dpo, which can train on guided responses and on those of other models
+            expected = "raft"
+            exempt = ("candidates", "candidates_per_prompt", *vars(self.guidance))
         if self.pool.second_try == "false":
             exempt = (*exempt, "second_try")
         for group in (self.guidance, self.pool):
@@ -538,18 +540,25 @@ def _overruled_step_settings(given: Given) -> set[str]:
     """
     if given.origin("target_step") != "file":
         return set()
-    # A rate on the command line is a fixed rate.
-    if given.origin("learning_rate") == "user":
+    if given.origin("learning_rate") == "user":  # a rate on the command line is a fixed rate
         return {"target_step"}
-    is_raft = starts_like_raft(given.get("algorithm", "raft"))
-    if given.origin("algorithm") == "user" and not is_raft:  # only RAFT searches for a rate
-        return {"target_step", "learning_rate"} if given["target_step"] else set()
 
-    # A run's config.yaml lists its defaults too. Drop RAFT's default rate if the user changes the algorithm or LoRA.
-    # Such a file can be recognised by these two flags, which users rarely set.
+    search_settings = {"target_step", "learning_rate"}  # in a search, the file's rate is only the first one
+    is_raft = starts_like_raft(given.get("algorithm", "raft"))
+    if given.origin("algorithm") == "user" and not is_raft:  # such as --algorithm grpo: only RAFT searches for a rate
+        return search_settings if given["target_step"] else set()
+
+    # A run's config.yaml also lists RAFT's default rate, which suits neither another algorithm nor a new --use_lora.
+    if not _has_default_search_of_run(given):
+        return set()
+    if not is_raft or given.origin("use_lora") == "user":
+        return search_settings
+    return set()
+
+
+def _has_default_search_of_run(given: Given) -> bool:
+    """Whether the config file is a run's config.yaml, with RAFT's default ``target_step`` and first rate."""
+    # A run saves all flags, also these two, which users rarely set.
     is_saved_by_run = all(given.origin(name) == "file" for name in ("adam_epsilon", "changed_inputs"))
     has_default_values = given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()
-    needs_other_defaults = not is_raft or given.origin("use_lora") == "user"
-    if is_saved_by_run and has_default_values and needs_other_defaults:
-        return {"target_step", "learning_rate"}
-    return set()
+    return is_saved_by_run and has_default_values

@@ -36,12 +36,14 @@ def undeclared_checkers(rewards: Rewards) -> list[NamedSource]:
 
 def min_correct_reward(discard_below: float | None, rewards: Rewards) -> float:
     """Return the lowest reward that counts as correct, or -inf if the verdicts of checkers decide."""
-    # --discard_below decides if the run has no checker, or has a source that may be an undeclared one.
     undeclared = undeclared_checkers(rewards)
-    if discard_below is not None and (undeclared or not rewards.checkers):
+    has_only_declared_checkers = bool(rewards.checkers) and not undeclared
+    if has_only_declared_checkers:  # such as rule:math
+        return -math.inf
+    if discard_below is not None:  # the user has said which reward is good enough
         return discard_below
-    # Checkers decide, unless an environment's reward could also be a verdict.
-    if rewards.checkers and not any(reward.source.is_environment_reward for reward in undeclared):
+    environment_may_check = any(reward.source.is_environment_reward for reward in undeclared)
+    if rewards.checkers and not environment_may_check:  # such as rule:math, next to a function for style
         return -math.inf
     if all(reward.source.is_penalty for reward in rewards.sources):  # a penalty is 0 at best
         return 0.0

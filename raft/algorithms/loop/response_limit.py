@@ -139,19 +139,11 @@ def choose_common_limit[C: OnPolicyConfig](
     if longest <= min_limit or room < min_limit:
         return config
 
-    # Measure each sampler, until one needs the highest limit. A remote sampler gets that limit without a measurement.
     max_limit = min(longest, room)
-    limit, reason = 0, ""
     if remote_name:
         limit, reason = max_limit, f"the longest default, because {remote_name} is not a local model"
-    params = replace(config.sampling.at(config.held_out.eval_temperature), max_tokens=max_limit)
-    for name, (sampler, prompts) in samplers.items():
-        if limit >= max_limit:
-            break
-        needed, why = _measure_response_limit(sampler, prompts, params, min_limit, config.run.seed)
-        if needed > limit:
-            limit = needed
-            reason = f"with {name}, {why}" if len(samplers) > 1 else why
+    else:
+        limit, reason = _highest_measured_limit(config, samplers, min_limit, max_limit)
     if limit == room:
         reason = (
             f"{reason.removesuffix(_SET_HIGHER)}. The longest prompt leaves only {room} tokens of the context. For "
@@ -159,6 +151,22 @@ def choose_common_limit[C: OnPolicyConfig](
         )
     note(f"--output_max_length {limit}: {reason}")
     return with_derived(config, output_max_length=limit)
+
+
+def _highest_measured_limit(
+    config: OnPolicyConfig, samplers: Mapping[str, tuple[Sampler, Sequence[Prompt]]], min_limit: int, max_limit: int
+) -> tuple[int, str]:
+    """Measure the samplers in turn. Return the highest limit that one of them needs, and the reason."""
+    params = replace(config.sampling.at(config.held_out.eval_temperature), max_tokens=max_limit)
+    highest, reason = 0, ""
+    for name, (sampler, prompts) in samplers.items():
+        needed, why = _measure_response_limit(sampler, prompts, params, min_limit, config.run.seed)
+        if needed > highest:
+            highest = needed
+            reason = f"with {name}, {why}" if len(samplers) > 1 else why
+        if highest >= max_limit:  # no other sampler can raise it
+            break
+    return highest, reason
 
 
 def _measure_response_limit(

@@ -172,17 +172,21 @@ def estimate_rollout_seconds(
     prompt_tokens = [prompt.tokens for prompt in prompts[: max(prompt_indices) + 1]]
     rng_keys = [[i] for i in range(batch_size)]
 
-    length = ceil(config.sampling.output_max_length / 2)
-    for num_tokens in (min(WARM_UP_TOKENS, length), length):  # only the times of the second pass count
+    def time_batch(num_tokens: int) -> tuple[float, float]:
+        """Decode the batch. Return the seconds of the decoding, and the total including the weight transfer."""
         params = SamplingParams(max_tokens=num_tokens, min_tokens=num_tokens)
         start = time.perf_counter()
         with backend.sampling_from(engine.generating(by_layer=config.backend.reads_by_layer)):
             ready = time.perf_counter()
             backend.generate(prompt_tokens, prompt_indices, rng_keys, params)
-            batch_seconds = time.perf_counter() - ready
+            decoding_seconds = time.perf_counter() - ready
+        return decoding_seconds, time.perf_counter() - start
+
+    length = ceil(config.sampling.output_max_length / 2)
+    time_batch(min(WARM_UP_TOKENS, length))
+    batch_seconds, seconds_with_transfer = time_batch(length)
     num_further_batches = _samples_per_rank(config) / batch_size - 1
-    seconds_with_first_batch = time.perf_counter() - start  # includes the weight transfer
-    return seconds_with_first_batch + batch_seconds * num_further_batches
+    return seconds_with_transfer + batch_seconds * num_further_batches
 
 
 def _samples_per_rank(config: OnPolicyConfig) -> int:
@@ -242,10 +246,11 @@ def resolve_merging[C: OnPolicyConfig](config: C, engine: Engine, num_guide_toke
     """Decide whether the built-in sampler uses a merged copy of a LoRA policy. With auto, only if the KV cache fits."""
     backend = config.backend
     can_merge = config.lora.use_lora and engine.zero_stage < 3 and backend.rollout_backend != "vllm"
-    if backend.merge_for_sampling in ("true", "experts") and not can_merge:
-        warn_once("--merge_for_sampling has no effect: it needs --use_lora and the built-in sampler, without ZeRO-3")
-    elif backend.merge_for_sampling != "auto":
+    asks_to_merge = backend.merge_for_sampling in ("true", "experts")
+    if backend.merge_for_sampling == "false" or (asks_to_merge and can_merge):  # the user's choice stands
         return config
+    if asks_to_merge:
+        warn_once("--merge_for_sampling has no effect: it needs --use_lora and the built-in sampler, without ZeRO-3")
     if engine.zero_stage == 3 and backend.rollout_backend != "vllm" and wrapped_parameters(engine.module):
         warn_once(
             "under ZeRO-3, an adapter on the experts makes sampling several times slower. Use --rollout_backend vllm, "

@@ -269,7 +269,13 @@ def apply_discard_rules(
         rewards = [scored.rewards[i] - _eos_penalty(sample, config.raft) for i, sample in enumerate(samples)]
         drop_prompts_without_signal(samples, rewards)
 
-    # Apply the user's rules to the samples that are left.
+    _apply_user_rules(samples, candidates, scored, config, name)
+
+
+def _apply_user_rules(
+    samples: Sequence[Sample], candidates: Sequence[Candidate], scored: Scored, config: OnPolicyConfig, name: str
+) -> None:
+    """Apply flags such as ``--discard_below`` and ``--discard_rule`` to the samples that are not yet discarded."""
     remaining = [i for i, sample in enumerate(samples) if not sample.discarded]
     chunks = [*batched(remaining, DISCARD_CHUNK_SIZE, strict=False)]
     is_wrong = [config.discards_wrong and sample.correct is False for sample in samples]
@@ -331,7 +337,7 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
         template: the kind of template, as in ``--template``. Without a chat template, the run's first samples decide
             whether responses are meant to end with EOS.
     """
-    if not (_discards_by_default(config) or _may_rank_last(config)):
+    if not (_may_discard_cut_off(config) or _may_rank_cut_off_last(config)):
         return
     if _EXPECTS_EOS_KEY not in progress.memory:
         policy_samples = first_tries(samples)
@@ -344,28 +350,28 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
 
 def avoids_cut_off(config: OnPolicyConfig, progress: Progress) -> bool:
     """Whether the run discards cut-off responses by default, because the task's responses are meant to end."""
-    return _discards_by_default(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
+    return _may_discard_cut_off(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
 
 
 def ranks_cut_off_last(config: OnPolicyConfig, progress: Progress) -> bool:
     """Whether ``--missing_eos_penalty inf`` applies. It does not if the task's responses run up to the limit."""
-    return _may_rank_last(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
+    return _may_rank_cut_off_last(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
 
 
-def _may_rank_last(config: OnPolicyConfig) -> bool:
+def _may_rank_cut_off_last(config: OnPolicyConfig) -> bool:
     """Whether the flags ask to rank cut-off responses last, for an algorithm that trains on all responses."""
     cuts_on_purpose = config.sampling.output_max_length_from is not None
     return math.isinf(config.raft.missing_eos_penalty) and not config.needs.selects and not cuts_on_purpose
 
 
-def _discards_by_default(config: OnPolicyConfig) -> bool:
-    """Whether cut-off responses are discarded because ``--discard_unfinished`` is unset."""
+def _may_discard_cut_off(config: OnPolicyConfig) -> bool:
+    """Whether the flags ask for the default of a selecting algorithm, which is to discard cut-off responses."""
     cuts_on_purpose = config.sampling.output_max_length_from is not None
     return config.discard.discard_unfinished is None and config.needs.selects and not cuts_on_purpose
 
 
 def resolve_cut_off_responses(
-    config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, skips: bool
+    config: OnPolicyConfig, progress: Progress, samples: Sequence[Sample], *, discards_far_worse: bool
 ) -> None:
     """Make the final decision on cut-off responses, once their prompts have all their responses.
 
@@ -373,7 +379,7 @@ def resolve_cut_off_responses(
     idempotent.
 
     Args:
-        skips: also discard finished responses that score far below a cut-off one.
+        discards_far_worse: also discard finished responses that score far below a cut-off one.
     """
     if avoids_cut_off(config, progress):
         discard_cut_off_samples(samples)
@@ -381,7 +387,9 @@ def resolve_cut_off_responses(
     if config.discard.discard_unfinished is None and config.needs.selects:
         raft = config.raft
         prompts = [sample.prompt_index for sample in samples]
-        resolve_cut_off(samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept, skips=skips)
+        resolve_cut_off(
+            samples, prompts, raft.collection_strategy, raft.raft_batch_size, raft.num_kept, skips=discards_far_worse
+        )
 
 
 def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw: bool) -> str | None:
@@ -392,36 +400,50 @@ def cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], *, is_raw
         samples: the iteration's samples, after its update.
         is_raw: whether the template is ``raw``, so that a response continues a text.
     """
-    sampling = config.sampling
     # Ignore the unselected branches of the second try, which have a lower length limit of their own.
     samples = [sample for sample in samples if sample.branched_at is None or sample.selected]
     cut_off = [sample for sample in samples if is_cut_off(sample) and not sample.aborted]  # aborted: hit no limit
     cut_fraction = len(cut_off) / len(samples)
-    has_fixed_length = sampling.output_min_length >= (sampling.output_max_length_from or sampling.output_max_length)
-    should_end = bool(sampling.stop) or any(sample.correct is not None for sample in samples)
-    continues_text = is_raw and cut_fraction > 0.5 and not should_end
-    if has_fixed_length or continues_text:  # these responses are meant to run up to the limit
+    if _are_meant_to_reach_limit(config, samples, cut_fraction, is_raw=is_raw):
         return None
 
     if teaches_not_to_stop(config, samples):
-        selected_cut_off = [sample for sample in cut_off if sample.selected]
-        num_selected = sum(bool(sample.selected) for sample in samples)
-        if config.needs.selects:
-            adjective, flag = "selected", "--no_discard_unfinished"
-        else:
-            adjective, flag = "favoured", "--missing_eos_penalty"
-        return (
-            f"warning: {len(selected_cut_off)} of the {num_selected} {adjective} responses were cut off at "
-            f"{_limiting_flag(config, selected_cut_off)}, so the model learns not to stop. Raise that limit, or "
-            f"start a run without {flag}."
-        )
+        return _favoured_cut_off_warning(config, samples, cut_off)
     summary = f"{len(cut_off)} of the {len(samples)} responses were cut off at {_limiting_flag(config, cut_off)}"
     if cut_fraction > _NEARLY_ALL_CUT_OFF:
         return f"warning: {summary}, so the reward sees hardly a complete one. Raise that limit."
-    if cut_fraction > MANY_CUT_OFF and (_discards_by_default(config) or _may_rank_last(config)):
+    if cut_fraction > MANY_CUT_OFF and (_may_discard_cut_off(config) or _may_rank_cut_off_last(config)):
         remedy = "Raise that limit, unless you want short responses."
         return f"warning: {summary}, and finished ones are preferred. {remedy}"
     return None
+
+
+def _are_meant_to_reach_limit(
+    config: OnPolicyConfig, samples: Sequence[Sample], cut_fraction: float, *, is_raw: bool
+) -> bool:
+    """Whether the task's responses have no natural end, so that cutting them off is normal."""
+    sampling = config.sampling
+    lowest_limit = sampling.output_max_length_from or sampling.output_max_length
+    if sampling.output_min_length >= lowest_limit:  # EOS is forbidden up to the limit
+        return True
+    if sampling.stop or any(sample.correct is not None for sample in samples):  # a stop string or a checker
+        return False
+    return is_raw and cut_fraction > 0.5  # the model continues a text, such as a film review
+
+
+def _favoured_cut_off_warning(config: OnPolicyConfig, samples: Sequence[Sample], cut_off: Sequence[Sample]) -> str:
+    """Word the warning for :func:`teaches_not_to_stop`, with the flag that has disabled the default."""
+    selected_cut_off = [sample for sample in cut_off if sample.selected]
+    num_selected = sum(bool(sample.selected) for sample in samples)
+    if config.needs.selects:
+        adjective, flag = "selected", "--no_discard_unfinished"
+    else:
+        adjective, flag = "favoured", "--missing_eos_penalty"
+    return (
+        f"warning: {len(selected_cut_off)} of the {num_selected} {adjective} responses were cut off at "
+        f"{_limiting_flag(config, selected_cut_off)}, so the model learns not to stop. Raise that limit, or "
+        f"start a run without {flag}."
+    )
 
 
 def teaches_not_to_stop(config: OnPolicyConfig, samples: Sequence[Sample]) -> bool:

@@ -187,7 +187,8 @@ class SecondTry:
         Recording slows every decode step, so it is skipped while the responses are too long for branches.
         """
         initial_length = self._progress.evaluations[0].length  # of the held-out responses before training
-        return not self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
+        were_too_long = self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
+        return not were_too_long
 
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
@@ -195,7 +196,7 @@ class SecondTry:
         unsolved = unsolved_prompts(samples)
         if not unsolved:
             return {}
-        paused_until = self._cost_benefit.paused_until
+        paused_until = self._stored_cost_benefit.paused_until
         if self._progress.iteration <= paused_until:
             pause = self._describe_pause(paused_until)
             self._why_no_examples = f"they solved too few prompts for their work, and are {pause}"
@@ -209,7 +210,7 @@ class SecondTry:
             if few_shot_prompt := self._with_fitting_examples(prompt, examples[number]):
                 chosen[number] = few_shot_prompt
         if not chosen:
-            self._why_no_examples = _why_no_examples(samples, solutions, has_matches=any(examples.values()))
+            self._why_no_examples = _explain_lack_of_examples(samples, solutions, has_matches=any(examples.values()))
         return chosen
 
     def batch_size(self, prompts: Iterable[Prompt], longest_branch: int = 0) -> int:
@@ -250,7 +251,7 @@ class SecondTry:
         Pauses grow with the run, so retesting the examples between pauses costs little.
         """
         memory = self._progress.memory
-        total = replace(self._cost_benefit, paused_until=0).plus(latest)
+        total = replace(self._stored_cost_benefit, paused_until=0).plus(latest)
         if total.num_tried < _ENOUGH_TRIES:
             memory[_COST_BENEFIT_KEY] = vars(total)
             return ""
@@ -284,7 +285,7 @@ class SecondTry:
         )
 
     @property
-    def _cost_benefit(self) -> _CostBenefit:
+    def _stored_cost_benefit(self) -> _CostBenefit:
         return _CostBenefit(**self._progress.memory.get(_COST_BENEFIT_KEY, {}))
 
     def _solutions(self, samples: Sequence[Sample]) -> list[Solution]:
@@ -314,7 +315,7 @@ class SecondTry:
         return messages
 
 
-def _why_no_examples(samples: Sequence[Sample], solutions: Sequence[Solution], *, has_matches: bool) -> str:
+def _explain_lack_of_examples(samples: Sequence[Sample], solutions: Sequence[Solution], *, has_matches: bool) -> str:
     """Explain why no unsolved prompt has examples. ``has_matches`` says that the index found some for a prompt."""
     if has_matches:
         return f"no example fits before its prompt. Examples may add {MAX_EXAMPLE_TOKENS:,} tokens, within the context"
@@ -391,14 +392,14 @@ def with_new_solutions(
 
 
 def _can_be_example(sample: Sample) -> bool:
-    """Whether a response is correct and finished, and has an answer or tool calls (``_called``)."""
+    """Whether a response is correct and finished, and has an answer or tool calls (``called``)."""
     return is_solution(sample) and sample.finish_reason != "length" and bool(sample.reading.answer or sample.called)
 
 
 def _as_solution(sample: Sample, keeps_thoughts: bool) -> Solution:
     prompt, answer = sample.prompt, _example_answer(sample, keeps_thoughts)
     turns = [{"role": turn["role"], "content": turn["content"]} for turn in prompt.messages if turn["role"] != "system"]
-    return Solution(prompt.prompt_id, _prompt_key(prompt), _context_key(prompt), turns, answer, sample.is_written)
+    return Solution(prompt.prompt_id, _prompt_key(prompt), _setting_key(prompt), turns, answer, sample.is_written)
 
 
 def _example_answer(sample: Sample, keeps_thoughts: bool) -> str:
@@ -414,7 +415,7 @@ def _example_answer(sample: Sample, keeps_thoughts: bool) -> str:
     return candidate.opening + sample.response
 
 
-def _context_key(prompt: Prompt) -> str:
+def _setting_key(prompt: Prompt) -> str:
     """Digest what a prompt and its examples must share: the system message, the tools and the template's settings."""
     system = [turn["content"] for turn in prompt.messages if turn["role"] == "system"]
     template_settings = [turn[SETTINGS_KEY] for turn in prompt.messages if SETTINGS_KEY in turn]
@@ -451,23 +452,26 @@ class SolutionIndex:
 
     def examples_for(self, prompt: Prompt) -> list[Solution]:
         """Return solutions of similar prompts, the most similar first. Those with duplicate answers come last."""
-        setting, key = _context_key(prompt), _prompt_key(prompt)
+        setting, key = _setting_key(prompt), _prompt_key(prompt)
         if setting not in self._indexes:
             return []
-        indices = self._indexes[setting].nearest(self._common.wording(_prompt_text(prompt.messages)), _NUM_NEAREST)
-        nearest = (self._by_setting[setting][i] for i in indices)
-        distinct: list[Solution] = []
-        duplicates: list[Solution] = []
-        answers: list[Words] = []  # the words of each distinct solution's answer
-        for solution in nearest:
-            if solution.key == key:
-                continue
-            answer = distinct_words(solution.answer)
-            if any(resemblance(answer, earlier) >= _DUPLICATE_RESEMBLANCE for earlier in answers):
-                duplicates.append(solution)
-                continue
-            distinct.append(solution)
-            answers.append(answer)
-            if len(distinct) == NUM_EXAMPLES:
-                break
-        return [*distinct, *duplicates][:NUM_EXAMPLES]
+        wording = self._common.wording(_prompt_text(prompt.messages))
+        nearest = [self._by_setting[setting][i] for i in self._indexes[setting].nearest(wording, _NUM_NEAREST)]
+        return _with_varied_answers([solution for solution in nearest if solution.key != key])
+
+
+def _with_varied_answers(solutions: Sequence[Solution]) -> list[Solution]:
+    """Take the first ``NUM_EXAMPLES`` solutions whose answers differ. If there are too few, fill up with duplicates."""
+    distinct: list[Solution] = []
+    duplicates: list[Solution] = []
+    distinct_answers: list[Words] = []
+    for solution in solutions:
+        answer = distinct_words(solution.answer)
+        if any(resemblance(answer, earlier) >= _DUPLICATE_RESEMBLANCE for earlier in distinct_answers):
+            duplicates.append(solution)
+            continue
+        distinct.append(solution)
+        distinct_answers.append(answer)
+        if len(distinct) == NUM_EXAMPLES:
+            return distinct
+    return [*distinct, *duplicates][:NUM_EXAMPLES]

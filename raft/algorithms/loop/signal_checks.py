@@ -131,36 +131,49 @@ def _conflict_with_until_correct(config: OnPolicyConfig, rewards: Rewards) -> st
 def check_discarding(config: OnPolicyConfig, agent: Agent | None = None) -> None:
     """Raise UserError for discard rules that leave no response or no signal, or that need a checker and have none."""
     score_ranges, checkers = _score_ranges_and_checkers(config, agent)
-    discard_below = config.discard.discard_below
-    remedy = "a checker: a rule such as rule:math, or a function with ,correct=SCORE"
-
-    # These flags need a checker.
     if not checkers:
-        require(not config.discard.discard_wrong, f"--discard_wrong requires {remedy}.")
-        if isinstance(config, AlignConfig) and "," in config.algorithm.algorithm and discard_below is None:
-            switch_rule, _ = config.algorithm.switch_rule
-            require(switch_rule != "solved", f"--switch_when solved requires --discard_below, or {remedy}.")
+        _refuse_flags_that_need_checker(config)
     has_only_a_checker = len(checkers) == len(score_ranges) == 1
     if config.discards_wrong and has_only_a_checker:
         _refuse_equal_rewards(config, "--discard_wrong leaves only correct answers")
 
     # Compare --discard_below with the range of the reward, which is known only without normalisation.
+    discard_below = config.discard.discard_below
     if discard_below is None or {*config.reward.normalizations()} != {"none"}:
         return
     highest_scores = {name: highest for name, (_, highest) in score_ranges.items()}
     highest_reward = config.reward.combination().highest(highest_scores) + 0.0  # turns -0.0 into 0.0
     if discard_below > highest_reward:
-        are_all_rules = all(spec.kind == "rule" for spec in config.reward.specs())
-        reason = "rules score 0 at best" if are_all_rules and not highest_reward else "it is the highest reward"
-        message = f"--discard_below: got {discard_below:g}, expected at most {highest_reward:g}: {reason}"
-        message += ", so no response would be left."
-        if checkers and config.needs.selects:
-            message += " Without the flag, RAFT trains on correct answers only."
-        raise UserError(message)
+        raise _threshold_too_high(config, discard_below, highest_reward, has_checker=bool(checkers))
     if has_only_a_checker:
-        lowest_reward, _ = score_ranges[checkers[0]]
-        if discard_below == highest_reward or -math.inf < lowest_reward < discard_below:
+        wrong_reward, _ = score_ranges[checkers[0]]  # -inf if unknown
+        # For a checker that gives 0 or 1, both --discard_below 1 and --discard_below 0.5 drop every wrong answer.
+        if discard_below == highest_reward or -math.inf < wrong_reward < discard_below:
             _refuse_equal_rewards(config, f"--discard_below {discard_below:g} leaves only correct answers")
+
+
+def _refuse_flags_that_need_checker(config: OnPolicyConfig) -> None:
+    """Raise UserError for flags that must know which responses are correct, in a run without a checker."""
+    remedy = "a checker: a rule such as rule:math, or a function with ,correct=SCORE"
+    require(not config.discard.discard_wrong, f"--discard_wrong requires {remedy}.")
+    if config.discard.discard_below is not None:  # this threshold can say which prompts are solved
+        return
+    if isinstance(config, AlignConfig) and "," in config.algorithm.algorithm:  # a switch, such as raft,grpo
+        switch_rule, _ = config.algorithm.switch_rule
+        require(switch_rule != "solved", f"--switch_when solved requires --discard_below, or {remedy}.")
+
+
+def _threshold_too_high(
+    config: OnPolicyConfig, discard_below: float, highest_reward: float, *, has_checker: bool
+) -> UserError:
+    """Build the error for a ``--discard_below`` that no response can reach."""
+    are_all_rules = all(spec.kind == "rule" for spec in config.reward.specs())
+    reason = "rules score 0 at best" if are_all_rules and not highest_reward else "it is the highest reward"
+    message = f"--discard_below: got {discard_below:g}, expected at most {highest_reward:g}: {reason}"
+    message += ", so no response would be left."
+    if has_checker and config.needs.selects:
+        message += " Without the flag, RAFT trains on correct answers only."
+    return UserError(message)
 
 
 def _score_ranges_and_checkers(config: OnPolicyConfig, agent: Agent | None) -> tuple[dict[str, list[float]], list[str]]:

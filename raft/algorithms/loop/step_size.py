@@ -36,7 +36,7 @@ _STATE_KEY = "step_size"  # the key in ``Progress.memory``
 # Measuring.
 _FIRST_MEASURED = 2  # the first N iterations are all measured
 _MEASURE_EVERY = 3  # afterwards, every N-th iteration is measured
-_MIN_PROBES, _MAX_PROBES = 4, 8  # probes are the rows to measure on: an eighth of the rows, within these limits
+_MIN_ROWS, _MAX_ROWS = 4, 8  # the KL is measured on an eighth of the rows, within these limits
 _ROUNDING_ERROR = 0.25  # fraction by which two measurements of the rounding differ, on 128 tokens of real models
 _MAX_EXTRAPOLATION = 8.0  # the largest factor on a measured KL, as Adam's first steps move further than later ones
 
@@ -133,17 +133,17 @@ class RateSearch:
     ) -> None:
         self._config, self._engine, self._batching, self._progress = config, engine, batching, progress
         self._evidence, self._num_steps = evidence, num_steps
-        self._adapts = config.step.target_step > 0
+        self._adapts_rate = config.step.target_step > 0
         # After --restart_from_initial, this iteration must make the progress of all iterations so far.
         self._iterations_covered = progress.iteration if config.pool.restart_from_initial else 1
-        num_probes = min(len(rows), max(_MIN_PROBES, min(_MAX_PROBES, len(rows) // 8)))
-        self._probes = [rows[i * len(rows) // num_probes] for i in range(num_probes)]
+        num_measured = min(len(rows), max(_MIN_ROWS, min(_MAX_ROWS, len(rows) // 8)))
+        self._measured_rows = [rows[i * len(rows) // num_measured] for i in range(num_measured)]
         self._state = _SearchState(**progress.memory.get(_STATE_KEY, {}))
 
     @property
     def peak(self) -> float:
         """The learning rate of the next step, before the schedule lowers it."""
-        if self._adapts and self._state.peak is not None:
+        if self._adapts_rate and self._state.peak is not None:
             return self._state.peak
         return self._config.training.learning_rate
 
@@ -155,7 +155,8 @@ class RateSearch:
         state.num_iterations += 1
         is_measured = self._search_iteration == 1 or (self._search_iteration - _FIRST_MEASURED) % _MEASURE_EVERY == 0
         if is_measured:
-            state.record = self._with_policy(lambda policy: record_predictions(policy, self._probes, self._batching))
+            rows = self._measured_rows
+            state.record = self._with_policy(lambda policy: record_predictions(policy, rows, self._batching))
             if self._config.model.dtype == "bf16":
                 state.rounding_kl = self._kl_per_token(rounding_kl)
         self._save()
@@ -165,40 +166,52 @@ class RateSearch:
         state = self._state
         state.rates = [*state.rates, rate]
         state.peaks = [*state.peaks, self.peak]
-        if self._adapts and self._is_early_check_due and (kl := self._measure()) is not None:
-            self._adjust_peak(kl)
+        if self._adapts_rate and self._is_early_check_due:
+            kl = self._measure()
+            if kl is not None:
+                self._adjust_peak(kl)
         self._save()
 
     def end(self) -> tuple[dict[str, float], str]:
         """Measure the whole iteration if that is due, and set the next peak. Return metrics, and a warning or ""."""
-        state = self._state
-        metrics = {"step_size/justified": self._justified_kl(1.0)}
-        if state.rates:
-            metrics["step_size/learning_rate"] = fmean(state.rates)
-        if self._adapts and any(state.peaks):  # the limit, reduced as far as the schedule has reduced the rate
-            metrics["step_size/target"] = self._max_kl * _sum_of_squares(state.rates) / _sum_of_squares(state.peaks)
         kl = self._measure()
+        metrics = self._metrics(kl)
         warning = ""
-        if kl is not None:
-            metrics["step_size/kl"] = kl
-            if self._adapts:
-                old_peak = self.peak
-                self._adjust_peak(kl)
-                if self.peak > old_peak:
-                    state.kl_before_raise = self._lower_bound(kl)
-            else:
-                warning = self._warn_of_fixed_rate(kl)
-        if self._adapts:
-            self._prolong_search(kl)
+        if self._adapts_rate:
+            self._set_next_peak(kl)
+        elif kl is not None:
+            warning = self._warn_of_fixed_rate(kl)
+
+        state = self._state
         state.record = None
         state.rates = state.peaks = ()
         self._save()
         return metrics, warning
 
+    def _metrics(self, kl: float | None) -> dict[str, float]:
+        state = self._state
+        metrics = {"step_size/justified": self._justified_kl(factor=1.0)}
+        if state.rates:
+            metrics["step_size/learning_rate"] = fmean(state.rates)
+        if self._adapts_rate and any(state.peaks):  # the limit, reduced as far as the schedule has reduced the rate
+            metrics["step_size/target"] = self._max_kl * _sum_of_squares(state.rates) / _sum_of_squares(state.peaks)
+        if kl is not None:
+            metrics["step_size/kl"] = kl
+        return metrics
+
     def _save(self) -> None:
         self._progress.memory[_STATE_KEY] = dict(vars(self._state))
 
     # ------------------------------------------------------------ the decisions
+
+    def _set_next_peak(self, kl: float | None) -> None:
+        """Adjust the peak at the end of an iteration. ``kl`` is None if the iteration has no measurement."""
+        if kl is not None:
+            old_peak = self.peak
+            self._adjust_peak(kl)
+            if self.peak > old_peak:
+                self._state.kl_before_raise = self._lower_bound(kl)
+        self._prolong_search(kl)
 
     def _adjust_peak(self, kl: float) -> None:
         """Change the peak if the steps so far have gone too far, or if the whole iteration would not go far enough.
@@ -251,14 +264,20 @@ class RateSearch:
     def _prolong_search(self, kl: float | None) -> None:
         """Do not count this iteration towards the search if no step so far was large enough to measure."""
         state = self._state
-        can_rise = self._is_searching and self.peak < self._highest_rate
-        if self._search_iteration > 1 or not can_rise:
+        if self._search_iteration > 1:  # an earlier iteration has already counted
             return
-        had_tiny_rates = _sum_of_squares(state.peaks) > _MAX_EXTRAPOLATION * _sum_of_squares(state.rates)
-        if had_tiny_rates:
+        if not self._is_searching or self.peak >= self._highest_rate:  # a longer search could not raise the rate
+            return
+
+        # The schedule kept the rates far below the peak, as at the start of a long warm-up.
+        if _sum_of_squares(state.peaks) > _MAX_EXTRAPOLATION * _sum_of_squares(state.rates):
             state.num_warming_up += 1
             return
-        if kl is None or not self._is_hidden(kl) or self._min_kl <= 0:
+
+        # Otherwise, only a step that rounding has hidden prolongs the search.
+        if kl is None or not self._is_hidden(kl):
+            return
+        if self._min_kl <= 0:  # all responses tie, so no step was justified anyway
             return
         schedule_factors = [round(rate / peak, 9) for rate, peak in zip(state.rates, state.peaks, strict=True) if peak]
         is_warming_up = schedule_factors[-1] > schedule_factors[0]
@@ -269,7 +288,7 @@ class RateSearch:
 
     def _warn_of_fixed_rate(self, kl: float) -> str:
         """Return a warning, once, if the user's learning rate moves the policy much further than is justified."""
-        justified = self._justified_kl(1.0)
+        justified = self._justified_kl(factor=1.0)
         if self._state.has_warned or kl <= _FAR_TOO_LARGE * max(justified, 0.5):
             return ""
         self._state.has_warned = True
@@ -367,11 +386,12 @@ class RateSearch:
         return per_token * self._evidence.num_tokens
 
     def _kl_per_token(self, total_kl: Callable[[Predictions, Any, Sequence[TokenRow], Batching], float]) -> float:
-        """Compare the policy with the recorded predictions. ``total_kl`` sums over the tokens of the probes."""
+        """Compare the policy with the recorded predictions. ``total_kl`` sums over the measured rows' tokens."""
         record = self._state.record
         assert record is not None
-        num_tokens = max(1, sum(row.num_targets for row in self._probes))
-        return self._with_policy(lambda policy: total_kl(record, policy, self._probes, self._batching)) / num_tokens
+        rows = self._measured_rows
+        num_tokens = max(1, sum(row.num_targets for row in rows))
+        return self._with_policy(lambda policy: total_kl(record, policy, rows, self._batching)) / num_tokens
 
     def _with_policy[T](self, compute: Callable[[Any], T]) -> T:
         """Compute on rank 0, since so few rows would not keep several ranks busy, and return the result on all."""

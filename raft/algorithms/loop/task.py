@@ -369,23 +369,29 @@ def settings_of_task(
     config_class: type, settings: Mapping[str, Any], runs: Sequence[type], *, evaluates: bool = False
 ) -> Mapping[str, Any]:
     """Filter a task file as :func:`usable_settings` describes, and report the settings that are ignored."""
-    command_flags = {name: group for group, name in flags_of(config_class)}
+    group_by_flag = {name: group for group, name in flags_of(config_class)}
     if flattened(settings).get("num_samples_per_prompt") is None:  # this command would refuse the value none
-        command_flags.pop("num_samples_per_prompt", None)
-    if evaluates:  # the file's time limit, stopping rule and anchor are meant for raft align, not for this command
-        command_flags = {name: group for name, group in command_flags.items() if group != "stopping"}
-        command_flags.pop("kl_loss_coefficient", None)
+        group_by_flag.pop("num_samples_per_prompt", None)
+    if evaluates:  # the file's time limit, stopping rule and KL term are meant for raft align, not for raft sft
+        group_by_flag = {name: group for name, group in group_by_flag.items() if group != "stopping"}
+        group_by_flag.pop("kl_loss_coefficient", None)
     run_flags = {pair for run in runs for pair in flags_of(run)}  # as (group, name)
-    usable = own_settings(settings, command_flags, run_flags)
-    used = set(flattened(usable))
+    usable = own_settings(settings, group_by_flag, run_flags)
+
+    used_names = set(flattened(usable))
     if evaluates:
-        used |= flag_names(AlignConfig, *EVALUATED)
-    if ignored := [name for name in flattened(settings) if name not in used]:
-        listed = ", ".join(ignored[:_MAX_LISTED_SETTINGS])
-        if len(ignored) > _MAX_LISTED_SETTINGS:
-            listed += f" and {len(ignored) - _MAX_LISTED_SETTINGS} more"
-        note(f"--config: ignoring the settings of raft align: {listed}")
+        used_names |= flag_names(AlignConfig, *EVALUATED)
+    _note_ignored([name for name in flattened(settings) if name not in used_names])
     return usable
+
+
+def _note_ignored(names: Sequence[str]) -> None:
+    if not names:
+        return
+    listed = ", ".join(names[:_MAX_LISTED_SETTINGS])
+    if len(names) > _MAX_LISTED_SETTINGS:
+        listed += f" and {len(names) - _MAX_LISTED_SETTINGS} more"
+    note(f"--config: ignoring the settings of raft align: {listed}")
 
 
 def implied_settings(
@@ -449,17 +455,24 @@ def _reference_columns(values: Mapping[str, Any]) -> list[str]:
 
 
 def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
-    """Give the column that the checker reads the name ``answer``, which SFT trains on if there is no response."""
-    answer, columns = answer_column(values), flag_strings(values.get("columns"))
-    renamed = column_renames(columns)
-    if answer and checks_results(values) and not renamed.keys() & {"response", "completion", "output"}:
-        note(
-            f"--config: rows without a response are trained on their column {answer}. That needs whole solutions or "
-            "queries; on final answers or expected rows, use raft align. raft probe tells them apart."
-        )
-    if not answer or answer == "answer" or "answer" in renamed:  # there is no such column, or the name is taken
+    """Give the column that the checker reads the name ``answer``, which SFT trains on if there is no response.
+
+    For example, ``rule:math,column=solution`` adds ``answer=solution`` to ``--columns``.
+    """
+    checked_column, columns = answer_column(values), flag_strings(values.get("columns"))
+    column_by_new_name = column_renames(columns)
+    if not checked_column:
         return {}
-    return {"columns": [*columns, f"answer={renamed.get(answer, answer)}"]}
+    names_response = any(name in column_by_new_name for name in ("response", "completion", "output"))
+    if checks_results(values) and not names_response:  # the column may have only a result, such as "42"
+        note(
+            f"--config: rows without a response are trained on their column {checked_column}. That needs whole "
+            "solutions or queries; on final answers or expected rows, use raft align. raft probe tells them apart."
+        )
+    if checked_column == "answer" or "answer" in column_by_new_name:  # a column has that name already
+        return {}
+    name_in_data = column_by_new_name.get(checked_column, checked_column)
+    return {"columns": [*columns, f"answer={name_in_data}"]}
 
 
 def column_renames(texts: Iterable[str]) -> dict[str, str]:

@@ -154,13 +154,14 @@ def load_task[C: OnPolicyConfig](
     keep_tags_of_run(template.tokenizer, directory, data.rows, has_tools=has_tools)
 
     # Encode the prompts, without the held-out ones that were trained on. A resumed run may have had other data so far.
-    seen_in_run = from_rank_0(
+    seen_before_resume = from_rank_0(
         lambda: seen_prompts.NO_DIGESTS if is_new_run else seen_prompts.recorded_in(directory.path)
     )
-    seen_before = seen_prompts.union(seen_by_model, seen_in_run)
-    takes_first = directory.kept.split == "end"  # a stored run that held out the end of its file evaluates as before
-    config, prompts, held_out, seen = prepare_prompts(
-        config, template, task, data, seen_before, takes_first=takes_first, needs_new=is_new_run
+    seen_before = seen_prompts.union(seen_by_model, seen_before_resume)
+    # A run of an earlier version held out the end of its file and evaluated the first of those rows. It still does.
+    prefers_first_rows = directory.kept.split == "end"
+    config, prompts, held_out, seen_tracker = prepare_prompts(
+        config, template, task, data, seen_before, prefers_first_rows=prefers_first_rows, needs_new=is_new_run
     )
     if is_new_run:
         config = apply_anchor_defaults(config, prompts)
@@ -172,20 +173,20 @@ def load_task[C: OnPolicyConfig](
     directory.has_other_prompts = (
         directory.resumes and distributed.is_main() and _held_out_changed(held_out, directory.path)
     )
-    seen.unknown = unknown_training("the initial model", seen_by_model, task)
-    if seen.unknown:
-        note(seen.unknown)
+    seen_tracker.unknown = unknown_training("the initial model", seen_by_model, task)
+    if seen_tracker.unknown:
+        note(seen_tracker.unknown)
     held_out_sources = [row.source for row in data.held_out]
     del data  # the rows may be large, and are not needed again
 
     # Load the other inputs.
-    benchmarks = Benchmarks(config, template, seen.in_the_end, needs_new=is_new_run)
+    benchmarks = Benchmarks(config, template, seen_tracker.in_the_end, needs_new=is_new_run)
     adopt_template(template, (prompt.messages for prompt in prompts), directory)  # as the exports' chat template
     guide, num_guide_tokens = _load_guide(config, prompts, template)
     candidates = load_candidates(config, prompts, template, agent, held_out, directory.kept.sampler_names)
     prompts = with_answered_prompts_first(prompts, (source.sampler for source in candidates), config.run.seed)
     return config, TaskInputs(
-        agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guide_tokens, candidates, seen
+        agent, prompts, held_out, held_out_sources, benchmarks, guide, num_guide_tokens, candidates, seen_tracker
     )
 
 
@@ -294,14 +295,14 @@ def prepare_prompts[C: OnPolicyConfig](
     data: Dataset,
     seen_before: Digests,
     *,
-    takes_first: bool = False,
+    prefers_first_rows: bool = False,
     needs_new: bool = True,
 ) -> PreparedPrompts[C]:
     """Encode the rows as prompts, drop those that the run cannot use, and print the counts.
 
     Args:
         seen_before: the digests of the prompts that the model has already trained on.
-        takes_first: see :func:`choose_eval_prompts`.
+        prefers_first_rows: see :func:`choose_eval_prompts`.
         needs_new: raise UserError if every held-out prompt occurs in earlier training or in this run's training.
     """
     # Add the tools and the system message in place, and choose the limit on a prompt's length.
@@ -321,17 +322,14 @@ def prepare_prompts[C: OnPolicyConfig](
     check_fits_context(config.model, data.rows, lengths_with_response, flags=given_length_flags(config))
     prompts, remarks = encode(data.rows, together=True, compact=True)
     if config.raft.skip_solved:
-        num_encoded = len(prompts)
-        prompts = without_solved(prompts, config.raft.skip_solved)
-        if distributed.is_main():
-            print(f"skipping {num_encoded - len(prompts)} of {num_encoded} prompts, which were always solved")
+        prompts = _skip_solved_and_report(prompts, config.raft.skip_solved)
 
     # Encode the held-out prompts, and choose among those that the policy will not be trained on.
     held_out_flag = "--eval_dataset_path" if config.held_out.eval_dataset_path else "--dataset_path"
     all_held_out, held_out_remarks = encode(data.held_out, flag=held_out_flag, together=True)
     seen, num_distinct = track_seen_prompts(config, prompts, seen_before)
     unseen = _unseen_held_out(all_held_out, task, seen, needs_new)
-    held_out = choose_eval_prompts(unseen, config, takes_first=takes_first)
+    held_out = choose_eval_prompts(unseen, config, prefers_first_rows=prefers_first_rows)
     check_columns(config, prompts, held_out)
     task.warn_of_other_training(config.model.model_name_or_path, template.tokenizer, prompts)
     config = apply_run_length_defaults(config, len(prompts), len(held_out))
@@ -352,6 +350,13 @@ def prepare_prompts[C: OnPolicyConfig](
         if len(unseen) < len(all_held_out):
             print(describe_left_out(len(all_held_out) - len(unseen), "prompts"))
     return PreparedPrompts(config, prompts, held_out, seen)
+
+
+def _skip_solved_and_report(prompts: Sequence[Prompt], path: str) -> list[Prompt]:
+    unsolved = without_solved(prompts, path)
+    if distributed.is_main():
+        print(f"skipping {len(prompts) - len(unsolved)} of {len(prompts)} prompts, which were always solved")
+    return unsolved
 
 
 def _describe_counts(
@@ -420,21 +425,22 @@ def _unseen_held_out(held_out: Sequence[Prompt], task: Task, seen: SeenInRun, ne
     """
     if unseen := only_unseen(held_out, task.reading.template, seen.in_the_end):
         return unseen
-    if needs_new and held_out and not (task.measures_training_rows or task.acting.environment):
+    allows_seen = task.measures_training_rows or task.acting.environment
+    if held_out and needs_new and not allows_seen:
         refuse_all_seen(len(held_out), task)
     return [*held_out]
 
 
 def choose_eval_prompts(
-    prompts: Sequence[Prompt], config: OnPolicyConfig, *, takes_first: bool = False
+    prompts: Sequence[Prompt], config: OnPolicyConfig, *, prefers_first_rows: bool = False
 ) -> list[Prompt]:
     """Choose ``--num_eval_prompts`` evenly spaced prompts.
 
-    Take the first ones instead with ``takes_first``, or for built-in ``raft:`` data, which is already shuffled.
+    Take the first ones instead with ``prefers_first_rows``, or for built-in ``raft:`` data, which is already shuffled.
     """
     count = config.held_out.num_eval_prompts
     is_built_in = named(config.held_out.eval_dataset_path or "").startswith(PREFIX)
-    if takes_first or is_built_in:
+    if prefers_first_rows or is_built_in:
         return [*prompts[:count]]
     return spread(prompts, count)
 

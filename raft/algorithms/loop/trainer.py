@@ -103,11 +103,11 @@ class Trainer:
             partners=partners,
         )
 
-        step_size = self._start_rate_search(config, rows, evidence, num_steps)
+        rate_search = self._start_rate_search(config, rows, evidence, num_steps)
 
         def set_next_learning_rate() -> None:
             position = self.schedule.position(progress.iteration, progress.steps_taken, num_steps)
-            self.schedule.set_rates(position, step_size.peak if step_size else training.learning_rate)
+            self.schedule.set_rates(position, rate_search.peak if rate_search else training.learning_rate)
 
         # Take the steps. After each one, log its metrics and set the next learning rate.
         num_done = progress.steps_taken
@@ -122,13 +122,13 @@ class Trainer:
                 if policy.num_steps % training.logging_steps == 0:
                     self.directory.log({"step": policy.num_steps} | _with_metric_groups(metrics))
                 progress.count_step(metrics)
-                if step_size:  # a skipped step has no weight, and does not move the policy
-                    step_size.count_step(metrics["learning_rate"] if metrics["weight"] else 0.0)
+                if rate_search:  # a skipped step has no weight, and does not move the policy
+                    rate_search.count_step(metrics["learning_rate"] if metrics["weight"] else 0.0)
                 set_next_learning_rate()
-        step_metrics, warning = step_size.end() if step_size else ({}, "")
+        step_size_metrics, warning = rate_search.end() if rate_search else ({}, "")
         if warning:
             print_line(self.directory, warning)
-        return _with_metric_groups(progress.end_training()) | step_metrics
+        return _with_metric_groups(progress.end_training()) | step_size_metrics
 
     def _start_rate_search(
         self, config: OnPolicyConfig, rows: Sequence[Any], evidence: Evidence | None, num_steps: int
@@ -173,10 +173,11 @@ def _has_unknown_steps(config: OnPolicyConfig) -> bool:
     if config.raft.num_kept > 1:  # a prompt may have fewer good responses than that
         return True
     for needs in config.needs_of_phases:
-        # A policy gradient skips prompts whose responses all have the same reward.
-        skips_prompts_without_signal = needs.own_steps and not needs.selects
-        trains_on_all_responses = not needs.selects and not needs.pairs
-        if skips_prompts_without_signal or (trains_on_all_responses and config.rounds.sampling_strategy == "adaptive"):
+        if needs.selects:  # raft and raft++ keep a fixed number of responses
+            continue
+        if needs.own_steps:  # a policy gradient skips prompts whose responses all have the same reward
+            return True
+        if config.rounds.sampling_strategy == "adaptive" and not needs.pairs:  # PPO trains on however many there are
             return True
     if isinstance(config, AlignConfig) and config.algorithm.switch_when:
         switch_rule, _ = config.algorithm.switch_rule
