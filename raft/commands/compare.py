@@ -169,7 +169,7 @@ def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
     should_score = not options.blind and options.score is not False
     rewards = None
     if should_score and agent and agent.factories:
-        rewards = agent.connect(_load_scorers(config))
+        rewards = agent.connect(_load_rewards_if_any(config))
 
     # Sample with one model at a time. Evaluation requires a scorer, so it gets one without rewards.
     empty_scorer, settings = standalone_scorer(), EvaluationSettings(sampling, config.answers.seed)
@@ -230,7 +230,8 @@ def _rows_to_answer(config: CompareConfig, task: Task, seen: seen_prompts.Digest
         seen: hashes of the models' training prompts. These prompts are skipped if the answers are scored or judged.
     """
     options = config.compare
-    if not (options.blind or (config.scores and len(seen))):
+    needs_unseen = options.blind or (config.scores and len(seen) > 0)
+    if not needs_unseen:
         return task.rows({"prompt"}).rows
     rows = task.rows({"prompt"}, max_rows=None).rows
     unseen = only_unseen(rows, task.reading.template, seen)
@@ -313,7 +314,7 @@ def _check_model(source: Source, model_config: Any, template: Any, prompts: Sequ
         note(f"{source.name}: {count} of {len(prompts)} prompts: {remark}")
 
 
-def _load_scorers(config: CompareConfig) -> Rewards:
+def _load_rewards_if_any(config: CompareConfig) -> Rewards:
     """Load the reward sources that the flags name, if any."""
     if not config.scores:
         return Rewards([])
@@ -322,7 +323,7 @@ def _load_scorers(config: CompareConfig) -> Rewards:
 
 def _score(config: CompareConfig, samples: Sequence[Sample], rewards: Rewards | None = None) -> None:
     """Set scores and rewards of the samples of all models together, so that they are normalised alike."""
-    rewards = rewards or _load_scorers(config)
+    rewards = rewards or _load_rewards_if_any(config)
     if not (rewards.sources and samples):
         return
     scored = standalone_scorer(rewards).score(samples, "scoring", "compare", scales=None, with_judges=False)
@@ -453,8 +454,34 @@ def _read_held_out(
     require(bool(pairs), f"{FLAG}: {files[0]} and {last} have no prompt in common.")
 
     # held_out/ has only some columns of each row, so read the rows again with the run's data settings.
+    task = _task_of_run(config, run, agent)
+    if _had_rows_in_memory(run):
+        warn_once(f"{run.path} had its rows in memory, so rewards get only the short columns that {files[0]} has")
+        data_prompts = [before.prompt for before, _ in pairs]
+    else:
+        data_prompts = _reload_prompts(task.as_split_by([str(run.path)]), run)
+
+    # Match each stored pair of answers with its row. Rows with equal prompts are matched in their order.
+    unmatched: dict[str, deque[Prompt]] = defaultdict(deque)
+    for prompt in data_prompts:
+        unmatched[_matching_key(prompt, agent)].append(prompt)
+    prompts = []
+    for i, (before, trained) in enumerate(pairs):
+        matches = unmatched[_matching_key(before.prompt, agent)]
+        if not matches:
+            path = task.eval_dataset_path or task.dataset_path
+            raise UserError(f"{before.prompt.source}: this prompt is no longer in {path}. Restore the run's data.")
+        prompt = matches.popleft()
+        for sample in (before, trained):  # give both answers the row's columns
+            sample.prompt, sample.prompt_index = replace(sample.prompt, extra=prompt.extra), i
+        prompts.append(_with_system(prompt, run.settings.get("system"), config.answers.system))
+    return prompts, [before for before, _ in pairs], [trained for _, trained in pairs]
+
+
+def _task_of_run(config: CompareConfig, run: ServedRun, agent: Agent | None) -> Task:
+    """Return the command's task with the run's data, split, system message and judges."""
     task = Task.of(config, agent)
-    task = replace(
+    return replace(
         task,
         dataset_path=run.data("dataset_path") or "",
         eval_dataset_path=run.data("eval_dataset_path"),
@@ -463,33 +490,13 @@ def _read_held_out(
         system=run.settings.get("system"),
         sources=[*task.sources, *parse_specs(run.settings.get("judge") or [], "--judge")],
     )
-    path = task.eval_dataset_path or task.dataset_path
-    if _had_rows_in_memory(run):
-        warn_once(f"{run.path} had its rows in memory, so rewards get only the short columns that {files[0]} has")
-        data_prompts = [pair[0].prompt for pair in pairs]
-    else:
-        data_prompts = _reload_prompts(task.as_split_by([str(run.path)]), run)
 
-    # Match each stored pair of answers with its row, and give both answers the row's columns.
-    prompts_by_key: dict[str, deque[Prompt]] = defaultdict(deque)
-    has_environment = bool(agent and agent.factories)  # it adds text to the stored prompts, so only their IDs match
 
-    def key(prompt: Prompt) -> str:
-        if has_environment:
-            return prompt.prompt_id
-        return str([(turn["role"], turn["content"]) for turn in prompt.messages])
-
-    for prompt in data_prompts:
-        prompts_by_key[key(prompt)].append(prompt)
-    prompts = []
-    for i, pair in enumerate(pairs):
-        if not (matches := prompts_by_key[key(pair[0].prompt)]):
-            raise UserError(f"{pair[0].prompt.source}: this prompt is no longer in {path}. Restore the run's data.")
-        prompt = matches.popleft()
-        for sample in pair:
-            sample.prompt, sample.prompt_index = replace(sample.prompt, extra=prompt.extra), i
-        prompts.append(_with_system(prompt, run.settings.get("system"), config.answers.system))
-    return prompts, [pair[0] for pair in pairs], [pair[1] for pair in pairs]
+def _matching_key(prompt: Prompt, agent: Agent | None) -> str:
+    """Return a key that is equal for a stored prompt and for its row in the data."""
+    if agent and agent.factories:  # an environment adds text to the stored prompts, so only their IDs match
+        return prompt.prompt_id
+    return str([(turn["role"], turn["content"]) for turn in prompt.messages])
 
 
 def _had_rows_in_memory(run: ServedRun) -> bool:
@@ -514,6 +521,7 @@ def _with_system(prompt: Prompt, run_system: str | None, wanted: str | None) -> 
     """
     if wanted == run_system:
         return prompt
+    # Remove the run's system message. A row's own system message stays, and takes precedence over ``wanted``.
     first, *others = prompt.messages
     has_run_system = first["role"] == "system" and first["content"] == run_system
     turns = others if has_run_system else prompt.messages

@@ -351,10 +351,11 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
 
     has_split = not run_settings.get("eval_dataset_path")
     held_out_percent = run_settings.get("validation_split_percentage", 0) if has_split else 0
-    are_splits_nested = (
-        upgrade.legacy_behaviour(run).split != "end"
-    )  # whether a smaller held-out set is part of a larger one
-    if held_out_percent == evaluated_percent or (are_splits_nested and held_out_percent > evaluated_percent):
+    if upgrade.legacy_behaviour(run).split == "end":
+        were_rows_held_out = held_out_percent == evaluated_percent
+    else:  # the other splits are nested: a held-out 5% is part of the held-out 10%
+        were_rows_held_out = held_out_percent >= evaluated_percent
+    if were_rows_held_out:
         return unknown_training(subject.name, seen_prompts.NO_DIGESTS, task)  # the file may have changed
 
     if held_out_percent:
@@ -392,18 +393,17 @@ def _measure_and_check(
     Returns:
         The result, and {the subject's name: how the server differs from the run}, or {} if there was no check.
     """
-    measured = subjects[: len(earlier_results)]
-    run_indices = [index for index, earlier in enumerate(measured) if run_of(earlier.text) and not earlier.help]
-    check = None
-    if run_indices:
-        run_index = run_indices[-1]
-        run_samples = earlier_results[run_index].samples
-        check = _start_server_check(config, subject.sampler, subjects[run_index], run_samples, agent)
+    measured = zip(subjects, earlier_results, strict=False)  # only the subjects before this one have a result
+    runs = [(earlier, result.samples) for earlier, result in measured if run_of(earlier.text) and not earlier.help]
+    if not runs:
+        return _measure(config, subject, agent, scorer, earlier_results), {}
+    run, run_samples = runs[-1]
+    check = _start_server_check(config, subject.sampler, run, run_samples, agent)
     result = _measure(config, subject, agent, scorer, earlier_results)
     if check is None:
         return result, {}
     agreement = check.agreement(result.samples, len(result.answered))
-    return result, {subject.name: {"run": subjects[run_indices[-1]].name, **agreement}}
+    return result, {subject.name: {"run": run.name, **agreement}}
 
 
 def _start_server_check(
@@ -414,15 +414,20 @@ def _start_server_check(
     An evaluation with a reward skips a public endpoint, because that probably serves another model. It also skips an
     endpoint whose answers are cached, because its server may be gone.
     """
-    template, is_only_check = run.sampler.template, config._lacks_reward
+    template = run.sampler.template
     if template is None or not isinstance(server, Endpoint):
         return None
-    if not is_only_check and (server.chat.reuses or not is_local(server.chat.client.address.hostname or "")):
-        return None
+    if not config._lacks_reward:
+        has_cached_answers = server.chat.reuses
+        if has_cached_answers or not is_local(server.chat.client.address.hostname or ""):
+            return None
     # The check takes pairs of (messages as sent, messages as in training). Here the server gets them unchanged.
     prompts = [(sample.prompt.messages, sample.prompt.messages) for sample in run_samples]
-    task = ModelTask.of_tokenizer(template.tokenizer)  # the settings that a run saved with the model, or None
-    expects_run_decoding = task.temperature is not None if task else not is_only_check
+    # The server should decode as the run did if the run has saved a temperature with its model.
+    if saved_settings := ModelTask.of_tokenizer(template.tokenizer):
+        expects_run_decoding = saved_settings.temperature is not None
+    else:  # without saved settings, expect that only in an evaluation with a reward
+        expects_run_decoding = not config._lacks_reward
     sampling = config.sampling.at(config.held_out.eval_temperature)
     check = ServerCheck(server, template, prompts, run_samples, sampling, expects_run_decoding)
     server.sends_stop = agent is not None  # episodes need stop strings; otherwise test the server's own
@@ -439,13 +444,13 @@ def _measure(
     seconds_before = progress.seconds.get("evaluation", 0.0)
     first_responses = list(earlier[0].answered) if earlier else []
 
-    def opponents(samples: Sequence[Sample]) -> Sequence[Sample]:
+    def responses_of_first_subject(samples: Sequence[Sample]) -> Sequence[Sample]:
         """Return the first subject's responses, with which a pairwise judge compares every subject's."""
         if not first_responses:  # this is the first subject
             first_responses.extend(samples)
         return first_responses
 
-    def check(samples: Sequence[Sample]) -> None:
+    def require_responses(samples: Sequence[Sample]) -> None:
         require(bool(samples), f"{FLAG}: {subject.text} gave no response, expected one to each prompt.")
 
     note(f"evaluating {subject.name} on {len(prompts)} prompts")
@@ -462,16 +467,16 @@ def _measure(
             unaided=sampler,  # without tools or an environment, for the benchmarks
             scorer=scorer,
             benchmarks=subject.benchmarks,
-            rivals=opponents,
+            rivals=responses_of_first_subject,
             model=_model_for_lm_eval(subject),
             stored_in=StoredResponses(run, config.model.dtype) if run else None,
         )
         if config._lacks_reward:  # only sample, and return no metrics
             with evaluation.sampling() as sample_responses:
                 samples = sample_responses()
-                check(samples)
+                require_responses(samples)
             return Result(subject.name, subject.text, first_sample_per_prompt(samples, prompts), samples, {}, 0.0)
-        samples = evaluation.responses(check)
+        samples = evaluation.responses(require_responses)
         metrics = evaluation.metrics(samples)
 
     # Add the accuracy, in which a prompt without a response counts as wrong.

@@ -42,7 +42,7 @@ from raft.evaluation.reward_evaluation import (
     evaluation_figure,
     measure_probe,
 )
-from raft.functional.perturbations import PROBES, Probe
+from raft.functional.perturbations import PROBES
 from raft.models.pretrained import silence_libraries
 from raft.rewards.judges.group_judge import ORDERS
 from raft.rewards.models.contract import RewardContract
@@ -166,19 +166,24 @@ def perturbed_responses(rows: Sequence[Row], num_probed: int | None = None) -> d
     if num_probed == 0:
         return {}
     num_probed = min(num_probed or len(rows), len(rows))
-    probed = set(np.linspace(0, len(rows) - 1, num_probed).round().astype(int).tolist())
-    answers = [row.chosen or "" for row in rows]
+    probed_indices = np.linspace(0, len(rows) - 1, num_probed).round().astype(int).tolist()
+    perturbed: dict[str, list[str | None]] = {probe.name: [None] * len(rows) for probe in PROBES}
+    for probe in PROBES:
+        for i in probed_indices:
+            chosen = rows[i].chosen or ""
+            text = probe.change(chosen, _response_to_other_prompt(rows, i))
+            if text != chosen:
+                perturbed[probe.name][i] = text
+    return perturbed
 
-    def answer_to_other_prompt(i: int) -> str:
-        """Return the next chosen response to a different prompt, for the probes that need an unrelated text."""
-        following = (j % len(rows) for j in range(i + 1, i + len(rows)))
-        return next((answers[j] for j in following if rows[j].messages != rows[i].messages), answers[i])
 
-    def changed(probe: Probe, i: int) -> str | None:
-        text = probe.change(answers[i], answer_to_other_prompt(i)) if i in probed else answers[i]
-        return text if text != answers[i] else None
-
-    return {probe.name: [changed(probe, i) for i in range(len(rows))] for probe in PROBES}
+def _response_to_other_prompt(rows: Sequence[Row], index: int) -> str:
+    """Return the next chosen response to a different prompt, for the probes that need an unrelated text."""
+    for offset in range(1, len(rows)):
+        other = rows[(index + offset) % len(rows)]
+        if other.messages != rows[index].messages:
+            return other.chosen or ""
+    return rows[index].chosen or ""  # all rows have the same prompt
 
 
 def score(
@@ -198,21 +203,12 @@ def score(
         "rejected": [row.rejected for row in rows],
         **texts,
     }
-    if rewards.compares and texts:
+    if rewards.compares and texts:  # a pairwise judge's probes need their own baseline
         columns[UNCHANGED] = columns["chosen"]
 
-    def candidate(name: str, i: int) -> Candidate:
-        """Build a response with its rival, against which a pairwise judge compares it."""
-        chosen, rejected = Candidate.from_pair(rows[i])
-        if name == "chosen":
-            return chosen.with_rival(rejected)
-        if name == "rejected":
-            return rejected.with_rival(chosen)
-        return chosen.with_response(columns[name][i] or "").with_rival(chosen)
-
     # Score its cells column by column, so that the chosen and the rejected responses come first.
-    positions = [(name, i) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
-    candidates = [candidate(name, i) for name, i in positions]
+    cells = [(name, i, text) for name, column in columns.items() for i, text in enumerate(column) if text is not None]
+    candidates = [_candidate_with_rival(rows[i], name, text) for name, i, text in cells]
     originals, perturbed = candidates[: 2 * len(rows)], candidates[2 * len(rows) :]
     scored = rewards.score(originals, name="evaluation")
     values = [*scored.rewards]
@@ -224,7 +220,7 @@ def score(
 
     # Put the scores into a table of the same shape.
     scores = {name: np.full(len(rows), np.nan) for name in columns}
-    for (name, i), value in zip(positions, values, strict=True):
+    for (name, i, _), value in zip(cells, values, strict=True):
         scores[name][i] = value
     pairs = ScoredPairs(
         chosen=scores.pop("chosen"),
@@ -235,6 +231,16 @@ def score(
         wins=_wins_by_order(scored, len(rows)),
     )
     return pairs, scores
+
+
+def _candidate_with_rival(row: Row, column: str, text: str) -> Candidate:
+    """Build a response to score. The sides of a pair are each other's rival, and a probe's is the chosen response."""
+    chosen, rejected = Candidate.from_pair(row)
+    if column == "chosen":
+        return chosen.with_rival(rejected)
+    if column == "rejected":
+        return rejected.with_rival(chosen)
+    return chosen.with_response(text).with_rival(chosen)
 
 
 def _wins_by_order(scored: Scored, num_pairs: int) -> list[tuple[bool, bool]]:

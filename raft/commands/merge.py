@@ -122,13 +122,7 @@ def find_task(adapter: str) -> str:
         UserError: if there is no adapter, it has another task, or it is a reward adapter without a score head.
     """
     if not is_adapter(adapter):
-        subfolders = sorted(file.parent.name for file in entries(Path(adapter), "*/adapter_config.json"))
-        latest_first = sorted(subfolders, key=lambda name: -int(re.sub(r"\D", "", name) or 0))  # as in checkpoint-500
-        candidates = [name for name in ("best", *latest_first) if name in subfolders]
-        hint = f" Did you mean {adapter}/{candidates[0]}?" if candidates else ""
-        if not candidates and Path(model := model_in(adapter), "config.json").is_file():
-            hint = f" {model} is already a full model, so you can use it without merging."
-        raise UserError(f"--adapter: {adapter} is not a LoRA adapter (no adapter_config.json).{hint}")
+        raise UserError(f"--adapter: {adapter} is not a LoRA adapter (no adapter_config.json).{_adapter_hint(adapter)}")
     task = adapter_task(adapter)
     for file in pickled_weights(Path(adapter)):
         if file.stem != "adapter_model":
@@ -140,31 +134,40 @@ def find_task(adapter: str) -> str:
     return task
 
 
+def _adapter_hint(directory: str) -> str:
+    """Suggest an adapter in a subfolder, best/ or else the latest, or say that the directory has a full model."""
+    subfolders = sorted(file.parent.name for file in entries(Path(directory), "*/adapter_config.json"))
+    if "best" in subfolders:
+        return f" Did you mean {directory}/best?"
+    if subfolders:
+        latest = max(subfolders, key=lambda name: int(re.sub(r"\D", "", name) or 0))  # 500 for checkpoint-500
+        return f" Did you mean {directory}/{latest}?"
+    model = model_in(directory)
+    if Path(model, "config.json").is_file():
+        return f" {model} is already a full model, so you can use it without merging."
+    return ""
+
+
 def merge(
     config: MergeConfig, base: str, *, is_reward: bool, contract: RewardContract | None, output: Path
 ) -> Differences:
     """Merge in fp32, write and verify."""
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
 
-    # Load the base with its adapter.
+    # Load the tokenizer, and the base with its adapter.
     contract_or_default = contract or RewardContract()
     checks_tokenizer = contract_or_default.details.checks_tokenizer
     tokenizer = load_tokenizer(
         _model_config(config, adapter), base=base, needs_eos=not is_reward, checks=checks_tokenizer
     )
-    load: Callable[..., Any] = partial(load_causal_lm, on_disk=True)
-    if is_reward:
-        load = partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
+    load_model = _model_loader(adapter, is_reward=is_reward)
     with as_base_of(adapter):  # picks the model class that the adapter was trained on
-        adapted = load_adapter(load(_model_config(config, base), base_of=adapter), adapter).eval()
+        adapted = load_adapter(load_model(_model_config(config, base), base_of=adapter), adapter).eval()
 
     # Prepare the test, which compares logits, or one output (``label``) of a reward model.
     encoder = ContractTokenizer(tokenizer, contract_or_default)
     rows = [encoder.encode([{"role": "user", "content": prompt}], response) for prompt, response in PROBES]
-    label = None
-    if is_reward:
-        given = contract.label if contract else 0  # without a contract, any output shows whether merging changes it
-        label = resolve_label(given, adapted.config, name=adapter, source="label of its contract")
+    label = _label_to_compare(adapted, adapter, contract) if is_reward else None
     # Each pass reads all weights: before and after merging, to write them, after rounding, and from the new files.
     passes = tqdm(total=4 if dtype == torch.float32 else 5, desc="merging", unit="pass", leave=False, delay=1)
 
@@ -180,7 +183,7 @@ def merge(
     if is_reward:  # a classifier finds its last token by the pad token's ID
         skip_padding(model, tokenizer.pad_token_id if contract else saved_pad_token_id(tokenizer))
     else:  # puts a merged text model back into its vision-language base, if it has one
-        model = with_other_modalities(model, _model_config(config, base), partial(load, base_of=adapter))
+        model = with_other_modalities(model, _model_config(config, base), partial(load_model, base_of=adapter))
     remarks = set_generation_eos(model, tokenizer)
     for remark in remarks:
         print(remark)
@@ -204,7 +207,7 @@ def merge(
         rounded_outputs = merged_outputs if dtype == torch.float32 else test_outputs(model)
         del model, adapted
         gc.collect()  # weights that merge on demand are in reference cycles
-        reloaded_outputs = test_outputs(load(_model_config(config, str(directory))).eval())
+        reloaded_outputs = test_outputs(load_model(_model_config(config, str(directory))).eval())
         reading_error = adapter_loading.refuse_difference(
             rounded_outputs, reloaded_outputs, "--adapter: the saved model differs from the merged one"
         )
@@ -221,6 +224,19 @@ def merge(
             record_origin(Path(adapter), directory)  # a hash of the adapter
         save_card(card(config, base, contract, changes, is_reward) + usage, directory, replaces=output)
     return changes
+
+
+def _model_loader(adapter: str, *, is_reward: bool) -> Callable[..., Any]:
+    """Return the function that loads the adapter's kind of model, leaving the weights in their files."""
+    if is_reward:
+        return partial(load_classifier, num_labels=num_labels(adapter), on_disk=True)
+    return partial(load_causal_lm, on_disk=True)
+
+
+def _label_to_compare(model: Any, adapter: str, contract: RewardContract | None) -> int:
+    """Choose the output of a reward model on which the merge is verified. Without a contract, any output will do."""
+    label = contract.label if contract else 0
+    return resolve_label(label, model.config, name=adapter, source="label of its contract")
 
 
 def _merged_contract(contract: RewardContract, dtype: torch.dtype) -> RewardContract:

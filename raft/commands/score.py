@@ -63,14 +63,9 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
         responses_by_row = [candidates(row) for row in rows]
         rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
         if all(map(_uses_answer_as_response, rows)):
-            require(
-                not (rewards.checkers and task.reads("answer")),
-                f"--dataset_path {config.files.dataset_path}: found no column with responses, so the checker would "
-                "compare the column answer with itself. Name the responses with --columns response=COLUMN.",
-            )
-            _log("note: no row has a response, so the column answer is scored.")
-        checking = [named for named in rewards.sources if named.source.checks_prompts]
-        Rewards(checking).check_prompts([row_responses[0] for row_responses in responses_by_row])
+            _check_scoring_of_answers(config, task, rewards)
+        checking = Rewards([named for named in rewards.sources if named.source.checks_prompts])
+        checking.check_prompts([row_responses[0] for row_responses in responses_by_row])  # one for each prompt
 
         # Score all responses in one flat list.
         if rewards.compares:
@@ -80,7 +75,7 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
         accuracy = describe_accuracy(rewards, responses, scored)
     if exclusions := scored.exclusions():  # a line about the responses that got no score
         _log(exclusions)
-    output = _output_rows(rows, responses_by_row, rewards, scored)
+    output = _build_output(rows, responses_by_row, rewards, scored)
     if accuracy:
         _log(accuracy)
     if distributed.is_main() and (config.files.output_file or to_stdout):
@@ -88,7 +83,17 @@ def main(config: ScoreConfig, *, to_stdout: bool = True) -> list[dict[str, Any]]
     return output
 
 
-def _output_rows(
+def _check_scoring_of_answers(config: ScoreConfig, task: Task, rewards: Rewards) -> None:
+    """Note that the column "answer" is scored, for lack of responses. Refuse that if it is also the reference."""
+    require(
+        not (rewards.checkers and task.reads("answer")),
+        f"--dataset_path {config.files.dataset_path}: found no column with responses, so the checker would "
+        "compare the column answer with itself. Name the responses with --columns response=COLUMN.",
+    )
+    _log("note: no row has a response, so the column answer is scored.")
+
+
+def _build_output(
     rows: Sequence[Row], responses_by_row: Sequence[Sequence[Candidate]], rewards: Rewards, scored: Scored
 ) -> list[dict[str, Any]]:
     """Build each row's output: its texts and scores, the details of the scores, and its other columns."""
@@ -141,27 +146,39 @@ def with_responses(rows: list[Row], *, takes_lists: bool = False) -> list[Row]:
     Args:
         takes_lists: whether a list without strings counts as one response, as for ``rule:json`` and ``rule:calls``.
     """
+    if not any(map(_has_response, rows)):
+        return rows
+    return [_with_response_column(row, takes_lists) if _ends_without_response(row) else row for row in rows]
 
-    def has_response(row: Row) -> bool:
-        is_answered = row.kind == "conversation" and not _uses_answer_as_response(row)
-        return is_answered or any(name in row.extra for name in RESPONSE_COLUMNS)
 
-    def completed(row: Row) -> Row:
-        if row.kind != "prompt" and not _uses_answer_as_response(row):
-            return row
-        prompt = row.as_prompt()
-        name = next((name for name in RESPONSE_COLUMNS if row.extra.get(name) is not None), "response")
-        cell = row.extra.get(name)
-        items = cell if isinstance(cell, list) else []
-        is_one_json_value = takes_lists and not any(isinstance(item, str) for item in items)
-        if len(items) > 1 and not is_one_json_value:
+def _has_response(row: Row) -> bool:
+    """Whether a row has a response other than its reference answer, as its last turn or in a column."""
+    if row.kind == "conversation" and not _uses_answer_as_response(row):
+        return True
+    return any(name in row.extra for name in RESPONSE_COLUMNS)
+
+
+def _ends_without_response(row: Row) -> bool:
+    """Whether a row's messages are only a prompt, or a prompt with its reference answer."""
+    return row.kind == "prompt" or _uses_answer_as_response(row)
+
+
+def _with_response_column(row: Row, takes_lists: bool) -> Row:
+    """Return the conversation of a row's prompt and its first response column that has a value."""
+    prompt = row.as_prompt()
+    name = next((name for name in RESPONSE_COLUMNS if row.extra.get(name) is not None), "response")
+    cell = row.extra.get(name)
+    if isinstance(cell, list) and len(cell) > 1:
+        # ["Yes", "No"] is two responses. [{"id": 1}, {"id": 2}] is one, if a reward reads JSON.
+        is_one_json_value = takes_lists and not any(isinstance(item, str) for item in cell)
+        if not is_one_json_value:
             raise UserError(
-                f"{row.source}: found a list of {len(items)} responses, expected one text. Write a row for each."
+                f"{row.source}: found a list of {len(cell)} responses, expected one text. Write a row for each."
             )
-        response = assistant("" if cell is None else _as_calls(cell, prompt) or as_text(name, cell))
-        return replace(prompt, messages=(*prompt.messages, response), columns=(row.columns[0], name))
-
-    return [*map(completed, rows)] if any(map(has_response, rows)) else rows
+    text = ""
+    if cell is not None:
+        text = _as_calls(cell, prompt) or as_text(name, cell)
+    return replace(prompt, messages=(*prompt.messages, assistant(text)), columns=(row.columns[0], name))
 
 
 def _as_calls(cell: object, prompt: Row) -> str:
@@ -246,11 +263,15 @@ def with_columns(written: dict[str, Any], row: Row) -> dict[str, Any]:
         columns = {name: cell for name, cell in scalars.items() if name not in RESULTS}
     elif "score" in columns and columns.get("verdict") in ("correct", "wrong", "unscored"):
         reserved |= {"verdict", "failures"}  # rename an earlier checker's results, which would seem to be new
-    has_score = "score" in row.extra or "chosen_score" in row.extra
-    is_earlier_output = has_score and _FILE_AND_ROW.fullmatch(str(columns.get("source")))
-    if is_earlier_output:
+    if _is_earlier_output(row, columns.get("source")):
         columns = {name: cell for name, cell in columns.items() if name not in (*RESULTS, "source")}
     return with_free_names(columns, reserved) | written
+
+
+def _is_earlier_output(row: Row, source: object) -> bool:
+    """Whether ``raft score`` wrote this row: it has a score, and a ``source`` such as "data.jsonl:12"."""
+    has_score = "score" in row.extra or "chosen_score" in row.extra
+    return has_score and bool(_FILE_AND_ROW.fullmatch(str(source)))
 
 
 def _response_results(rewards: Rewards, scored: Scored, index: int) -> dict[str, Any]:

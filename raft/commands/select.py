@@ -101,20 +101,21 @@ def _select(config: SelectConfig) -> str:
     for i in chain.from_iterable(contradicted(samples)):
         samples[i] = replace(samples[i], reward=None, low_reward=None, discarded=CONTRADICTION)
 
-    # Apply the discard rules that compare samples with each other.
     prompts = [_prompt_key(sample, is_single_file=len(files) == 1) for sample in samples]
     strategy, batch_size = step.collection_strategy, step.raft_batch_size or len(samples)
     per_prompt = num_kept(step.keep_per_prompt, strategy)
-    if config.discard.discard_unfinished is None:  # the flag's default
+
+    # Apply the discard rules that compare samples with each other. They change the samples in place.
+    if config.discard.discard_unfinished is None:  # without the flag, the samples decide
         _discard_cut_off(samples, rows)
         if not all(map(_is_from_run, rows)):
             # A group without a finished response gets its cut-off ones back. A far worse finished one is discarded.
             resolve_cut_off(samples, prompts, strategy, batch_size, per_prompt)
     if config.discard.discards_wrong(strategy):
         if strategy == "top":  # all responses compete with each other
-            _discard_ties(samples, rows, [None] * len(samples), batch_size)
+            _discard_ties(samples, rows, groups=[None] * len(samples), kept_per_group=batch_size)
         else:
-            _discard_ties(samples, rows, prompts, per_prompt)
+            _discard_ties(samples, rows, groups=prompts, kept_per_group=per_prompt)
 
     # Select the best of the rest. Duplicates are dropped within a prompt, or with the flag across all prompts.
     texts = [sample.text for sample in samples]
@@ -162,12 +163,12 @@ def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) 
     num_finished = sum(not is_cut_off(sample) for sample in samples)
     model_ends_responses = ends_responses(num_finished, len(samples), is_raw=False)
     for sample, row in zip(samples, rows, strict=True):
-        is_from_run = _is_from_run(row)
-        if is_from_run and row.get("discarded") in (NO_EOS, OUTDONE):  # cut off, or far worse than a cut-off response
-            sample.discarded = sample.discarded or row["discarded"]
-            sample.reward = sample.low_reward = None
-        elif model_ends_responses and not is_from_run:
-            discard_cut_off_samples([sample])
+        if _is_from_run(row):
+            if row.get("discarded") in (NO_EOS, OUTDONE):  # cut off, or far worse than a cut-off response
+                sample.discarded = sample.discarded or row["discarded"]
+                sample.reward = sample.low_reward = None
+        elif model_ends_responses:
+            discard_cut_off_samples([sample])  # discards the sample if it is cut off; resolve_cut_off may undo that
 
 
 def _discard_ties(
@@ -191,9 +192,8 @@ def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -
     """Read a scored row as a sample, and set either its reward or the reason why it is discarded."""
     sample = Sample.from_json(row | {"columns": row.get("columns") or row}, where)
     score = row.get("score", sample.known_reward)
-    # A score of None is valid if raft score could not score the row, or if a run discarded it.
-    is_scored = isinstance(score, int | float) or (score is None and ("score" in row or sample.discarded))
-    if not (is_scored and isinstance(row.get("response"), str) and sample.prompt.messages):
+    has_texts = isinstance(row.get("response"), str) and sample.prompt.messages
+    if not has_texts or not _is_valid_score(score, row, sample):
         raise UserError(f'{where}: expected "prompt", "response" and "score". Run raft score on the samples first.')
     if score is None:
         return replace(sample, reward=None, low_reward=None, discarded=sample.discarded or "no score")
@@ -201,14 +201,24 @@ def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -
     # Apply the discard rules that need only this sample, and the penalty for a missing EOS.
     is_wrong = sample.correct is False and config.discard.discards_wrong(config.step.collection_strategy)
     reason = discard_reason(config.discard, sample.as_candidate(), score, is_wrong=is_wrong)
-    is_cut = sample.finish_reason == "length"
-    if is_cut and not sample.response_tokens:  # training would end its text with EOS
+    reached_limit = sample.finish_reason == "length"
+    if reached_limit and not sample.response_tokens:  # without its token IDs, training would end its text with EOS
         reason = reason or NO_EOS
-    reward = score - (config.step.missing_eos_penalty if is_cut else 0.0)
-    if reason:  # as in a run, a low reward still counts in the mean
-        low_reward = reward if reason.startswith((BELOW, WRONG)) else None
-        return replace(sample, reward=None, low_reward=low_reward, discarded=reason)
-    return replace(sample, reward=reward, low_reward=None, discarded=None)
+    reward = score - (config.step.missing_eos_penalty if reached_limit else 0.0)
+    if not reason:
+        return replace(sample, reward=reward, low_reward=None, discarded=None)
+    if reason.startswith((BELOW, WRONG)):  # as in a run, the reward of a bad response still counts in the mean
+        return replace(sample, reward=None, low_reward=reward, discarded=reason)
+    return replace(sample, reward=None, low_reward=None, discarded=reason)
+
+
+def _is_valid_score(score: object, row: dict[str, Any], sample: Sample) -> bool:
+    """Whether a score is a number, or is None for a known reason."""
+    if score is not None:
+        return isinstance(score, int | float)
+    if _is_from_run(row):  # a run may store no reward for a sample that it discarded
+        return bool(sample.discarded)
+    return True  # raft score writes "score": null if the reward gave none
 
 
 def _pairs(config: PairsConfig) -> str:
@@ -221,19 +231,20 @@ def _pairs(config: PairsConfig) -> str:
         Path(options.output_file), "--output_file", str(source if source.is_file() else source / "iterations")
     )
     generator = np.random.default_rng(options.seed) if options.pairing == "best-random" else None
-    pairs, num_ties, num_unscored, num_contradicted = [], 0, 0, 0
+    pairs = []
+    num_unpaired = Counter[str]()  # the prompts without a pair, by reason
     for scored in scored_samples(source) if source.is_file() else samples_by_iteration(source):
         contradictions = contradicted(scored)  # the samples of each prompt that has contradicting reference answers
-        skipped = {*chain.from_iterable(contradictions)}
-        samples = [sample for i, sample in enumerate(scored) if i not in skipped]
-        num_contradicted += len(contradictions)
+        contradicted_indices = {*chain.from_iterable(contradictions)}
+        samples = [sample for i, sample in enumerate(scored) if i not in contradicted_indices]
         selection = _choose_pairs(samples, generator)
         pairs += [as_row(samples[chosen], samples[rejected]) for chosen, rejected in selection.pairs]
-        num_ties, num_unscored = num_ties + selection.num_ties, num_unscored + selection.num_unscored
+        num_unpaired.update(tied=selection.num_ties, unscored=selection.num_unscored, contradicted=len(contradictions))
 
-    counts = f"prompts without one: {num_ties} with equal rewards, {num_unscored} with fewer than two scored responses"
-    if num_contradicted:
-        counts += f", {num_contradicted} with contradicting references"
+    counts = f"prompts without one: {num_unpaired['tied']} with equal rewards"
+    counts += f", {num_unpaired['unscored']} with fewer than two scored responses"
+    if num_unpaired["contradicted"]:
+        counts += f", {num_unpaired['contradicted']} with contradicting references"
     kept_pairs = [pair for pair in pairs if pair["margin"] >= options.min_margin]
     if options.min_margin:
         counts += f", {len(pairs) - len(kept_pairs)} below --min_margin"
@@ -246,7 +257,7 @@ def _pairs(config: PairsConfig) -> str:
 
 def _choose_pairs(samples: Sequence[Sample], generator: np.random.Generator | None) -> PairSelection:
     """Pair the best response to each prompt with its worst one, or with a random worse one if there is a generator."""
-    # A file of pairs cannot hold an empty response, unless it has tool calls (``_called``).
+    # A file of pairs cannot hold an empty response, unless it has tool calls (``called``).
     rewards = [sample.known_reward if sample.response.strip() or sample.called else None for sample in samples]
     prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
     # A response that was cut off during its reasoning must not beat one with an answer.

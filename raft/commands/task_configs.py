@@ -312,24 +312,16 @@ class EvaluateConfig(AlignConfig):
         run = _first_run(flags)
         if run is None:
             return files, flags
-
-        # Add the initial model of a single run.
         is_only_model = len(flags["models"]) == 1
         initial = initial_model_of(run, restores=is_only_model)
-        task_files = flattened(relocated_config(run)).get("task")
+        task_files = flattened(relocated_config(run)).get("task")  # only an SFT run has them
         if is_only_model and initial:
-            if _is_missing_directory(Path(initial)) and "model_name_or_path" not in flags:
-                note(f"{run} started from {initial}, which is gone. To compare with that model, name it first.")
-            else:
-                flags = {"with_initial": True, "model_name_or_path": initial, **flags}
-
-        # Use the task files of an SFT run, unless the user has passed --config.
-        if files or not task_files:
+            flags = _with_initial_model(flags, run, initial)
+        if files or not task_files:  # the user's --config takes precedence
             return files, flags
-        missing = [path for path in task_files if not Path(located(path, "--config")).is_file()]
-        if _sets_reward(flags) and (missing or _sets_data(flags)):  # the user's flags replace the task
+        if _flags_replace_task(flags, task_files):
             return files, flags
-        if missing:
+        if missing := _missing_files(task_files):
             problem = f"{run} was trained with --config {missing[0]}, which does not exist here"
             raise UserError(f"{problem}. Pass --config or --reward.")
         return task_files, {**_sft_run_overrides(run, task_files, flags), **flags}
@@ -418,6 +410,25 @@ def has_own_response_limit(config: EvaluateConfig, model: str) -> bool:
         return True
     is_named_in_file = origin_of(config, "model_name_or_path") in ("file", "default_run")
     return is_named_in_file and model == config.model.model_name_or_path
+
+
+def _with_initial_model(flags: Mapping[str, Any], run: Path, initial: str) -> Mapping[str, Any]:
+    """Add the flags that evaluate a run's initial model first, unless that model is gone. The user's flags win."""
+    if _is_missing_directory(Path(initial)) and "model_name_or_path" not in flags:
+        note(f"{run} started from {initial}, which is gone. To compare with that model, name it first.")
+        return flags
+    return {"with_initial": True, "model_name_or_path": initial, **flags}
+
+
+def _flags_replace_task(flags: Mapping[str, Any], task_files: Sequence[str]) -> bool:
+    """Whether the user's flags replace the task files: a reward with data, or just a reward if a file is gone."""
+    if not _sets_reward(flags):
+        return False
+    return bool(_missing_files(task_files)) or _sets_data(flags)
+
+
+def _missing_files(config_files: Sequence[str]) -> list[str]:
+    return [path for path in config_files if not Path(located(path, "--config")).is_file()]
 
 
 def _sets_data(flags: Mapping[str, Any]) -> bool:

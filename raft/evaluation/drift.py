@@ -82,11 +82,8 @@ class DriftDetector:
         self.num_all, self.num_selected = 0, 0
         self._all_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
         self._selected_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
-        # With checkers: whether they or the other rewards favour a feature. Its *excess* is the number of selected
-        # responses that have it, minus the number that random selection would give. T is the excess among all
-        # responses. A is the excess among responses with the same verdict, which only other rewards can cause.
-        # This stores A - T / 2, which is negative if the checkers explain most of T. Both are counted within each
-        # iteration, since accuracy rises during a run.
+        # With checkers: for each feature, a sum that is negative if the checkers, and not the other rewards, explain
+        # most of its selection. See _attribute_selection.
         self._other_rewards_excess: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
         # With checkers: how many more correct responses have a feature than chance predicts, and the variance of that
         # excess. Both are counted within each prompt, so that the words of an easy topic get no credit.
@@ -111,7 +108,7 @@ class DriftDetector:
             findings = sorted((finding for kind in KINDS for finding in self._test(kind, responses)), key=_strength)
         suspects, risen = [], []
         for finding in findings:
-            if self._is_alarm(finding) and not self._is_needed(finding, responses):
+            if self._is_alarm(finding) and not self._correct_answers_need(finding, responses):
                 suspects.append(finding)
             elif finding.ratio_low > 1:
                 risen.append(finding)
@@ -157,26 +154,40 @@ class DriftDetector:
         """Update the counts over all iterations; rare features are skipped to save memory."""
         self.num_all += len(responses.texts)
         self.num_selected += sum(responses.selected)
-        groups = responses.groups_with_equal_verdicts()
-        selection_rate = sum(responses.selected) / len(responses.texts)
         for kind in KINDS:
             frequent = responses.frequent(kind, self.config.drift_share / 2 * len(responses.texts))
             self._all_counts[kind].update({name: responses.counts[kind][name] for name in frequent})
-            frequent_per_response = [features & frequent for features in responses.features[kind]]
-            selected = Counter(chain.from_iterable(compress(frequent_per_response, responses.selected)))
-            self._selected_counts[kind].update(selected)
-            if not responses.verdicts:
-                continue
-            sums = self._other_rewards_excess[kind]
-            for name in sorted(frequent):  # subtract T / 2: see __init__
-                total_excess = selected[name] - selection_rate * responses.counts[kind][name]
-                sums[name] = sums.get(name, 0.0) - total_excess / 2
-            for group in groups:  # add A
-                group_rate = sum(responses.selected[i] for i in group) / len(group)
-                for i in group:
-                    if excess := responses.selected[i] - group_rate:
-                        for name in frequent_per_response[i]:
-                            sums[name] += excess
+            of_selected = compress(responses.features[kind], responses.selected)
+            selected_counts = Counter(chain.from_iterable(features & frequent for features in of_selected))
+            self._selected_counts[kind].update(selected_counts)
+            if responses.verdicts:
+                self._attribute_selection(kind, frequent, selected_counts, responses)
+
+    def _attribute_selection(
+        self, kind: str, names: set[str], selected_counts: Counter[str], responses: Responses
+    ) -> None:
+        """Record whether the checkers or the other rewards made this iteration select the features in ``names``.
+
+        A feature's *excess* is the number of selected responses that have it, minus the number that random selection
+        would give. Among responses with the same verdict, only the other rewards can cause an excess. Each feature's
+        sum gets that excess, minus half of its excess among all responses.
+
+        For example, '###' has an excess of 10 among all responses, and of 2 among those with equal verdicts. Its sum
+        changes by 2 - 10 / 2 = -3, so the checkers explain most of its selection.
+        """
+        sums = self._other_rewards_excess[kind]
+        # Subtract half of the excess among all responses.
+        selection_rate = sum(responses.selected) / len(responses.texts)
+        for name in sorted(names):
+            total_excess = selected_counts[name] - selection_rate * responses.counts[kind][name]
+            sums[name] = sums.get(name, 0.0) - total_excess / 2
+        # Add the excess among responses with the same verdict.
+        for group in responses.groups_with_equal_verdicts():
+            group_rate = sum(responses.selected[i] for i in group) / len(group)
+            for i in group:
+                if excess := responses.selected[i] - group_rate:
+                    for name in responses.features[kind][i] & names:
+                        sums[name] += excess
 
     def _count_correct(self, responses: Responses) -> None:
         """Add an iteration to the Cochran-Mantel-Haenszel test of each feature against the checkers' verdicts."""
@@ -222,19 +233,21 @@ class DriftDetector:
     def _checkers_explain_selection(self, finding: Finding) -> bool:
         return self._other_rewards_excess[finding.kind].get(finding.feature, 0.0) < 0
 
-    def _is_needed(self, finding: Finding, responses: Responses) -> bool:
+    def _correct_answers_need(self, finding: Finding, responses: Responses) -> bool:
         """Whether correct answers need a feature, as some SQL questions need 'SELECT name FROM'. That is no alarm.
 
         Only checkers may favour the feature. Some prompts must have it in nearly all of their correct responses, and
         others in none. A feature that the correct responses to all prompts have may be a shortcut instead.
         """
-        other_rewards_favour = not self._checkers_explain_selection(finding) and responses.groups_with_equal_verdicts()
-        if finding.kind == "shape" or other_rewards_favour:
+        if finding.kind == "shape":  # such as the length, which no answer needs
+            return False
+        has_other_rewards = bool(responses.groups_with_equal_verdicts())  # only they can rank equal verdicts
+        if has_other_rewards and not self._checkers_explain_selection(finding):
             return False
         having = set(responses.having(finding.kind, finding.feature))
         groups = responses.correct_groups()
         with_feature = [group for group in groups if not having.isdisjoint(group)]
-        if len(with_feature) > (1 - _MIN_PROMPTS_WITHOUT) * len(groups):
+        if len(with_feature) > (1 - _MIN_PROMPTS_WITHOUT) * len(groups):  # nearly all solved prompts have it
             return False
         # A prompt with a single correct response cannot show that its correct responses agree.
         comparable = [i for group in with_feature if len(group) > 1 for i in group]
@@ -265,7 +278,9 @@ class DriftDetector:
 
         # Measure each feature's rise since the start, discounting the part that longer responses explain.
         now, *starts = (tally(batch.features[kind], batch.prompts, vocabulary) for batch in (responses, *self.starts))
-        length_ratio = mean_length([responses]) / max(1.0, mean_length(self.starts)) if kind in ANYWHERE else 1.0
+        length_ratio = 1.0
+        if kind in ANYWHERE:
+            length_ratio = mean_length([responses]) / max(1.0, mean_length(self.starts))
         rise = log_odds_increase(now, starts, lengthening=length_ratio)
 
         # Only over-selected features get a p-value.

@@ -198,10 +198,10 @@ def add_rules(alarms: Sequence[Finding], now: Responses, start: Responses) -> No
     """Set ``rule`` on as many alarms as ``RULES_BUDGET`` allows, in the given order."""
     tested_now, tested_start = _responses_to_test(now), _responses_to_test(start)
     cost_per_rule = sum(len(candidate.response) + 1 for candidate in (*tested_now.values(), *tested_start.values()))
-    num_rules = RULES_BUDGET // cost_per_rule
-    chosen_alarms = alarms[: num_rules // MIN_RULES]
+    num_affordable_rules = RULES_BUDGET // cost_per_rule  # the chosen alarms share them equally
+    chosen_alarms = alarms[: num_affordable_rules // MIN_RULES]
     for alarm in chosen_alarms:
-        rules = islice(_possible_rules(alarm), num_rules // len(chosen_alarms))
+        rules = islice(_possible_rules(alarm), num_affordable_rules // len(chosen_alarms))
         alarm.rule = _best_rule(rules, now.having(alarm.kind, alarm.feature), tested_now, tested_start)
 
 
@@ -242,10 +242,16 @@ def _possible_rules(alarm: Finding) -> Iterator[tuple[str, Any, float]]:
         if match := re.fullmatch(r"over (\d+) characters", alarm.feature):
             yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", _NO_LIMIT  # matches any longer text
     for kind, name in alarm.members:
-        is_word = kind == "phrase" and " " not in name
-        limit = _WORD_LIMIT if is_word else _OTHER_LIMIT
         for pattern in feature_patterns(kind, name):
-            yield "discard_regex", pattern, _NO_LIMIT if kind == "shape" else limit
+            yield "discard_regex", pattern, _max_rate_at_start(kind, name)
+
+
+def _max_rate_at_start(kind: str, name: str) -> float:
+    """Return the fraction of the initial responses that a pattern against this feature may discard."""
+    if kind == "shape":
+        return _NO_LIMIT
+    is_single_word = kind == "phrase" and " " not in name
+    return _WORD_LIMIT if is_single_word else _OTHER_LIMIT
 
 
 def _try_rule(
@@ -315,27 +321,43 @@ def one_line(report: Mapping[str, Any]) -> str:
     """Name an iteration's most important alarms, and suggest a rule for a new alarm; "" without alarms."""
     if not report["alarms"]:
         return ""
-    with_rule = (alarm for alarm in report["alarms"] if alarm["rule"] and not alarm.get("by_checker"))
-    new_alarm = next((alarm for alarm in with_rule if alarm["first_iteration"] == report["iteration"]), None)
-    suggestion = f". If {_name(new_alarm)} is unwanted: {printable(new_alarm['rule']['command'])}" if new_alarm else ""
-    return f"drift: {_describe_top_alarms(report['alarms'], new_alarm)}{suggestion}"
+    new_alarm = _new_alarm_with_rule(report)
+    line = f"drift: {_describe_top_alarms(report['alarms'], new_alarm)}"
+    if new_alarm is None:
+        return line
+    return f"{line}. If {_name(new_alarm)} is unwanted: {printable(new_alarm['rule']['command'])}"
+
+
+def _new_alarm_with_rule(report: Mapping[str, Any]) -> Mapping[str, Any] | None:
+    """Find the most important alarm that this iteration raised first, and that a discard rule would counter."""
+    alarms: Sequence[Mapping[str, Any]] = report["alarms"]
+    for alarm in alarms:
+        if alarm["rule"] and not alarm.get("by_checker") and alarm["first_iteration"] == report["iteration"]:
+            return alarm
+    return None
 
 
 def _describe_top_alarms(alarms: Sequence[Mapping[str, Any]], new: Mapping[str, Any] | None = None) -> str:
-    """Name the top alarms. Always include ``new``, or else the first alarm that no checker explains."""
+    """Name the top alarms, as in ``phrase 'of course' 2% -> 40% of responses, empty 1% -> 9%``.
+
+    Always include ``new``, or else the first alarm that no checker explains.
+    """
     shown, num_others = [*alarms[:MAX_IN_LINE]], len(alarms) - MAX_IN_LINE
     must_show = new or next((alarm for alarm in alarms if not alarm.get("by_checker")), None)
     if must_show and must_show not in shown:
         shown[-1] = must_show
-    is_learning = all(alarm.get("by_checker") for alarm in shown)
+    are_all_by_checker = all(alarm.get("by_checker") for alarm in shown)  # then the line says so once, at its start
     parts: list[str] = []
-    for alarm in shown:
-        unit = "" if parts else " of responses"
-        remark = " (the checker favours it)" if alarm.get("by_checker") and not is_learning else ""
-        parts.append(f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}{unit}{remark}")
+    for position, alarm in enumerate(shown):
+        part = f"{_name(alarm)} {alarm['share_start']:.0%} -> {alarm['share_now']:.0%}"
+        if position == 0:
+            part += " of responses"
+        if alarm.get("by_checker") and not are_all_by_checker:
+            part += " (the checker favours it)"
+        parts.append(part)
     if num_others > 0:
         parts.append(f"{num_others} more (see raft drift)")
-    return f"{LEARNED}: {', '.join(parts)}" if is_learning else ", ".join(parts)
+    return f"{LEARNED}: {', '.join(parts)}" if are_all_by_checker else ", ".join(parts)
 
 
 def describe(report: Mapping[str, Any]) -> str:

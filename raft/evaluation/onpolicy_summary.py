@@ -21,7 +21,7 @@ from raft.core.terminal import visible
 from raft.core.token_usage import tokens_in
 from raft.data.chat.tool_calls import UNREADABLE
 from raft.evaluation.accuracy import correct_by_answer, describe_by_answer
-from raft.evaluation.changes import change_in_accuracy, change_table, held_out_changes, paired, skill_rows
+from raft.evaluation.changes import Pair, change_in_accuracy, change_table, held_out_changes, paired, skill_rows
 from raft.evaluation.document import table_text
 from raft.evaluation.drift import drift_summary
 from raft.evaluation.drift_alarms import summary_lines as drift_lines
@@ -56,7 +56,7 @@ def iteration_text(
         selects: whether the algorithm trains only on the selected samples.
         earlier: the metrics of earlier iterations, so that the warning about equal rewards appears only once.
     """
-    line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, selects=selects))
+    line = f"iteration {iteration}: " + ", ".join(_iteration_facts(metrics, samples, trains_on_selected=selects))
     failures = Counter({key.partition("/")[2]: n for key, n in metrics.items() if key.startswith("reward_failed/")})
     if failures:
         line += "\n  wrong: " + ", ".join(f"{n} x {reason}" for reason, n in failures.most_common(4))
@@ -77,36 +77,34 @@ def iteration_text(
     return line
 
 
-def _tie_warning(metrics: Mapping[str, Any], selects: bool) -> str | None:
+def _tie_warning(metrics: Mapping[str, Any], trains_on_selected: bool) -> str | None:
     """Warn if no prompt has responses with different rewards, because the model then cannot learn from ranking."""
     accuracy, num_selected = metrics.get("samples/accuracy"), metrics.get("samples/num_selected")
+    if metrics.get("ranking/rewards_differ_share") != 0:
+        return None
     # A second try or a teacher can supply better responses although the policy's own all tie.
-    has_other_responses = metrics.get("second_try/num_solved") or any(key.startswith("candidates/") for key in metrics)
-    has_only_wrong = selects and accuracy == 0 and num_selected == 0  # the status line already shows this
-    if metrics.get("ranking/rewards_differ_share") != 0 or has_other_responses or has_only_wrong:
+    if metrics.get("second_try/num_solved") or any(key.startswith("candidates/") for key in metrics):
+        return None
+    if trains_on_selected and accuracy == 0 and num_selected == 0:  # the status line already shows this
         return None
     if accuracy == 1:
         return "every response is correct already, so these prompts teach little"
-    consequence = ", and the model trains on arbitrary ones" if selects and num_selected else ""
+    consequence = ", and the model trains on arbitrary ones" if trains_on_selected and num_selected else ""
     return f"every prompt's responses have equal rewards; ranking has no effect{consequence}"
 
 
-def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, selects: bool) -> Iterator[str]:
-    """Yield the parts of an iteration's status line."""
+def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], trains_on_selected: bool) -> Iterator[str]:
+    """Yield the parts of an iteration's status line, such as "mean reward 0.512" and "40 tokens per response"."""
     has_checker = "samples/accuracy" in metrics
+    selects_by_checker = has_checker and trains_on_selected
     # The scores.
     if has_checker:
         yield _accuracy_text(metrics, samples)
     if num_tried := metrics.get("second_try/num_prompts"):
         yield f"second try solved {metrics['second_try/num_solved']} of {num_tried}"
-    mean, selected_mean = metrics["reward/all_mean"], metrics["reward/selected_mean"]
-    if not reward_is_verdict(samples) and not math.isnan(mean):
-        yield f"mean reward {mean:.3f}" + ("" if math.isnan(selected_mean) else f" (selected {selected_mean:.3f})")
-    selected = [sample for sample in samples if sample.selected]
-    if has_checker and selects and selected:
-        count = metrics.get("samples/num_pooled", len(selected))
-        noun = "correct answer" if all(sample.correct for sample in selected) else "response"
-        yield f"trained on {count} {noun}{'' if count == 1 else 's'}"
+    yield from _mean_reward(metrics, samples)
+    if selects_by_checker:
+        yield from _num_trained_on(metrics, samples)
     # The responses, and how far the policy has moved.
     if not has_checker:
         yield f"distinct-2 {describe_number(metrics['diversity/distinct-2'])}"
@@ -118,15 +116,34 @@ def _iteration_facts(metrics: Mapping[str, Any], samples: Sequence[Sample], *, s
         yield step_text
     # Tool calls, the use of endpoints, and discarded samples.
     if "episodes/calls" in metrics:
-        failed = metrics["episodes/failed_share"]
-        calls = f"{metrics['episodes/calls']:.2f} calls" if metrics["episodes/calls"] else "no calls"
-        yield calls + (f" ({failed:.0%} failed)" if failed else "")
+        yield _calls_text(metrics["episodes/calls"], metrics["episodes/failed_share"])
     if num_tokens := tokens_in(metrics):
         yield f"{num_tokens:,} tokens at endpoints"
-    if has_checker and selects:
+    if selects_by_checker:
         yield from _unexpected_discards(metrics, samples)
     elif num_discarded := metrics["samples/num_discarded"]:
         yield f"{num_discarded} of {metrics['samples/num']} samples discarded"
+
+
+def _mean_reward(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> Iterator[str]:
+    """Yield the mean reward, unless it only repeats the accuracy, or no sample has a reward."""
+    mean, selected_mean = metrics["reward/all_mean"], metrics["reward/selected_mean"]
+    if reward_is_verdict(samples) or math.isnan(mean):
+        return
+    yield f"mean reward {mean:.3f}" + ("" if math.isnan(selected_mean) else f" (selected {selected_mean:.3f})")
+
+
+def _num_trained_on(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> Iterator[str]:
+    """Yield a text such as "trained on 12 correct answers", if any sample was selected."""
+    if selected := [sample for sample in samples if sample.selected]:
+        count = metrics.get("samples/num_pooled", len(selected))
+        noun = "correct answer" if all(sample.correct for sample in selected) else "response"
+        yield f"trained on {count} {noun}{'' if count == 1 else 's'}"
+
+
+def _calls_text(calls_per_episode: float, failed_fraction: float) -> str:
+    text = f"{calls_per_episode:.2f} calls" if calls_per_episode else "no calls"
+    return f"{text} ({failed_fraction:.0%} failed)" if failed_fraction else text
 
 
 def _accuracy_text(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> str:
@@ -193,18 +210,9 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     has_other_prompts = len(pairs) < max(len(before), len(after))
     num_unscored = sum(old.reward is None or new.reward is None for old, new in pairs)
 
-    def logged_or_nan(key: str) -> dict[str, float]:
-        values = {"initial": initial[f"held_out/{key}"], "final": final[f"held_out/{key}"]}
-        return {name: float("nan") if value is None else value for name, value in values.items()}  # null is NaN
-
-    def logged_both_times(*keys: str) -> dict[str, dict[str, float]]:
-        """Return ``initial`` and ``final`` for each metric that has both, by its name without the group."""
-        logged_keys = [key for key in keys if initial.get(key) is not None and final.get(key) is not None]
-        return {key.partition("/")[2]: {"initial": initial[key], "final": final[key]} for key in logged_keys}
-
     # Only some runs have benchmarks or an accuracy.
-    skills = logged_both_times(*(key for key in final if key.startswith("skills/")))
-    accuracy: dict[str, Any] = logged_both_times("held_out/accuracy")
+    skills = _logged_both_times([key for key in final if key.startswith("skills/")], initial, final)
+    accuracy: dict[str, Any] = _logged_both_times(["held_out/accuracy"], initial, final)
     if accuracy:
         accuracy["change_in_accuracy"] = change_in_accuracy(pairs)
         accuracy["reward_is_verdict"] = reward_is_verdict([*before, *after])
@@ -230,7 +238,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         "verdict": _verdict(run, ending, lacks_best=progress.get("lacks_best", False)),
         "comparison": [*balance.as_json(), *skill_rows(skills)],
         "held_out_reward": {
-            **(reward if needs_paired_means else logged_or_nan("reward_mean")),
+            **(reward if needs_paired_means else _logged_or_nan("held_out/reward_mean", initial, final)),
             **{key: reward[key] for key in ("difference", "ci95", "num_prompts")},
         },
         **accuracy,
@@ -239,13 +247,25 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
         **({"num_unscored": num_unscored} if num_unscored else {}),
         "no_change": no_change(reward, metrics),
         "changes": changes,
-        "distinct_1": logged_or_nan("distinct-1"),
-        "distinct_2": logged_or_nan("distinct-2"),
-        "length": logged_or_nan("length_mean"),
+        "distinct_1": _logged_or_nan("held_out/distinct-1", initial, final),
+        "distinct_2": _logged_or_nan("held_out/distinct-2", initial, final),
+        "length": _logged_or_nan("held_out/length_mean", initial, final),
         "eos_share": {"initial": _eos_rate(before), "final": _eos_rate(after)},
         "drift": drift_summary(run, progress["iteration"]),
         "seconds": {**seconds, "total": round(sum(seconds.values()), 1)},
     }
+
+
+def _logged_or_nan(key: str, initial: Mapping[str, Any], final: Mapping[str, Any]) -> dict[str, float]:
+    """Return a metric's ``initial`` and ``final`` value. The log stores NaN as null."""
+    values = {"initial": initial[key], "final": final[key]}
+    return {name: float("nan") if value is None else value for name, value in values.items()}
+
+
+def _logged_both_times(keys: Sequence[str], initial: Mapping[str, Any], final: Mapping[str, Any]) -> dict[str, Any]:
+    """Return ``initial`` and ``final`` for each metric that has both. "held_out/accuracy" gets the name "accuracy"."""
+    logged_keys = [key for key in keys if initial.get(key) is not None and final.get(key) is not None]
+    return {key.partition("/")[2]: {"initial": initial[key], "final": final[key]} for key in logged_keys}
 
 
 def _eos_rate(samples: Sequence[Sample]) -> float:
@@ -267,10 +287,7 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     write_text(run / "before_after.md", "\n".join(parts))
 
     print("\n" + describe(summary))
-    # Hide a system message that all prompts share: the user set it with a flag.
-    openings = [sample.prompt.messages[:1] for pair in pairs for sample in pair]
-    shares_system = all(first == openings[0] and first and first[0]["role"] == "system" for first in openings)
-    num_hidden = 1 if shares_system else 0
+    num_hidden = 1 if _share_system_message(pairs) else 0  # the user set that message with a flag, and knows it
     for title, rank in _example_ranks(len(changes)):
         _, index = changes[rank]
         before, after = pairs[index]
@@ -281,6 +298,14 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
         lines.append("  after: the same" if is_same else f"  after {_graded_answer(after, summary)}")
         print(visible("\n".join([f"\n{title}", *lines])))
     print(f"\nall responses: {run}/before_after.md")
+
+
+def _share_system_message(pairs: Sequence[Pair]) -> bool:
+    """Whether all prompts start with the same system message."""
+    prompts = [sample.prompt.messages for pair in pairs for sample in pair]
+    if not all(messages and messages[0]["role"] == "system" for messages in prompts):
+        return False
+    return all(messages[0] == prompts[0][0] for messages in prompts)
 
 
 def _example_ranks(num_prompts: int) -> list[tuple[str, int]]:

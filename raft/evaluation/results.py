@@ -236,25 +236,37 @@ def conclusions(report: Entry) -> Iterator[str]:
         yield f"The {noun} of {last['name']} is {_number(last[metric], form)} on {_num_counted(last, metric)} prompts."
         return
 
-    # The first sentence reads "LAST is better than RIVAL: accuracy 60% against 50%", followed by any other changes.
-    change, rival = Change.from_json(comparisons[0]), comparisons[0]["against"]
-    is_fair = is_fair_comparison(report, comparisons[0])
-    relation = _RELATIONS[change.outcome] if is_fair else "cannot be ranked against"
-    scores = f"{noun} {change.final:{form}} against {change.initial:{form}}"
-    if change.num_prompts < report["prompts"]["num_distinct"]:
-        scores += f", on the {change.num_prompts} prompts that both have a score for"
-    if other_changes := _other_changes(last, metric):
-        first, conjunction = report["models"][0]["name"], ". Meanwhile, "
-        if is_fair and change.rose:
-            relation, conjunction = "scores higher than", ", but "
-        if rival != first:  # the other changes were measured against the first model
-            conjunction = f". Against {first}, "
-        scores += conjunction + joined(other_changes)
-    yield f"{last['name']} {relation} {rival}: {scores}."
-
+    yield _describe_ranking(report, comparisons[0], noun)
     for comparison in comparisons:
         change = replace(Change.from_json(comparison), is_fraction=metric == "accuracy")
         yield f"Against {comparison['against']}, on {change.num_prompts} prompts: {change.describe_difference()}."
+
+
+def _describe_ranking(report: Entry, comparison: Entry, noun: str) -> str:
+    """Write "LAST is better than RIVAL: accuracy 60% against 50%", followed by the last model's other changes."""
+    metric, first, last = main_kind(report), report["models"][0], report["models"][-1]
+    change, rival, form = Change.from_json(comparison), comparison["against"], _number_format(metric)
+    scores = f"{noun} {change.final:{form}} against {change.initial:{form}}"
+    if change.num_prompts < report["prompts"]["num_distinct"]:
+        scores += f", on the {change.num_prompts} prompts that both have a score for"
+
+    other_changes = _other_changes(last, metric)
+    is_fair = is_fair_comparison(report, comparison)
+    if not is_fair:
+        relation = "cannot be ranked against"
+    elif change.rose and other_changes:  # a model with costs is not simply "better"
+        relation = "scores higher than"
+    else:
+        relation = _RELATIONS[change.outcome]
+    sentence = f"{last['name']} {relation} {rival}: {scores}"
+
+    if not other_changes:
+        return f"{sentence}."
+    if rival != first["name"]:  # the other changes were measured against the first model
+        return f"{sentence}. Against {first['name']}, {joined(other_changes)}."
+    if is_fair and change.rose:
+        return f"{sentence}, but {joined(other_changes)}."
+    return f"{sentence}. Meanwhile, {joined(other_changes)}."
 
 
 def is_fair_comparison(report: Entry, comparison: Entry) -> bool:

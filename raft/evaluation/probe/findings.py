@@ -340,16 +340,15 @@ def compute_findings(trials: Trials, config: AlignConfig) -> Findings:
     is_binary = solving is not None and all(_is_binary(trial, solving) for trial in compared.values())
     discards_unsolved = config.discards_wrong or config.discard.discard_below is not None
 
-    # Compute each trial's best-of-k curve.
+    # Compute each trial's best-of-k curve, and compare it with the main trial's.
     wanted_ks = {k} | {trial.num_per_prompt for trial in compared.values()}
-    settings = {name: _trial_statistics(trial, main, wanted_ks, solving, is_binary) for name, trial in compared.items()}
+    settings = {}
+    for name, trial in compared.items():
+        versus_main = None if trial is main else _lead_over_main(trial, main, wanted_ks, solving, is_binary)
+        settings[name] = replace(_trial_statistics(trial, wanted_ks, solving), versus_main=versus_main)
     curve_ks = [point.k for point in settings["main"].curve]
 
     # The other figures describe only the main trial.
-    ended_verdicts = []  # 1 or 0 for each response that was not cut off: whether it is solved
-    if solving is not None:
-        has_ended = [sample.finish_reason != "length" for sample in main.samples]
-        ended_verdicts = solving.of(main)[has_ended].tolist()
     discard_reasons = Counter(sample.discarded for sample in main.samples if sample.discarded)
     num_choices = [len(choices_of(sample.prompt.extra)) for sample in main.samples]
     findings = Findings(
@@ -362,11 +361,18 @@ def compute_findings(trials: Trials, config: AlignConfig) -> Findings:
         lengths=_lengths(main, trials.longer),
         discarded={reason: count / len(main.samples) for reason, count in discard_reasons.most_common()},
         unscored=_mean(math.isnan(reward) for reward in main.rewards),
-        ended_unsolved=len(ended_verdicts) >= 20 and _mean(ended_verdicts) < 0.1,
+        ended_unsolved=solving is not None and _are_ended_responses_unsolved(main, solving),
         guessing=_mean(1 / count for count in num_choices) if all(num_choices) else None,
         calling=episode_metrics(main.samples, "").get("calling_share") if config.acting.tools else None,
     )
     return _with_greedy(findings, main, trials.greedy) if trials.greedy else findings
+
+
+def _are_ended_responses_unsolved(trial: Trial, solving: Solving) -> bool:
+    """Whether at least twenty responses were not cut off, and under a tenth of those are solved."""
+    has_ended = [sample.finish_reason != "length" for sample in trial.samples]
+    solved = solving.of(trial)[has_ended].tolist()
+    return len(solved) >= 20 and _mean(solved) < 0.1
 
 
 def _with_greedy(findings: Findings, main: Trial, greedy: Trial) -> Findings:
@@ -376,8 +382,7 @@ def _with_greedy(findings: Findings, main: Trial, greedy: Trial) -> Findings:
     for point in findings.main.curve:
         differences = _differences(findings.scores_by_prompt(main, point.k), baseline)
         headroom[str(point.k)] = difference_estimate(np.round(differences, 12))  # rounding errors are no headroom
-    # Passing the greedy trial as its own main trial skips the comparison. With one response, its curve has one point.
-    (greedy_point,) = _trial_statistics(greedy, greedy, set(), findings.solving, findings.is_binary).curve
+    (greedy_point,) = _trial_statistics(greedy, set(), findings.solving).curve  # one response per prompt, so only k = 1
     return replace(findings, greedy=greedy_point, headroom=headroom)
 
 
@@ -427,9 +432,7 @@ def _source_scores(trial: Trial) -> dict[str, SourceScores]:
     return sources
 
 
-def _trial_statistics(
-    trial: Trial, main: Trial, wanted_ks: set[int], solving: Solving | None, is_binary: bool
-) -> Setting:
+def _trial_statistics(trial: Trial, wanted_ks: set[int], solving: Solving | None) -> Setting:
     """Compute the figures of one trial. Its curve has the powers of two and the ``wanted_ks`` values of k."""
     num_per_prompt = trial.num_per_prompt
     rewards = np.asarray(trial.rewards)
@@ -449,29 +452,29 @@ def _trial_statistics(
         for k in curve_ks
     ]
 
-    prompt_fractions = None  # of the prompts that are never, sometimes and always solved
-    if solved is not None:
-        solve_rates = [rate for rate in trial.best_of(1, solved).round(9).tolist() if not math.isnan(rate)]
-        prompt_fractions = {
-            "never": _mean(rate == 0 for rate in solve_rates),
-            "sometimes": _mean(rate not in (0, 1) for rate in solve_rates),
-            "always": _mean(rate == 1 for rate in solve_rates),
-        }
-
-    versus_main = None if trial is main else _lead_over_main(trial, main, wanted_ks, solving, is_binary)
     distinct_rewards = np.unique(rewards[~np.isnan(rewards)])
     return Setting(
         temperature=trial.temperature,
         num_prompts=len(trial.groups),
         num_per_prompt=num_per_prompt,
         curve=curve,
-        prompts=prompt_fractions,
+        prompts=None if solved is None else _prompts_by_solve_rate(trial, solved),
         ties=_tie_fraction(trial, trial.rewards),
         rewards=distinct_rewards[:3].tolist(),
         distinct=trial.distinct_share,
         cut_off=len(trial.cut_off) / len(trial.samples),
-        versus_main=versus_main,
     )
+
+
+def _prompts_by_solve_rate(trial: Trial, solved: Floats) -> dict[str, float]:
+    """Return the fractions of the prompts that are never, sometimes and always solved."""
+    rate_by_prompt = trial.best_of(1, solved).round(9).tolist()  # the best of 1 is the mean of a prompt's responses
+    solve_rates = [rate for rate in rate_by_prompt if not math.isnan(rate)]
+    return {
+        "never": _mean(rate == 0 for rate in solve_rates),
+        "sometimes": _mean(rate not in (0, 1) for rate in solve_rates),
+        "always": _mean(rate == 1 for rate in solve_rates),
+    }
 
 
 def _lead_over_main(
@@ -541,7 +544,7 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
     ended_lengths = sorted(len(sample.response_tokens) for sample in longer.samples if sample.finish_reason != "length")
     longer_cut_off_rate = 1 - len(ended_lengths) / num_tried
     has_tokens = any(sample.response_tokens for sample in longer.samples)
-    if has_tokens:
+    if has_tokens:  # if 40% were cut off, and 10% of those are cut off again, 4% of all responses are
         still_cut_off = cut_off_rate * longer_cut_off_rate
     else:  # a text-only sampler, such as an endpoint, starts new responses and returns no tokens
         still_cut_off = min(cut_off_rate, longer_cut_off_rate)
@@ -550,6 +553,7 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
     sufficient = None
     if still_cut_off < FEW_CUT_OFF:
         if has_tokens:
+            # With 20% cut off and 5% allowed, three quarters of the cut-off responses must end.
             num_must_end = math.ceil(num_tried * (1 - FEW_CUT_OFF / cut_off_rate))
             needed_tokens = ended_lengths[num_must_end - 1]
         else:

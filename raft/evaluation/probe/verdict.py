@@ -96,29 +96,40 @@ def _training_flags(findings: Findings, config: AlignConfig) -> tuple[dict[str, 
     main, lengths, raft = findings.main, findings.lengths, config.raft
     changes: dict[str, tuple[Any, str]] = {}  # flag -> (value, reason)
     loses_answers = findings.is_binary and main.cut_off > _MANY_CUT_OFF
-    if main.cut_off > FEW_CUT_OFF and lengths.sufficient and (loses_answers or not _wants_brevity(config)):
+    should_allow_longer = loses_answers or not _wants_brevity(config)
+    if main.cut_off > FEW_CUT_OFF and lengths.sufficient and should_allow_longer:
         changes["output_max_length"] = lengths.sufficient, f"{main.cut_off:.0%} of the responses are cut off now"
     if findings.solving and findings.solving.is_inferred and config.discards_wrong:
         reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
         changes["discard_below"] = findings.solving.threshold, reason
-    # Advise k only for a model: an endpoint's figures do not hold for the model that would learn from its responses.
-    if is_trainable(config) and raft.collection_strategy == "local" and raft.k <= main.num_per_prompt:
-        k = raft.k
-        if k == 1:
-            k = main.num_per_prompt
-            changes["num_samples_per_prompt"] = k, "one response per prompt leaves nothing to select"
-        for name, judge in findings.judges.items():
-            peak = judge.exploited_above or 0  # the k above which the judge's score falls
-            if judge.rates_quality and min(raft.num_kept, raft.k) < peak < k:
-                k = peak
-                changes["num_samples_per_prompt"] = k, f"above it, the score of the held-out judge {name} falls"
+    if k_and_reason := _better_k(findings, config):
+        changes["num_samples_per_prompt"] = k_and_reason
     flags = {flag: value for flag, (value, _) in changes.items()}
     if "num_samples_per_prompt" in flags and raft.top_reward_percentage is not None:  # it would contradict the new k
         flags["top_reward_percentage"] = None
     return flags, {flag: reason for flag, (_, reason) in changes.items()}
 
 
+def _better_k(findings: Findings, config: AlignConfig) -> tuple[int, str] | None:
+    """Return a better number of responses per prompt, and the reason; None to keep the run's k."""
+    raft, num_probed = config.raft, findings.main.num_per_prompt
+    if not is_trainable(config):  # an endpoint's figures do not hold for the model that would learn from its responses
+        return None
+    if raft.collection_strategy != "local" or raft.k > num_probed:  # the probe has not measured this selection
+        return None
+    k, reason = raft.k, ""
+    if k == 1:
+        k, reason = num_probed, "one response per prompt leaves nothing to select"
+    # Lower k to where a judge's score peaks, as long as more responses are sampled than kept.
+    for name, judge in findings.judges.items():
+        peak_k = judge.exploited_above or 0
+        if judge.rates_quality and min(raft.num_kept, raft.k) < peak_k < k:
+            k, reason = peak_k, f"above it, the score of the held-out judge {name} falls"
+    return (k, reason) if reason else None
+
+
 def _wants_brevity(config: AlignConfig) -> bool:
+    """Whether the user discards or penalises cut-off responses on purpose."""
     return bool(config.discard.discard_unfinished) or config.raft.fixed_eos_penalty > 0
 
 
@@ -157,22 +168,23 @@ def _unless_examples_suffice(proposal: Proposal, examples: WorkedExamples, findi
     return replace(proposal, kind="prompt_suffices", sentence=sentence, remedy=remedy)
 
 
-def with_known_responses(raft: Proposal, known: KnownResponses | None, config: AlignConfig) -> list[Proposal]:
-    """List the proposals: SFT first if the data's responses suffice, and then ``raft``, the proposal for RAFT.
+def with_known_responses(for_raft: Proposal, known: KnownResponses | None, config: AlignConfig) -> list[Proposal]:
+    """List the proposals: SFT first if the data's responses suffice, and then the proposal for RAFT.
 
-    If the data has responses that do not suffice, ``raft`` gets a caution about them.
+    If the data has responses that do not suffice, the proposal for RAFT gets a caution about them.
     """
-    if known is None or raft.kind == "too_easy" or not is_trainable(config) or config.pool.candidates:
-        return [raft]
+    if known is None or for_raft.kind == "too_easy" or not is_trainable(config) or config.pool.candidates:
+        return [for_raft]
     if known.suffice:
         remedy = "SFT learns from every one of them, and needs no sampling."
-        return [Proposal("sft", "sft", f"Use SFT. {known.sentence}.", remedy, flags=_sft_flags(known, config)), raft]
+        for_sft = Proposal("sft", "sft", f"Use SFT. {known.sentence}.", remedy, flags=_sft_flags(known, config))
+        return [for_sft, for_raft]
     caution = f"{known.sentence}."
     if known.is_bare:  # only final answers
         caution = f"{known.sentence}, but they show no steps. SFT on them would teach the model to guess."
     elif known.column:
         caution += f" --candidates column:{known.column} adds them to a run."
-    return [replace(raft, cautions=(caution, *raft.cautions))]
+    return [replace(for_raft, cautions=(caution, *for_raft.cautions))]
 
 
 def _sft_flags(known: KnownResponses, config: AlignConfig) -> dict[str, Any]:
@@ -216,45 +228,72 @@ def _help_matters(findings: Findings) -> bool:
 def _setting_obstacles(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
     """Yield ``too_easy`` if the task is already solved, and the obstacles that changing a flag would remove."""
     main, unaided = findings.main, findings.settings.get("unaided")
-    has_little_to_select = _is_too_hard(findings, config) or _has_ties(main, config) or main.curve[0].usable < _TOO_HARD
-
-    def has_signal(setting: Setting) -> bool:
-        """Whether a setting clears the thresholds for "too hard" and for ties by a factor of two."""
-        has_good_responses = findings.trainable_fraction(setting.curve[0]) >= 2 * _TOO_HARD
-        return has_good_responses and 1 - setting.ties >= 2 * (1 - _MOSTLY_TIES)
-
-    # The task is too easy.
-    solved = (unaided or main).curve[0].solved
+    solved = (unaided or main).curve[0].solved  # a task that is easy only with the help still has something to teach
     if findings.is_binary and solved and solved.mean >= _TOO_EASY:
         sentence = f"RAFT has little to teach: the model already solves {solved.mean:.0%} of its attempts."
         yield Proposal("too_easy", None, sentence, "If the responses above are right, use harder prompts.")
-    # Most responses are cut off. That is acceptable if the run teaches brevity, and enough responses end.
-    is_brevity_fine = _wants_brevity(config) and not has_little_to_select and main.cut_off <= _MOSTLY_TIES
-    if main.cut_off > 0.5 and not is_brevity_fine:
+    if _are_too_many_cut_off(findings, config):
         yield from _cut_off_obstacle(findings, trials, config)
-    # The help does harm.
-    if unaided and (gain_without_help := unaided.versus_main):
-        is_rescued = gain_without_help.mean > 0 and has_little_to_select and has_signal(unaided)
-        if gain_without_help.low > 0 or is_rescued:
-            sentence = "The help in the prompt does harm: the responses are better without it."
-            flags = {flag: None for flag, value in vars(config.guidance).items() if value}
-            yield Proposal("harmful_help", "probe", sentence, flags=flags)
+    if _help_does_harm(findings, config):
+        sentence = "The help in the prompt does harm: the responses are better without it."
+        without_help = {flag: None for flag, value in vars(config.guidance).items() if value}
+        yield Proposal("harmful_help", "probe", sentence, flags=without_help)
+    if not _has_little_to_select(findings, config):
+        return
     # Another temperature, or the responses of --candidates, may give more to select.
     other = findings.settings.get("other_temperature")
-    if has_little_to_select and other and other.temperature and has_signal(other):
+    if other and other.temperature and _has_plenty_to_select(findings, other):
         sentence = f"RAFT has little to select at temperature {main.temperature:g}, and more at {other.temperature:g}."
         yield Proposal("temperature", "probe", sentence, flags={"temperature": other.temperature})
-    if has_little_to_select and config.pool.candidates:
+    if config.pool.candidates:
         sentence = "The model's own responses give RAFT little to select, so the run depends on --candidates."
         yield Proposal("unclear", "align", sentence, "They were not probed. To probe one, name it as the model.")
+
+
+def _has_little_to_select(findings: Findings, config: AlignConfig) -> bool:
+    """Whether nearly all responses of the main trial are unsolved, tied or discarded."""
+    main = findings.main
+    return _is_too_hard(findings, config) or _has_ties(main, config) or main.curve[0].usable < _TOO_HARD
+
+
+def _has_plenty_to_select(findings: Findings, setting: Setting) -> bool:
+    """Whether a trial clears the thresholds for "too hard" and for ties by a factor of two."""
+    has_good_responses = findings.trainable_fraction(setting.curve[0]) >= 2 * _TOO_HARD
+    return has_good_responses and 1 - setting.ties >= 2 * (1 - _MOSTLY_TIES)
+
+
+def _are_too_many_cut_off(findings: Findings, config: AlignConfig) -> bool:
+    """Whether most responses are cut off. A run that teaches brevity accepts that, if enough responses end."""
+    cut_off = findings.main.cut_off
+    if cut_off <= 0.5:
+        return False
+    if not _wants_brevity(config):
+        return True
+    return cut_off > _MOSTLY_TIES or _has_little_to_select(findings, config)
+
+
+def _help_does_harm(findings: Findings, config: AlignConfig) -> bool:
+    """Whether the responses are better without the help."""
+    unaided = findings.settings.get("unaided")
+    if unaided is None or unaided.versus_main is None:
+        return False
+    gain_without_help = unaided.versus_main
+    if gain_without_help.low > 0:
+        return True
+    # A gain that may be chance counts only if RAFT cannot work with the help, and can work without it.
+    works_only_unaided = _has_little_to_select(findings, config) and _has_plenty_to_select(findings, unaided)
+    return gain_without_help.mean > 0 and works_only_unaided
 
 
 def _cut_off_obstacle(findings: Findings, trials: Trials, config: AlignConfig) -> Iterator[Proposal]:
     """Yield the verdict for mostly truncated responses, unless longer ones would not help or could not be tried."""
     lengths = findings.lengths
-    has_other_cause = (findings.ended_unsolved or findings.rarely_calls) and _is_too_hard(findings, config)
+    # Longer responses would not help if even those that end are unsolved, or if the model ignores its tools.
+    if _is_too_hard(findings, config) and (findings.ended_unsolved or findings.rarely_calls):
+        return
+    # The model's context has no room for a higher limit, and the user has not asked for a fixed length.
     fills_context = trials.max_new_tokens <= lengths.limit and config.sampling.output_min_length < lengths.limit
-    if has_other_cause or not (lengths.tried or fills_context):
+    if not lengths.tried and not fills_context:
         return
     cut_off = findings.main.cut_off
     sentence = f"RAFT cannot work yet: {cut_off:.0%} of the responses are cut off at {lengths.limit} tokens."

@@ -213,15 +213,15 @@ class OfflineRun:
     @cached_property
     def evidence(self) -> Evidence:
         return Evidence(
-            self._measured,
+            self._outcome_by_rows,
             [Cost(problem.cost_key, problem.text) for problem in self._problems if problem.cost_key],
             is_ruined=self._is_ruined,
-            has_learned_too_little=bool(self._unlearned),
-            is_in_doubt=self._measured == BETTER and self._is_at_chance,
+            has_learned_too_little=bool(self._not_learned_text),
+            is_in_doubt=self._outcome_by_rows == BETTER and self._is_at_chance,
         )
 
     @cached_property
-    def _measured(self) -> str:
+    def _outcome_by_rows(self) -> str:
         """The outcome by the held-out rows only, before any cost is weighed."""
         return self.rows.outcome(0, self._last_step)
 
@@ -237,7 +237,7 @@ class OfflineRun:
             return any(cost.is_severe for cost in self._writing_costs)
         if any(has_spread(check, symptom, _RUINOUS_DEGENERATION) for symptom in ("repeating", "empty")):
             return True
-        has_learned_nothing = self._unlearned or self._measured == UNCHANGED
+        has_learned_nothing = self._not_learned_text or self._outcome_by_rows == UNCHANGED
         if has_learned_nothing:
             return has_forgotten(check)
         # A model that writes its labels exactly need not predict general text.
@@ -246,12 +246,12 @@ class OfflineRun:
     @cached_property
     def _is_at_chance(self) -> bool:
         """Whether final/ fails to rank the held-out pairs measurably better than chance."""
-        if not self.rows.are_pairs or self._measured == UNKNOWN:
+        if not self.rows.are_pairs or self._outcome_by_rows == UNKNOWN:
             return False
         return self.rows.outcome_against_chance(self._last_step) != BETTER
 
     @cached_property
-    def _unlearned(self) -> str:
+    def _not_learned_text(self) -> str:
         """The end of the sentence "The model ...", saying what the model has not learned; "" if nothing is missing."""
         check = self._check
         if check.get("has_labels") and _hardly_beats_most_common_label(check):
@@ -260,7 +260,7 @@ class OfflineRun:
             return "has not learned to stop"
         if check.get("num_added", 0) >= MIN_CHECKED_ROWS and not check["num_added_written"]:
             return "has not learned to write the added tokens"
-        if self._measured == BETTER and self._has_hardly_moved:
+        if self._outcome_by_rows == BETTER and self._has_hardly_moved:
             return f"has not lowered its held-out loss by {_MIN_LOSS_FALL:.0%}"
         return ""
 
@@ -305,11 +305,12 @@ class OfflineRun:
         best = self.summary.get("best_step")
         if best is None or best == self._last_step:
             return False
-        compares_means_only = not self.rows.has_steps(best) or self.rules_out_final
-        if compares_means_only:
+        # Without per-row results, or with too few prompts for an interval, compare the mean losses.
+        if not self.rows.has_steps(best) or self.rules_out_final:
             return self._had_clearly_lowest_loss(best) and not self._is_ruined
         if self.rows.outcome(0, best, self._num_candidates) != BETTER:
             return False
+        # best/ beats the initial model. Prefer it if final/ is ruined, has no gain, or has overfitted since.
         if self._is_ruined:
             return self._was_ruined_after(best)
         if self.evidence.outcome in (WORSE, UNCHANGED):
@@ -376,18 +377,18 @@ class OfflineRun:
                 return _Problem(f"overfitted: {rise}", {"max_steps": best}, "overfitting")
         if self.rules_out_final:
             return _Problem("seems to be worse than before", self._lower_rate)
-        if self._measured != WORSE:
+        if self._outcome_by_rows != WORSE:
             return None
         if self.rows.are_pairs and self.rows.outcome_against_chance(self._last_step) == WORSE:
             return _Problem("ranks worse than chance, as if the held-out pairs were labelled the other way round")
         return _Problem("overfitted or took too large steps", self._lower_rate, "overfitting")
 
     def _underfitting(self) -> _Problem | None:
-        if self._unlearned:
-            return _Problem(self._unlearned, self._more_training())
+        if self._not_learned_text:
+            return _Problem(self._not_learned_text, self._more_training())
         if self._is_at_chance:
             text = "is not measurably better than chance on these pairs"
-        elif self._measured == UNCHANGED:
+        elif self._outcome_by_rows == UNCHANGED:
             text = "is not measurably better than before"
         else:
             return None
@@ -550,17 +551,18 @@ def with_task_result(verdict: Verdict, figures: Mapping[str, Any], metric: str) 
     change = Change.from_json(figures)
     finding = f"On the task, the {metric} of final/ {change.describe('.1%' if metric == 'accuracy' else '.3f')}."
     verdict = verdict | {"finding": finding, "notes": [verdict["finding"], *verdict["notes"]]}
-    overruled = verdict | {"scope": None, "notes": [note for note in verdict["notes"] if note != _COMPARE_BLINDLY]}
-    # A measurable fall on the task always overrules the loss.
     if change.fell:
         warning = f"Training made the model worse. {finding}"
-        return overruled | {"outcome": WORSE, "use": "initial", "next_step": "compare", "warning": warning}
-    # A measurable rise overrules it too, unless the model has learned too little or its writing is damaged.
-    writes_worse = verdict["outcome"] == WORSE and any(cost["key"] != "overfitting" for cost in verdict["costs"])
-    if change.rose and verdict["outcome"] != TOO_LITTLE and not writes_worse:
+        return _without_scope(verdict) | {
+            "outcome": WORSE,
+            "use": "initial",
+            "next_step": "compare",
+            "warning": warning,
+        }
+    if change.rose and _task_gain_can_overrule(verdict):
         keeps_best = verdict["use"] == "best" and verdict["outcome"] == BETTER
         flags = verdict["flags"] if verdict["costs"] else {}
-        return overruled | {
+        return _without_scope(verdict) | {
             "outcome": BETTER,
             "use": "best" if keeps_best else "final",
             "next_step": "repeat" if flags else "chat",
@@ -571,3 +573,17 @@ def with_task_result(verdict: Verdict, figures: Mapping[str, Any], metric: str) 
     if verdict["outcome"] == BETTER:
         return verdict | {"scope": _IMITATION}
     return verdict
+
+
+def _task_gain_can_overrule(verdict: Verdict) -> bool:
+    """Whether a higher score on the task makes the model better, despite the verdict from its loss."""
+    if verdict["outcome"] == TOO_LITTLE:  # such as a model that has not learned to stop
+        return False
+    if verdict["outcome"] == WORSE:  # a higher held-out loss is acceptable, but damaged writing is not
+        return all(cost["key"] == "overfitting" for cost in verdict["costs"])
+    return True
+
+
+def _without_scope(verdict: Verdict) -> Verdict:
+    """Remove the caveat that the model may only imitate the data, which a result on the task makes obsolete."""
+    return verdict | {"scope": None, "notes": [note for note in verdict["notes"] if note != _COMPARE_BLINDLY]}

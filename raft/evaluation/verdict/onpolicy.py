@@ -6,6 +6,8 @@
 - The *main score* is the held-out accuracy or reward. A *checker* is a reward that marks responses correct or wrong.
 - A *cost* is a regression, such as more repetition. A ``Balance`` holds a model's main score and its costs.
 - The *anchor* is the KL loss that keeps the policy near the initial model, once it has used up its ``--kl_budget``.
+- The *next step* is a command to run: ``chat`` tries the model, ``drift`` shows what training changed, and ``probe``
+  tests the task. ``longer``, ``smaller_steps``, ``larger_steps`` and ``counter_costs`` train with other flags.
 - A *habit* is a text feature, such as a phrase, that has spread in the training samples and raised a drift alarm.
 """
 
@@ -189,16 +191,28 @@ class OnPolicyResults:
         """
         if model.evidence.outcome != BETTER:
             return
-        rewards_at_chance = str(self._last_metrics.get("held_out/rewards_at_chance") or "").splitlines()
-        improved = {row.key for row in model.rows if not row.part and row.outcome == BETTER}
-        if rewards_at_chance and improved <= {"reward", *(f"reward/{name}" for name in rewards_at_chance)}:
+        if self._only_chance_rewards_improved(model):
             yield "Nothing else shows a gain."
-        # This metric lists the positions of the held-out prompts that the model was trained on, as in "3 17 42".
-        seen_indices = {*str(self._last_metrics.get("held_out/seen_prompts") or "").split()}
-        seen = {repr(sample.prompt.messages) for i, sample in enumerate(self.final_samples) if str(i) in seen_indices}
-        unseen_pairs = [(before, after) for before, after in model.pairs if repr(after.prompt.messages) not in seen]
-        if seen and not replace(model, pairs=unseen_pairs).main.rose:
+        if self._gain_needs_seen_prompts(model):
             yield "Without those prompts, no gain is measurable."
+
+    def _only_chance_rewards_improved(self, model: Balance) -> bool:
+        """Whether every score that improved comes from a reward model that ranks no better than chance."""
+        names = str(self._last_metrics.get("held_out/rewards_at_chance") or "").splitlines()
+        if not names:
+            return False
+        unreliable_keys = {"reward", *(f"reward/{name}" for name in names)}  # "reward" is their combination
+        improved_keys = {row.key for row in model.rows if not row.part and row.outcome == BETTER}
+        return improved_keys.issubset(unreliable_keys)
+
+    def _gain_needs_seen_prompts(self, model: Balance) -> bool:
+        """Whether the gain disappears without the held-out prompts that the model was trained on."""
+        seen_indices = {*str(self._last_metrics.get("held_out/seen_prompts") or "").split()}  # logged as "3 17 42"
+        seen = {repr(sample.prompt.messages) for i, sample in enumerate(self.final_samples) if str(i) in seen_indices}
+        if not seen:
+            return False
+        unseen_pairs = [(before, after) for before, after in model.pairs if repr(after.prompt.messages) not in seen]
+        return not replace(model, pairs=unseen_pairs).main.rose
 
     # The model to use
 
@@ -206,8 +220,9 @@ class OnPolicyResults:
     def prefers_best(self) -> bool:
         if not self.best_samples or not self._best_beats_initial:
             return False
-        is_final_proven = self.evidence.outcome == BETTER and not self._broken_limit
-        return self._best_beats_final if is_final_proven else True
+        if self.evidence.outcome != BETTER or self._broken_limit:  # best/ is the only good model
+            return True
+        return self._best_beats_final
 
     @property
     def _best_beats_initial(self) -> bool:
@@ -249,8 +264,11 @@ class OnPolicyResults:
         """The description of a ``--best_*`` limit that rules out a final/ that is otherwise good."""
         if not self._final_seems_good or not self.metrics:
             return None
-        flags = ("best_min_distinct_2", "best_max_kl", "best_max_length_ratio")
-        limits = Limits(*(_number_or_none(self.settings.get(flag)) for flag in flags))
+        limits = Limits(
+            min_distinct_2=_number_or_none(self.settings.get("best_min_distinct_2")),
+            max_kl=_number_or_none(self.settings.get("best_max_kl")),
+            max_length_ratio=_number_or_none(self.settings.get("best_max_length_ratio")),
+        )
         first, last = self.metrics[min(self.metrics)], self._last_metrics
         return last.get("stopping/refused") or violated_limit(_held_out_result(last), _held_out_result(first), limits)
 
@@ -260,10 +278,10 @@ class OnPolicyResults:
         final, is_better = self._final, self._final.evidence.outcome == BETTER
         if use == "best" and not self._best.costs:
             return NextStep("chat")
-        if final.main.rose and final.costs:
+        if final.main.rose and final.costs:  # such as a higher reward with more repetition
             flags = _stronger_anchor(self.settings) if final.costs[0].anchor_helps else {}
             return NextStep("counter_costs", flags) if flags else NextStep("drift")
-        if use == "best":
+        if use == "best":  # it has costs, but still beats the initial model
             return NextStep("chat")
         if self._had_no_correct_sample and not is_better:
             return NextStep("probe")
@@ -282,11 +300,13 @@ class OnPolicyResults:
         final = self._final
         if final.trades_accuracy:  # the reward rose, but the accuracy fell or may have
             return NextStep("drift")
-        has_overshot = not self._was_rate_too_low and (final.main.fell or self._samples_got_worse)
-        if has_overshot and (flags := self._scaled_rates(1 / _RATE_FACTOR)):
-            return NextStep("smaller_steps", flags)
-        if final.evidence.outcome != UNCHANGED or final.costs or has_overshot:
+        has_got_worse = final.main.fell or self._samples_got_worse
+        if has_got_worse and not self._was_rate_too_low:  # the learning rate was probably too high
+            flags = self._scaled_rates(1 / _RATE_FACTOR)
+            return NextStep("smaller_steps", flags) if flags else NextStep("drift")
+        if final.evidence.outcome != UNCHANGED or final.costs:
             return NextStep("drift")
+        # Nothing has changed measurably. The run needs a higher learning rate, more time, or another task.
         if self._was_rate_too_low and (flags := self._scaled_rates(_RATE_FACTOR)):
             return NextStep("larger_steps", flags)
         if not cause_of_no_change([*self.metrics.values()]) and self._can_gain_more:
@@ -400,17 +420,15 @@ class OnPolicyResults:
 
         If final/ is not recommended, or a cost already names its wording, only symbol-filled responses are mentioned.
         """
-        mentions_any_habit = use == "final" and not self._final.has_cost_in("repeating", "distinct_2", "same_answer")
-        for alarm in self.alarms:
-            kind, feature = alarm.get("kind"), alarm.get("feature")
-            # A "shape" is a property of a whole response, such as its length. The comparison table covers most shapes.
-            has_table_row = kind == "shape" and feature not in ("empty", FILLED)
-            is_explained = has_table_row or alarm.get("by_checker")
-            start, now = number(alarm.get("share_start")), number(alarm.get("share_now"))
-            if now > start and not is_explained and (mentions_any_habit or feature == FILLED):
-                habit = f"the {kind} '{printable(str(feature))}'"
-                return f"A habit has spread from {start:.0%} to {now:.0%} of the training samples: {habit}."
-        return ""
+        habits = [*filter(_is_unexplained_habit, self.alarms)]
+        if use != "final" or self._final.has_cost_in("repeating", "distinct_2", "same_answer"):
+            habits = [habit for habit in habits if habit.get("feature") == FILLED]
+        if not habits:
+            return ""
+        habit = habits[0]
+        start, now = number(habit.get("share_start")), number(habit.get("share_now"))
+        name = f"the {habit.get('kind')} '{printable(str(habit.get('feature')))}'"
+        return f"A habit has spread from {start:.0%} to {now:.0%} of the training samples: {name}."
 
     def _anchor_note(self) -> str:
         note = f"Lately, {self._fraction_over_budget:.0%} of the trained text was beyond --kl_budget"
@@ -451,6 +469,16 @@ class OnPolicyResults:
             figures = f"the held-out {main.key} {main.describe()} on {main.num_prompts} prompts."
             return f"Training made the model worse, it seems. Its training samples got worse, and {figures}{advice}"
         return None
+
+
+def _is_unexplained_habit(alarm: Mapping[str, Any]) -> bool:
+    """Whether a drift alarm's feature has spread, and the verdict does not account for it elsewhere."""
+    if alarm.get("by_checker"):  # correct answers have the feature, so the model is learning the task
+        return False
+    # A "shape" is a property of a whole response, such as its length. The comparison table covers all but two.
+    if alarm.get("kind") == "shape" and alarm.get("feature") not in ("empty", FILLED):
+        return False
+    return number(alarm.get("share_now")) > number(alarm.get("share_start"))
 
 
 def _beats(model: Balance, other: Balance, score: Score, num_candidates: int = 1) -> bool:
@@ -557,25 +585,44 @@ def cause_of_no_change(rows: Sequence[Metrics]) -> str:
 
 def _missing_signal(rows: Sequence[Metrics]) -> str:
     """Say why the training samples had nothing to teach; "" if they had."""
+    if _were_mostly_cut_off(rows):
+        return "Most responses were cut off at --output_max_length, and not trained on."
+    if accuracies := _logged(rows, "samples/accuracy"):  # only a run with a checker has them
+        if not any(accuracies) and not any(_logged(rows, "samples/num_selected")):
+            return "No training sample was correct."
+        had_mostly_ties = max(_logged(rows, "ranking/rewards_differ_share"), default=0) < 0.5
+        if min(accuracies) >= _NEARLY_ALL and had_mostly_ties:
+            return "The model already solved the training prompts."
+    return _describe_equal_rewards(rows)
+
+
+def _were_mostly_cut_off(rows: Sequence[Metrics]) -> bool:
+    """Whether most samples were discarded, and most responses reached the length limit."""
     is_mostly_discarded = sum(_logged(rows, "samples/num_discarded")) > sum(_logged(rows, "samples/num")) / 2
     discards_cut_off = any(_logged(rows, f"reward_discarded/{NO_EOS}"))
-    if is_mostly_discarded and discards_cut_off and fmean(_logged(rows, "response/eos_share")) < 0.5:
-        return "Most responses were cut off at --output_max_length, and not trained on."
-    accuracies, differing = _logged(rows, "samples/accuracy"), _logged(rows, "ranking/rewards_differ_share")
-    if accuracies and not any(accuracies) and not any(_logged(rows, "samples/num_selected")):
-        return "No training sample was correct."
-    if accuracies and min(accuracies) >= _NEARLY_ALL and max(differing, default=0) < 0.5:
-        return "The model already solved the training prompts."
-    # With one response per prompt, only the std over all prompts shows equal rewards.
-    differing = differing or [1.0 if std > 0 else 0.0 for std in _logged(rows, "reward/all_std")]
-    # These metrics cover only a prompt's first responses, so a run that sampled prompts again may have had a signal.
-    has_plain_retries = any(row.get("samples/num_retries") and "samples/incomplete_fraction" in row for row in rows)
-    has_retries = has_plain_retries or any(_logged(rows, "second_try/num_solved"))
-    if not differing or has_retries or fmean(differing) >= _MIN_DIFFERING:
+    return is_mostly_discarded and discards_cut_off and fmean(_logged(rows, "response/eos_share")) < 0.5
+
+
+def _describe_equal_rewards(rows: Sequence[Metrics]) -> str:
+    """Say that nearly every prompt's responses had equal rewards, and why; "" if enough prompts had different ones."""
+    # For each iteration, the fraction of the prompts whose responses have different rewards.
+    differing = _logged(rows, "ranking/rewards_differ_share")
+    if not differing:  # with one response per prompt, only the std over all prompts shows equal rewards
+        differing = [1.0 if std > 0 else 0.0 for std in _logged(rows, "reward/all_std")]
+    if not differing or fmean(differing) >= _MIN_DIFFERING:
+        return ""
+    if _sampled_prompts_again(rows):  # ``differing`` covers only a prompt's first responses
         return ""
     are_identical = fmean(_logged(rows, "ranking/responses_differ_share") or [1]) < 0.5
     cause = "Mostly, the responses were identical." if are_identical else "The reward does not tell them apart."
     return f"Responses had equal rewards for {1 - fmean(differing):.0%} of the prompts. {cause}"
+
+
+def _sampled_prompts_again(rows: Sequence[Metrics]) -> bool:
+    """Whether the run retried prompts whose first responses had nothing to teach."""
+    if any(row.get("samples/num_retries") and "samples/incomplete_fraction" in row for row in rows):
+        return True
+    return any(_logged(rows, "second_try/num_solved"))  # retries with help, such as worked examples
 
 
 def _tiny_steps(rows: Sequence[Metrics]) -> str:
