@@ -186,23 +186,31 @@ class Keeper:
         if not self.is_at_best:
             return
         position = self.progress.position
-        is_new_best = position != self.best
-        deletes_outdated = self.policy.deletes_outdated_best
         attempt = Extra("best/", is_joint=True, clean_up=self._delete_outdated_best)
         with attempt.attempt():
-            may_write = self._may_write_best()
-            if is_new_best and self.best and (may_write or deletes_outdated):
-                self._set_best_aside()
-            if may_write:
-                export()
-                self.best = position
-            elif is_new_best:
-                self.run.backlog.add(self._delete_outdated_best)
+            if self._may_write_best():
+                self._write_best(export, position)
+            elif position != self.best:
+                self._give_up_best()
         self.attempts["best"] = attempt
-        if deletes_outdated:  # best/ now has this model or is deleted, so it never stands for an earlier position
+        if self.policy.deletes_outdated_best:  # best/ now has this model or is deleted, so it is never an earlier one
             self.best = position
 
-    def _set_best_aside(self) -> None:
+    def _write_best(self, export: Callable[[], object], position: int) -> None:
+        """Save the model at ``position`` to ``best/``."""
+        replaces_earlier_model = self.best not in (0, position)
+        if replaces_earlier_model:
+            self._back_up_best()
+        export()
+        self.best = position
+
+    def _give_up_best(self) -> None:
+        """Delete ``best/`` if the save policy says so, because a better model exists and cannot be written."""
+        if self.best and self.policy.deletes_outdated_best:
+            self._back_up_best()
+        self.run.backlog.add(self._delete_outdated_best)
+
+    def _back_up_best(self) -> None:
         """Keep a copy of the old ``best/`` if a checkpoint needs it, because a resume restores both together."""
         with failing_together():
             if distributed.is_main():

@@ -80,7 +80,7 @@ def train_steps[RowT](
             the metrics include ``skipped_steps``.
         skip_steps: the number of steps at the start that an interrupted run has already taken.
         steps_per_epoch: divide each epoch into this number of steps. By default, the batch size decides.
-        replay: other rows to mix into the steps of ``engine``.
+        replay: a second loss, on other rows, to add to the steps of ``engine``.
         partners: other engines that take every step together with ``engine``: see :func:`train_step_jointly`.
 
     Raises:
@@ -109,10 +109,7 @@ def train_steps[RowT](
 
 
 def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
-    """Take a step. After an OOM, halve the micro-batches for the rest of the run, and start the step again.
-
-    Several ranks cannot retry, because the others are already waiting for this rank's gradients.
-    """
+    """Take a step. After an OOM, halve the micro-batches for the rest of the run, and start the step again."""
     policy, _ = trained["policy"]
     limits = policy.batch_limits
     while True:
@@ -120,10 +117,7 @@ def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
             return take_step()
         except BatchOutOfMemory as error:
             num_tokens = error.batch.input_ids.numel()
-            limit = limits["max_tokens"] or math.inf
-            # Only a single row, which cannot be halved, exceeds the limit. A SoftLimit lets several rows exceed it.
-            is_single_row = num_tokens > limit and not isinstance(limit, SoftLimit)
-            if is_single_row or num_tokens == 1 or distributed.world_size() > 1:
+            if not _can_retry(num_tokens, limits["max_tokens"]):
                 print(f"out of memory with {num_tokens} tokens per micro-batch. {OOM_REMEDY}", file=sys.stderr)
                 raise
         free_after_oom()
@@ -137,22 +131,33 @@ def _retry_on_oom(take_step: Callable[[], Sums], trained: Trained) -> Sums:
         )
 
 
+def _can_retry(num_tokens: int, token_limit: int | None) -> bool:
+    """Whether a step can be repeated with smaller micro-batches, after one of ``num_tokens`` tokens did not fit."""
+    if distributed.world_size() > 1:  # the other ranks are already waiting for this rank's gradients
+        return False
+    if num_tokens == 1:
+        return False
+    if not token_limit or isinstance(token_limit, SoftLimit):  # a SoftLimit lets several rows exceed it
+        return True
+    return num_tokens <= token_limit  # only a single row exceeds a hard limit, and a row cannot be split
+
+
 def _train_on[RowT](
     rows: Sequence[RowT],
     indices: Sequence[int],
     trained: Trained,
     batching: Batching,
-    replay: SecondLoss | None,
+    second_loss: SecondLoss | None,
     nonfinite: NonfiniteHandler,
 ) -> Sums:
     """Take one optimizer step on the rows at ``indices``, and return its metrics."""
     policy, policy_loss = trained["policy"]
     batches = micro_batches(rows, indices, batching, **policy.batch_limits)
-    replayed = None
+    second_result = None
     factor = 1.0
-    if replay:  # add the second loss's gradient before the step
-        replayed = replay.backward(policy, num_rows=len(indices))
-        factor = replay.policy_factor
+    if second_loss:  # add its gradient before the step
+        second_result = second_loss.backward(policy, num_rows=len(indices))
+        factor = second_loss.policy_factor
 
     try:
         if len(trained) > 1:
@@ -163,13 +168,13 @@ def _train_on[RowT](
         # The handler writes the step's rows to a file, so that the user can find the cause.
         failed_engine, failed_loss = trained[error.model or "policy"]
         step_rows = {"rows": StepRows(rows, indices, failed_loss, batching)}
-        if replay and replayed and failed_engine is policy:
-            replayed_indices = replay.choose(policy, num_rows=len(indices))
-            step_rows["replayed"] = StepRows(replay.rows, replayed_indices, next_token_loss, replay.batching)
+        if second_loss and second_result and failed_engine is policy:
+            second_indices = second_loss.choose(policy, num_rows=len(indices))
+            step_rows["replayed"] = StepRows(second_loss.rows, second_indices, next_token_loss, second_loss.batching)
         metrics = nonfinite.record_and_skip(failed_engine, error, step_rows)
 
-    if replayed:
-        metrics |= replayed.metrics(metrics["grad_norm"])
+    if second_result:
+        metrics |= second_result.metrics(metrics["grad_norm"])
     if policy.num_skipped_steps:
         metrics["skipped_steps"] = policy.num_skipped_steps
     return metrics

@@ -88,19 +88,31 @@ def read_in_chunks(model: Any, batch: Batch, reader: Callable[[torch.Tensor, Bat
     if len(batch.columns) <= num_columns:
         return read_outputs(model, batch, reader)
 
-    def in_chunks(head: _Head, inputs: torch.Tensor) -> torch.Tensor:
-        def values(chunk: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
-            return reader(head(chunk), replace(batch, columns=columns))
+    in_chunks = partial(_read_by_chunk, reader=reader, batch=batch, num_columns=num_columns)
+    values = _compute_from_hidden_states(model, batch, in_chunks)
+    if values is not None:
+        return values
 
-        chunks = zip(inputs.split(num_columns, 1), batch.columns.split(num_columns), strict=True)
-        return torch.cat([checkpoint(values, *chunk, use_reentrant=False) for chunk in chunks], 1)
-
-    result = _compute_from_hidden_states(model, batch, in_chunks)
-    if result is not None:
-        return result
+    # The head cannot run separately, so the model computes all logits. Chunks still limit the reader's fp32 copies.
     logits, _ = target_logits(model, batch)
-    # These are logits already, so the "head" does nothing. Chunks still limit the reader's fp32 copies.
-    return in_chunks(lambda chunk: chunk, logits)
+    return in_chunks(torch.nn.Identity(), logits)
+
+
+def _read_by_chunk(
+    head: _Head,
+    head_input: torch.Tensor,
+    *,
+    reader: Callable[[torch.Tensor, Batch], torch.Tensor],
+    batch: Batch,
+    num_columns: int,
+) -> torch.Tensor:
+    """Apply ``head`` and then ``reader`` to ``num_columns`` positions at a time, and concatenate the results."""
+
+    def read_chunk(chunk: torch.Tensor, columns: torch.Tensor) -> torch.Tensor:
+        return reader(head(chunk), replace(batch, columns=columns))
+
+    chunks = zip(head_input.split(num_columns, 1), batch.columns.split(num_columns), strict=True)
+    return torch.cat([checkpoint(read_chunk, chunk, columns, use_reentrant=False) for chunk, columns in chunks], 1)
 
 
 def _positions_per_chunk(model: Any) -> int:
@@ -151,9 +163,11 @@ def _loss_in_chunks(
         logits = as_sampled(head(hidden), labels, **dict(zip(settings, values, strict=True)), limits=limits)
         return sft_loss(logits, labels)
 
-    chunks = (part.flatten(0, 1).split(positions_per_chunk) for part in (hidden_states, targets, *settings.values()))
-    # Each chunk has a list in which as_sampled stores its top-p and top-k limits, for the recomputation to reuse.
-    losses = [checkpoint(partial(loss_of, []), *chunk, use_reentrant=False) for chunk in zip(*chunks, strict=True)]
+    splits = [part.flatten(0, 1).split(positions_per_chunk) for part in (hidden_states, targets, *settings.values())]
+    losses = []
+    for hidden, labels, *setting_values in zip(*splits, strict=True):
+        limits: list[Any] = []  # as_sampled stores its top-p and top-k limits here, for the recomputation to reuse
+        losses.append(checkpoint(partial(loss_of, limits), hidden, labels, *setting_values, use_reentrant=False))
     return torch.stack(losses).sum().view(1, 1, 1)
 
 
@@ -251,20 +265,20 @@ def with_reference_logprobs(
     batches = batching.groups(pairs, PAIRS_PER_BATCH)
     device = next(reference.parameters()).device
 
-    def compute(batch: Sequence[int]) -> list[list[float]]:
-        logprobs = pair_logprobs(reference, batching.collate([pairs[i] for i in batch]).to(device))
+    def logprobs_of_part(batch: Sequence[int], part: range) -> list[list[float]]:
+        collated = batching.collate([pairs[i] for i in batch[part.start : part.stop]]).to(device)
+        logprobs = pair_logprobs(reference, collated)
         values: list[list[float]] = torch.stack([logprobs.chosen, logprobs.rejected], 1).tolist()
         return values
 
-    def work(number: int) -> list[list[float]]:
-        batch = batches[number]
-        return halve_on_oom(lambda part: compute(batch[part.start : part.stop]), len(batch), what="pairs")
+    def logprobs_of_batch(number: int) -> list[list[float]]:
+        return halve_on_oom(partial(logprobs_of_part, batches[number]), len(batches[number]), what="pairs")
 
-    def key(number: int) -> list[Any]:
+    def journal_key(number: int) -> list[Any]:
         return [[pairs[i].chosen.tokens, pairs[i].rejected.tokens] for i in batches[number]]
 
     # map_units distributes the batches over the ranks, and caches each result in the journal under its key.
-    logprobs_by_batch = map_units(name, len(batches), work, key=key)
+    logprobs_by_batch = map_units(name, len(batches), logprobs_of_batch, key=journal_key)
     logprobs = flatten_units(batches, logprobs_by_batch)  # in the order of ``pairs``
     return [
         replace(pair, reference_logprobs=(chosen, rejected))

@@ -120,11 +120,15 @@ def _follows_flags(key: str, section: Any) -> bool:
     """Whether a section can be ignored because its settings are "auto", as in files for transformers' Trainer."""
     if key not in MANAGED_KEYS or not isinstance(section, dict):
         return False
-    if key in ("fp16", "bf16"):
+    if key in ("fp16", "bf16"):  # such as "bf16": {"enabled": "auto"}
         return section.get("enabled") == "auto"
-    kind, values = str(section.get("type")), section.get("params")
+
+    # An optimizer or a scheduler, such as "optimizer": {"type": "AdamW", "params": {"lr": "auto"}}.
+    kind, params = str(section.get("type")), section.get("params")
     is_known = kind.lower() in ("adam", "adamw") if key == "optimizer" else kind in SCHEDULERS
-    return is_known and isinstance(values, dict) and _without_auto(values).keys() <= IMPLEMENTATION_KEYS
+    if not is_known or not isinstance(params, dict):
+        return False
+    return all(name in IMPLEMENTATION_KEYS for name in _without_auto(params))
 
 
 def make_optimizer(parameters: Any, training: TrainingConfig) -> torch.optim.Optimizer:

@@ -261,22 +261,29 @@ def _adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
     layers = [layer for layer in (embedding, head) if layer is not None]
     saved = {layer: _saved_tensors(adapter, names[layer]) for layer in layers}
     base_size: int = embedding.num_embeddings
-    saved_sizes = [_num_rows(key, shape) for layer in layers for key, shape in saved[layer].items()]
+    saved_sizes = [_vocab_size_in(key, shape) for layer in layers for key, shape in saved[layer].items()]
     size = max(saved_sizes, default=0) or base_size
 
     if size > base_size:  # the adapter must supply the embeddings of the added tokens, and their tokenizer
         problem = f"{adapter}: the adapter was trained with {size} tokens, its base model has {base_size}"
-        incomplete = [layer for layer in layers if not _is_complete(saved[layer], layer)]
-        is_tied = head is not None and head.weight is embedding.weight  # one saved copy then serves both layers
-        if incomplete and (not is_tied or incomplete == layers):
+        unsaved = [layer for layer in layers if not _is_complete(saved[layer], layer)]
+        is_tied = head is not None and head.weight is embedding.weight
+        if is_tied and len(unsaved) < len(layers):  # one saved copy serves both layers
+            unsaved = []
+        if unsaved:
             raise UserError(
-                f"{problem}, and {ADAPTER_WEIGHTS} lacks the weights of {names[incomplete[0]]}. Save the adapter with "
+                f"{problem}, and {ADAPTER_WEIGHTS} lacks the weights of {names[unsaved[0]]}. Save the adapter with "
                 "peft's save_pretrained(..., save_embedding_layers=True)."
             )
         if not (Path(adapter) / "tokenizer_config.json").is_file():
             raise UserError(f"{problem}, and its tokenizer is missing. Save the tokenizer in the same directory.")
 
-    # All tokens whose embeddings the adapter trains must be in the vocabulary.
+    _check_trainable_tokens(adapter, size)
+    return size
+
+
+def _check_trainable_tokens(adapter: str, size: int) -> None:
+    """Raise UserError if an adapter trains the embedding of a token outside a vocabulary of ``size`` tokens."""
     indices = read_settings(adapter).get("trainable_token_indices") or []
     token_lists = indices.values() if isinstance(indices, dict) else [indices]
     highest = max((token for tokens in token_lists for token in tokens), default=-1)
@@ -285,7 +292,6 @@ def _adapter_vocab_size(model: PreTrainedModel, adapter: str) -> int:
             f"{adapter}: trainable_token_indices: got {highest}, expected token IDs below {size}, the base model's "
             "vocabulary size. Save the adapter with peft's save_pretrained(..., save_embedding_layers=True)."
         )
-    return size
 
 
 def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
@@ -294,11 +300,17 @@ def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
     return {key.removeprefix(start): shape for key, shape in _shapes(adapter).items() if key.startswith(start)}
 
 
-def _num_rows(key: str, shape: list[int]) -> int:
+def _vocab_size_in(key: str, shape: list[int]) -> int:
     """Read the vocabulary size from a tensor of an embedding or output layer; 0 if its shape does not show it."""
-    if len(shape) != 2 or "trainable_tokens" in key or "lora_A" in key or "lora_embedding_B" in key:
+    if len(shape) != 2:  # a bias
         return 0
-    return shape[1] if "lora_embedding_A" in key else shape[0]
+    if "trainable_tokens" in key:  # (trained tokens, hidden size)
+        return 0
+    if "lora_A" in key or "lora_embedding_B" in key:  # (rank, hidden size) or (hidden size, rank)
+        return 0
+    if "lora_embedding_A" in key:  # (rank, vocabulary)
+        return shape[1]
+    return shape[0]  # the full weight (vocabulary, hidden size), or lora_B (vocabulary, rank)
 
 
 def _is_complete(saved: dict[str, list[int]], layer: nn.Module) -> bool:
@@ -408,17 +420,20 @@ def _untie(adapted: Any, adapter: str) -> None:
 def _merge_on_demand(adapted: Any) -> None:
     """Make peft's merge lazy, for a model whose weights stay on disk: each layer is merged anew whenever it is used."""
 
-    def merge_again(layer: Any, **options: Any) -> None:
-        with _without_peft_warnings():
-            layer.merged_adapters.clear()
-            type(layer).merge(layer, **options)
-
-    def merge_later(layer: Any, **options: Any) -> None:
-        postpone(partial(merge_again, layer, **options), layer.get_base_layer().parameters(recurse=False))
-
     for layer in adapted_layers(adapted).values():
         if not isinstance(layer.get_base_layer(), nn.MultiheadAttention):  # peft replaces its parameters
-            layer.merge = partial(merge_later, layer)
+            layer.merge = partial(_postpone_merge, layer)  # merge_and_unload calls this
+
+
+def _postpone_merge(layer: Any, **options: Any) -> None:
+    """Arrange for a layer to be merged whenever its base weights are read."""
+    postpone(partial(_merge_layer_again, layer, **options), layer.get_base_layer().parameters(recurse=False))
+
+
+def _merge_layer_again(layer: Any, **options: Any) -> None:
+    with _without_peft_warnings():
+        layer.merged_adapters.clear()  # peft would skip an adapter that it has merged before
+        type(layer).merge(layer, **options)  # peft's own method, which ``layer.merge`` hides
 
 
 def _merge_by_layer(adapted: Any) -> None:
@@ -501,7 +516,10 @@ def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
         f"{name}.": module for name, module in model.named_modules() if type(module).__name__ in QUANTIZED_LAYERS
     }
     for name, weight in model.state_dict(keep_vars=True).items():
-        if "lora_" not in name and (name.endswith(".bias") or not name.startswith(tuple(quantized))):
+        if "lora_" in name:
+            continue
+        is_code_or_scale = name.startswith(tuple(quantized)) and not name.endswith(".bias")
+        if not is_code_or_scale:
             yield name, weight
     # A quantised layer may contain another one, whose matrix is already part of its own.
     nested_layers = {part for layer in quantized.values() for part in layer.children()}
@@ -514,4 +532,6 @@ def _why_not_plain_lora(model: Any, adapter: str, *, merges_experts: bool) -> st
         settings["target_parameters"] = None
     if settings.get("modules_to_save"):
         return f"modules_to_save is {', '.join(settings['modules_to_save'])}"
-    return non_plain_setting(settings) or ("it changes one of two tied embeddings" if splits_tied(model) else None)
+    if reason := non_plain_setting(settings):
+        return reason
+    return "it changes one of two tied embeddings" if splits_tied(model) else None

@@ -138,12 +138,13 @@ def _are_token_ids(value: Any) -> bool:
 
 def non_plain_setting(settings: Mapping[str, Any]) -> str | None:
     """Name the first setting that goes beyond plain LoRA, such as ``use_dora is True``; or None."""
-    extra_keys = [
-        key for key, value in settings.items() if key not in PLAIN_LORA_SETTINGS | SUB_OPTIONS and _is_set(value)
-    ]
-    if not extra_keys and str(settings.get("init_lora_weights", True)).lower() not in _PLAIN_INITS:
-        extra_keys = ["init_lora_weights"]
-    return f"{extra_keys[0]} is {_shortened(settings[extra_keys[0]])}" if extra_keys else None
+    for key, value in settings.items():
+        if key not in PLAIN_LORA_SETTINGS | SUB_OPTIONS and _is_set(value):
+            return f"{key} is {_shortened(value)}"
+    init_method = settings.get("init_lora_weights", True)
+    if str(init_method).lower() not in _PLAIN_INITS:
+        return f"init_lora_weights is {_shortened(init_method)}"
+    return None
 
 
 def _is_set(value: Any) -> bool:
@@ -205,18 +206,22 @@ def adapter_base(adapter: str, *, base: str | None = None) -> str:
     name = base or read_settings(adapter).get("base_model_name_or_path")
     if not name or not isinstance(name, str):
         raise UserError(f"{adapter}/adapter_config.json: base_model_name_or_path is not set. {merge_remedy(adapter)}")
-    local = _find_by_path(Path(adapter), name) if base else local_base(Path(adapter), name)
-    if local:
-        if not base and _has_other_weights(Path(adapter), name, local):
+    if base:
+        return _find_by_path(Path(adapter), name) or name
+
+    if local := local_base(Path(adapter), name):
+        if _has_other_weights(Path(adapter), name, local):
             raise UserError(
                 f"{adapter}: its base model {local} has other weights than when the adapter was trained. "
                 f"{merge_remedy(adapter)}"
             )
         return local
+
     # The base is not local, so it may be a hub name. Download it here only if the adapter needs a certain revision.
-    if not base and (revision := read_settings(adapter).get("revision")) not in (None, "main"):
-        return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))
-    return name
+    revision = read_settings(adapter).get("revision")
+    if revision in (None, "main"):
+        return name
+    return str(hub.download(name, revision=str(revision), ignored=["*.bin", "*.pt*", "*.h5", "*.gguf", "*.onnx"]))
 
 
 def merge_remedy(adapter: str) -> str:
@@ -239,11 +244,16 @@ def local_base(adapter: Path, name: str) -> str | None:
 
     # Then accept any model at that path. Dropping its leading folders is safe only with a record, whose fingerprint
     # loading checks.
-    is_path = bool(recorded) or is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
+    is_path = bool(recorded) or _looks_like_path(name)
     directory = _find_by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
     if directory and recorded and not _has_other_weights(adapter, name, directory):
         warn_of_change(directory, adapter)  # the weights are the same, but other files have changed
     return directory
+
+
+def _looks_like_path(name: str) -> bool:
+    """Whether a name is a path, such as ./model, a/b/model or a run's sft/final, and not OWNER/MODEL on the hub."""
+    return is_output(name) or name.startswith((".", "/", "output_models/")) or name.count("/") > 1
 
 
 def _has_other_weights(adapter: Path, name: str, place: str) -> bool:

@@ -86,11 +86,7 @@ def model_class(auto_class: Any, config: Any) -> Any:
 def _classifier_class(config: Any) -> Any:
     """Return the auto class if it has a suitable classifier. Otherwise, generate a class for a language model."""
     auto_class = transformers.AutoModelForSequenceClassification
-    # A built-in classifier without a ``score`` layer is used only for weights that were saved from that class.
-    class_without_score = _CLASSIFIERS_WITHOUT_SCORE.get(config.model_type)
-    needs_score_layer = class_without_score is not None and config.architectures != [class_without_score]
-    has_stored_head = any("classifier." in name for name in stored_weight_names())
-    if has_classifier(config) and (has_stored_head or not needs_score_layer):
+    if has_classifier(config) and not _needs_score_layer(config):
         return auto_class
 
     config_class = config.__class__
@@ -98,6 +94,17 @@ def _classifier_class(config: Any) -> Any:
     if is_language_model and config_class in transformers.MODEL_MAPPING:
         return _make_classifier_class(config_class)
     return auto_class
+
+
+def _needs_score_layer(config: Any) -> bool:
+    """Whether a generated class must replace a built-in classifier, because that has no ``score`` layer."""
+    built_in_class = _CLASSIFIERS_WITHOUT_SCORE.get(config.model_type)
+    if built_in_class is None:  # most models
+        return False
+    if config.architectures == [built_in_class]:  # the model's files were saved from that class
+        return False
+    has_stored_head = any("classifier." in name for name in stored_weight_names())  # an adapter or checkpoint of it
+    return not has_stored_head
 
 
 def has_classifier(config: Any) -> bool:

@@ -106,11 +106,14 @@ def has_full_attention(config: Any, length: int | None = None) -> bool:
     text = config.get_text_config()
     layer_types = getattr(text, "layer_types", None) or getattr(text, "attention_layers", None)
     window = getattr(text, "sliding_window", None)
-    if length and isinstance(window, int) and length <= window:
+    window_covers_text = length and isinstance(window, int) and length <= window
+    if window_covers_text:  # such as a window of 4,096 tokens for texts of 1,000
         has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
         return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
-    if layer_types:  # some models apply sliding_window to every layer, whatever the types of the layers are
-        return set(layer_types) <= {"full_attention", "global"} and not window
+    if window:  # some models apply it to every layer, whatever the types of the layers are
+        return False
+    if layer_types:
+        return set(layer_types) <= {"full_attention", "global"}
     return not any(getattr(text, key, None) for key in WINDOW_SETTINGS)
 
 
@@ -164,10 +167,12 @@ def trained_positions(config: Any, adapter: str) -> dict[str, Any]:
         return {}
     model_type = {"model_type": config.model_type}
     is_longer = (context_in(current | model_type) or 0) > (context_in(trained | model_type) or 0)
-    if is_longer and trained.get(ROPE) != current[ROPE]:
+    if not is_longer:
+        return trained
+    if trained.get(ROPE) != current[ROPE]:
         before, now = describe_positions(trained), describe_positions(current)
         warn_once(f"{adapter} was trained with {before}. Its base now has {now}, and keeps them.")
-    return {} if is_longer else trained
+    return {}
 
 
 def describe_positions(settings: Settings) -> str:
@@ -207,17 +212,33 @@ def _add_v4_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -
         if isinstance(saved.get(name), dict):
             _add_v4_keys(saved[name], original.get(name) or {}, getattr(config, name))
 
-    # Copy the missing keys: the original's, the derived RoPE keys, and the number of experts under its old name.
-    aliases = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
-    if scaling_of(saved) and (saved.get("text_config") or not original.get("rope_scaling")):
-        # Do not copy the original's rope_scaling: version 5 rejects it next to text_config, and a null would hide
-        # the trained scaling from version 4.
+    _copy_missing_keys(saved, original, config)
+    _adjust_for_other_programs(saved)
+
+
+def _copy_missing_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -> None:
+    """Add the original's keys to ``saved``, the derived RoPE keys, and the number of experts under its old name."""
+    expert_keys = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
+    if not _may_copy_rope_scaling(saved, original):
         original = {key: value for key, value in original.items() if key != "rope_scaling"}
-    for key, value in (aliases | _rope_as_v4(saved) | original).items():  # the original's values win
-        if key in _ALWAYS_INHERITED or (key not in saved and key not in NOT_INHERITED):
+    candidates = expert_keys | _rope_as_v4(saved) | original  # the original's values win
+    for key, value in candidates.items():
+        is_missing = key not in saved and key not in NOT_INHERITED
+        if is_missing or key in _ALWAYS_INHERITED:
             saved[key] = value
 
-    # Adjust the settings that other programs read differently.
+
+def _may_copy_rope_scaling(saved: Settings, original: Settings) -> bool:
+    """Whether the original's ``rope_scaling`` is safe in the saved config.json."""
+    if not scaling_of(saved):
+        return True
+    if saved.get("text_config"):  # version 5 rejects the key next to text_config
+        return False
+    return bool(original.get("rope_scaling"))  # a null would hide the trained scaling from version 4
+
+
+def _adjust_for_other_programs(saved: dict[str, Any]) -> None:
+    """Change the settings that other programs read differently, in place."""
     if "tie_word_embeddings" in saved and saved.get("text_config"):
         saved["text_config"]["tie_word_embeddings"] = saved["tie_word_embeddings"]
     if saved.get("model_type") == "granitemoehybrid" and saved.get("layer_types"):

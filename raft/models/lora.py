@@ -297,23 +297,35 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
     parameters = settings.target_parameters or ()
     owners = [_parent(parameter) for parameter in parameters]  # such as "experts" for "experts.down_proj"
 
-    # Do not exclude layers that the checkpoint adapts, and train token rows only in layers where it does.
+    # Do not exclude layers that the checkpoint adapts.
     stored_layers = [module for module in stored_modules if not any(_ends_with(module, owner) for owner in owners)]
     if settings.exclude_modules and any(re.fullmatch(settings.exclude_modules, layer) for layer in stored_layers):
         settings.exclude_modules = None
+
+    # Train the rows of tokens only in layers where the checkpoint does.
     if isinstance(indices := settings.trainable_token_indices, dict):
         layers = [layer for layer in indices if not stored_weights_lack(f"{layer}.token_adapter.")]
         settings.trainable_token_indices = {layer: indices[layer] for layer in layers} or None
 
-    # Adapt only those parameters of experts and routers that the checkpoint adapts.
-    def is_stored(parameter: str) -> bool:
-        # peft's names show only the module that owns an adapted parameter, so count the adapters of that module.
+    settings.target_parameters = _stored_parameters(parameters, stored_modules, fused) or None
+
+
+def _stored_parameters(parameters: Collection[str], stored_modules: list[str], fused: Collection[str]) -> list[str]:
+    """Select the parameters of experts and routers that a checkpoint adapts.
+
+    A checkpoint does not name them. ``stored_modules`` only repeats the owning module, such as "layers.0.mlp.experts",
+    once for each of its adapted parameters.
+    """
+    num_wanted = Counter(map(_parent, parameters))  # by owning module
+    selected = []
+    for parameter in parameters:
         owner = _parent(parameter)
         num_stored = max((stored_modules.count(path) for path in stored_modules if _ends_with(path, owner)), default=0)
-        are_all_stored = num_stored >= owners.count(owner)
-        return are_all_stored or (num_stored > 0 and parameter in fused)
-
-    settings.target_parameters = [*filter(is_stored, parameters)] or None
+        are_all_stored = num_stored >= num_wanted[owner]
+        # If the checkpoint adapts only some of the owner's parameters, take those that the user has named.
+        if are_all_stored or (num_stored > 0 and parameter in fused):
+            selected.append(parameter)
+    return selected
 
 
 def _parent(path: str) -> str:
@@ -360,23 +372,33 @@ def _targets_of(model: Any, name: str) -> Targets:
     modules = {path: module for path, module in model.named_modules() if _ends_with(path, name)}
     has_layers = any(_is_linear(module) or isinstance(module, nn.Embedding) for module in modules.values())
     expert_paths = [*routed_experts(model)]
+    name = _as_in_transformers_5(name, expert_paths)
 
-    # Find the parameters of experts and routers. The user may have written their names in transformers 4.
-    parent, _, last = name.rpartition(".")
-    if _ends_with(parent, EXPERTS) and last in FUSED and not any(_ends_with(path, name) for path in expert_paths):
-        name = parent.removesuffix(EXPERTS) + FUSED[last]  # "mlp.experts.w2" becomes "mlp.experts.down_proj"
     spellings = [name, f"{name}.weight", FUSED.get(name, name)]
     if name in _OLD_EXPERT_NAMES and not has_layers:
         spellings.append(_OLD_EXPERT_NAMES[name])
     experts = [path for path in expert_paths if any(_ends_with(path, spelling) for spelling in spellings)]
-    routers = [f"{path}.weight" for path, module in modules.items() if not has_layers and _has_matrix(module)]
-    parameters = _path_suffixes([*experts, *routers], at_least=name)
+    if has_layers:  # such as "q_proj", or "up_proj" in a model with both dense layers and experts
+        return Targets([name], _path_suffixes(experts, at_least=name))
 
+    routers = [f"{path}.weight" for path, module in modules.items() if _has_matrix(module)]
+    parameters = _path_suffixes([*experts, *routers], at_least=name)
+    if not parameters:  # such as a misspelled name, which raises an error later
+        return Targets([name], [])
     # gate_proj and up_proj are the halves of one fused parameter. peft doubles its rank if both are among the modules.
-    is_fused_half = FUSED.get(name) == FUSED["up_proj"] and any(_ends_with(path, FUSED[name]) for path in experts)
-    if parameters and not has_layers and not is_fused_half:
-        return Targets([], parameters)
-    return Targets([name], parameters)
+    if FUSED.get(name) == FUSED["up_proj"] and any(_ends_with(path, FUSED[name]) for path in experts):
+        return Targets([name], parameters)
+    return Targets([], parameters)  # such as the router "gate", or "down_proj" if only experts have it
+
+
+def _as_in_transformers_5(name: str, expert_paths: Sequence[str]) -> str:
+    """Translate an expert's name in transformers 4: "mlp.experts.w2" becomes "mlp.experts.down_proj"."""
+    parent, _, last = name.rpartition(".")
+    if not _ends_with(parent, EXPERTS) or last not in FUSED:
+        return name
+    if any(_ends_with(path, name) for path in expert_paths):  # the model has a parameter of this very name
+        return name
+    return parent.removesuffix(EXPERTS) + FUSED[last]
 
 
 def _all_experts(model: Any, name: str) -> Targets:
@@ -395,11 +417,16 @@ def _has_matrix(module: Any) -> bool:
 
 
 def _path_suffixes(paths: Iterable[str], at_least: str = "") -> list[str]:
-    """Shorten the paths of weights to their last two parts, or to more if the user's name has more."""
+    """Shorten the paths of weights to their last two parts, or to more if the user's name, ``at_least``, has more.
+
+    For example, "layers.0.mlp.gate.weight" becomes "gate.weight", or "mlp.gate.weight" for the name "mlp.gate".
+    """
     endings = set[str]()
     for path in paths:
-        name = at_least if _ends_with(path, at_least) else f"{at_least}.weight"
-        endings.add(".".join(path.split(".")[-max(2, len(name.split("."))) :]))
+        num_parts = len(at_least.split("."))
+        if not _ends_with(path, at_least):  # the user has named the module, and the path adds ".weight"
+            num_parts += 1
+        endings.add(".".join(path.split(".")[-max(2, num_parts) :]))
     return sorted(endings)
 
 
@@ -436,9 +463,7 @@ def _describe_coverage(adapted: Any, names: Sequence[str]) -> str:
     named_parts = [name for name in _last_parts(adapted.base_model.targeted_module_names) if name in names]
     line = f"LoRA adapts {', '.join(dict.fromkeys([*adapted_sizes, *named_parts]) or names)}"
 
-    large_parts = [part for part, size in frozen_sizes.items() if size >= _LARGE_FRACTION * total]
-    if not large_parts and frozen_sizes.total() >= _LARGE_FRACTION * total:
-        large_parts = [*frozen_sizes]
+    large_parts = _large_parts(frozen_sizes, min_size=_LARGE_FRACTION * total)
     if large_parts:
         labels = [f"a part of {part}" if part in adapted_sizes else part for part in large_parts]
         fraction = sum(frozen_sizes[part] for part in large_parts) / total
@@ -448,6 +473,13 @@ def _describe_coverage(adapted: Any, names: Sequence[str]) -> str:
             line += ". In our test, adapting the experts doubled the time for no clear gain"
         line += f". To adapt the experts too, set --lora_target_modules {','.join([*names, EXPERTS])}"
     return line
+
+
+def _large_parts(sizes: Counter[str], *, min_size: float) -> list[str]:
+    """List the parts that have at least ``min_size`` weights each, or all parts if they reach that only together."""
+    if large := [part for part, size in sizes.items() if size >= min_size]:
+        return large
+    return [*sizes] if sizes.total() >= min_size else []
 
 
 def _matrices(model: Any) -> dict[str, Any]:

@@ -75,22 +75,16 @@ def tree_attention(
         key, value = (tensor.repeat_interleave(query.shape[1] // key.shape[1], 1) for tensor in (key, value))
 
     # Attend segment by segment: a segment's queries see the keys and values of its ancestors, followed by its own.
-    lengths, parts = [segment.length for segment in tree], []
+    lengths = [segment.length for segment in tree]
     queries, keys, values = (tensor.split(lengths, dim=2) for tensor in (query, key, value))
-    path_kv = list[tuple[torch.Tensor, torch.Tensor]]()  # KV cache up to the end of each segment
-    for i, (length, q, k, v) in enumerate(zip(lengths, queries, keys, values, strict=True)):
-        parent, mask = tree[i].parent, None
-        num_before = 0  # the tokens of the segment's ancestors
-        if parent is not None:
-            num_before = path_kv[parent][0].shape[2]
-            k, v = torch.cat([path_kv[parent][0], k], dim=2), torch.cat([path_kv[parent][1], v], dim=2)
-        if num_before >= length:  # is_causal would align the queries with the first keys, so build a mask
-            if i not in masks:
-                masks[i] = _causal_mask(length, num_before, q)
-            mask = masks[i]
-        elif num_before:  # after a short prefix, padding the queries for is_causal is cheaper than a mask
-            q = functional.pad(q, (0, 0, num_before, 0))
+    path_kv = list[tuple[torch.Tensor, torch.Tensor]]()  # the keys and values of each segment's path
+    outputs = []
+    for i, (segment, q, k, v) in enumerate(zip(tree, queries, keys, values, strict=True)):
+        if segment.parent is not None:
+            ancestor_keys, ancestor_values = path_kv[segment.parent]
+            k, v = torch.cat([ancestor_keys, k], dim=2), torch.cat([ancestor_values, v], dim=2)
         path_kv.append((k, v))
+        q, mask = _align_with_last_keys(q, num_keys=k.shape[2], masks=masks, segment_index=i)
         output = functional.scaled_dot_product_attention(
             q,
             k,
@@ -101,8 +95,26 @@ def tree_attention(
             scale=scaling,
             enable_gqa=query.shape[1] != key.shape[1],
         )
-        parts.append(output[:, :, -length:])
-    return torch.cat(parts, dim=2).transpose(1, 2), None
+        outputs.append(output[:, :, -segment.length :])  # without any padding of the queries
+    return torch.cat(outputs, dim=2).transpose(1, 2), None
+
+
+def _align_with_last_keys(
+    query: torch.Tensor, *, num_keys: int, masks: dict[int, torch.Tensor], segment_index: int
+) -> tuple[torch.Tensor, torch.Tensor | None]:
+    """Return a segment's queries and its mask, or None for the mask if sdpa's ``is_causal`` is enough.
+
+    ``is_causal`` aligns the queries with the first keys, but a segment's own keys come last.
+    """
+    length = query.shape[2]
+    num_before = num_keys - length  # the tokens of the segment's ancestors
+    if num_before >= length:  # such as a short response to a long prompt
+        if segment_index not in masks:
+            masks[segment_index] = _causal_mask(length, num_before, query)
+        return query, masks[segment_index]
+    if num_before > 0:  # after a short prefix, padding the queries on the left is cheaper than a mask
+        return functional.pad(query, (0, 0, num_before, 0)), None
+    return query, None  # a root of the tree
 
 
 def _causal_mask(length: int, num_before: int, query: torch.Tensor) -> torch.Tensor:

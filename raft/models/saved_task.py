@@ -185,22 +185,34 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
         systems.add(messages[0]["content"] if messages[0]["role"] == "system" else "")
         prefills.add(messages[-1].get(PREFILL, ""))
         settings.add(json.dumps(settings_of(messages), sort_keys=True))
+
     shared: dict[str, Any] = {}
-    if len(settings) == 1 and settings != {"{}"}:  # all have the same template keywords, and at least one
-        shared[SETTINGS_KEY] = settings.pop()
-    if len(systems) == 1 and (system := systems.pop()):
+    if (common_settings := _only_value(settings)) not in ("", "{}"):
+        shared[SETTINGS_KEY] = common_settings
+    if system := _only_value(systems):
         shared["system"] = system
+    has_conversations = bool(systems)
     with suppress(UserError):  # the template may reject this message
-        if prefills and _omits_bos(template, [user("Hi")]):
+        if has_conversations and _omits_bos(template, [user("Hi")]):
             shared["omits_bos"] = True
     if len(prefills) > 1:
         shared["has_own_prefills"] = True
-    elif prefills and (prefill := prefills.pop()):
-        # Render a question with and without the prefill, to see which text the prefill adds.
-        question = user("Hi") | {SETTINGS_KEY: shared.get(SETTINGS_KEY, "{}")}
-        prefilled = template.render_prompt([question | {PREFILL: prefill}])
-        shared |= {"prefill": prefill, "rendered_prefill": prefilled.removeprefix(template.render_prompt([question]))}
+    if prefill := _only_value(prefills):
+        shared["prefill"] = prefill
+        shared["rendered_prefill"] = _render_prefill(template, prefill, shared.get(SETTINGS_KEY, "{}"))
     return shared
+
+
+def _only_value(values: set[str]) -> str:
+    """Return the only text in a set; "" if it has several, or none."""
+    return next(iter(values)) if len(values) == 1 else ""
+
+
+def _render_prefill(template: ConversationTemplate, prefill: str, template_settings: str) -> str:
+    """Find the text that a prefill adds to a prompt, by rendering a question with and without it."""
+    question = user("Hi") | {SETTINGS_KEY: template_settings}
+    prefilled = template.render_prompt([question | {PREFILL: prefill}])
+    return prefilled.removeprefix(template.render_prompt([question]))
 
 
 def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> None:

@@ -17,7 +17,7 @@ import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import cycle, islice
+from itertools import cycle, islice, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -55,7 +55,7 @@ REASONING_PARSERS = {  # by the tag that opens the thoughts
     "to=self<|message|>": "muse_glimmer",
     "<|content_thinking|>": "inkling",
 }
-_STARTS_IN_THOUGHTS = ("qwen3", "seed_oss", "hy_v4", "kimi_k3")
+_PARSERS_THAT_ASSUME_THOUGHTS = ("qwen3", "seed_oss", "hy_v4", "kimi_k3")
 """These parsers treat a response without thought markup as all thoughts, so the client gets no answer."""
 TOOL_CALL_PARSERS = {  # by a pattern for the text before the first call's name
     r"<seed:tool_call>": "seed_oss",
@@ -277,22 +277,21 @@ def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
     Returns:
         The flags, and a sentence of advice for the model card. Either may be empty.
     """
-    prompt, layout = _test_prompt(tokenizer), markup_of(tokenizer).thoughts
+    prompt, thought_markup = _test_prompt(tokenizer), markup_of(tokenizer).thoughts
     ending = split_thoughts(prompt[-80:])  # only the end: a system message may mention the tags
-    if ending and ending.rest is not None and not ending.rest.strip():  # empty thoughts: thinking is off
+    ends_with_closing_tag = ending and ending.rest is not None and not ending.rest.strip()
+    if ends_with_closing_tag:  # such as "<think></think>", with which a template turns thinking off
         return "", ""
 
     # Find the tag that opens the thoughts, and its parser.
-    tag_ending_prompt = opened_by(prompt)  # if the prompt ends with that tag, the model always thinks
-    opening = tag_ending_prompt or (layout.opening if layout else None)
-    if not opening and THINK in str(tokenizer.chat_template):
-        opening = THINK
+    forced_tag = opened_by(prompt)  # if the prompt itself ends with that tag, the model always thinks
+    opening = forced_tag or _tag_in_template(tokenizer, thought_markup)
     if not opening or opening.startswith("<|channel|>"):  # vLLM parses gpt-oss without a flag
         return "", ""
     if not (name := REASONING_PARSERS.get(opening)):
         return "", "No parser of vLLM is known for this model's thoughts, so they stay in `content`."
     flag = f"--reasoning-parser {name}"
-    if tag_ending_prompt or name not in _STARTS_IN_THOUGHTS:
+    if forced_tag or name not in _PARSERS_THAT_ASSUME_THOUGHTS:
         return f" {flag}", ""
 
     # The model may answer without thinking, as Qwen3's base models do, and this parser would then lose the answer.
@@ -305,6 +304,13 @@ def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
                 f"replace vLLM's two flags for thoughts by `{flag}`, which also parses streams.",
             )
     return "", f"If the model always thinks, add `{flag}`. vLLM would take any other answer for thoughts."
+
+
+def _tag_in_template(tokenizer: Any, thought_markup: Any) -> str | None:
+    """Return the tag with which a chat template opens thoughts; None if it has none."""
+    if thought_markup and thought_markup.opening:
+        return str(thought_markup.opening)
+    return THINK if THINK in str(tokenizer.chat_template) else None
 
 
 def _test_prompt(tokenizer: Any, **settings: bool) -> str:
@@ -445,15 +451,27 @@ def layout_of(tokenizer: Any) -> Layout | None:
         return text.removeprefix(tokenizer.bos_token) if adds_bos else text  # Ollama adds it
 
     with suppress(UserError, ValueError, TypeError):  # the template rejects, repeats or omits a message
-        # Render conversations of marker texts, and split the results at the markers.
-        to_system, after_system = render(_SYSTEM, [_USER]).split(_SYSTEM)
-        start, after_user = render(None, [_USER, _ANSWER, _NEXT]).split(_USER)
-        to_answer, after_answer = after_user.split(_ANSWER)
-        layout = Layout(start, to_system, after_system.partition(_USER)[0], to_answer, *after_answer.split(_NEXT, 1))
-        # Test the layout on conversations of one and of five turns.
-        cases = [(system, ["One", "Two", "Three", "Four", "Five"][:n]) for system in (None, "Zero") for n in (1, 5)]
-        return layout if all(layout.render(*case) == render(*case) for case in cases) else None
+        layout = _split_at_markers(render(_SYSTEM, [_USER]), render(None, [_USER, _ANSWER, _NEXT]))
+        for system, turns in product((None, "Zero"), (["One"], ["One", "Two", "Three", "Four", "Five"])):
+            if layout.render(system, turns) != render(system, turns):
+                return None
+        return layout
     return None
+
+
+def _split_at_markers(with_system: str, with_answer: str) -> Layout:
+    """Read a layout from two rendered prompts. Raise ValueError if a marker that it splits at is missing.
+
+    Args:
+        with_system: to_system, _SYSTEM, from_system, _USER, end.
+        with_answer: start, _USER, to_answer, _ANSWER, from_answer, _NEXT, end.
+    """
+    to_system, after_system = with_system.split(_SYSTEM)
+    from_system = after_system.partition(_USER)[0]
+    start, after_user = with_answer.split(_USER)
+    to_answer, after_answer = after_user.split(_ANSWER)
+    from_answer, end = after_answer.split(_NEXT, 1)
+    return Layout(start, to_system, from_system, to_answer, from_answer, end)
 
 
 def _to_go(text: str) -> str:

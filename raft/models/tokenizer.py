@@ -247,11 +247,16 @@ def _match_special_tokens_anywhere(tokenizer: Any) -> bool:
 def _warn_of_eos_mismatch(tokenizer: Any, configured: list[Any], name: str) -> None:
     """Warn if no ``eos_token_id`` of the model's settings, each an ID or a list, is an end token of the tokenizer."""
     ids = [i for value in configured for i in (value if isinstance(value, list) else [value]) if isinstance(i, int)]
-    if ids and tokenizer.eos_token_id not in (None, *ids) and set(ids).isdisjoint(end_tokens(tokenizer)):
-        warn_once(
-            f"{name}: the model's eos_token_id is {ids[0]}, its tokenizer's is {tokenizer.eos_token_id} "
-            f"({tokenizer.eos_token}). Both end a response, and training writes the tokenizer's. Wrong tokenizer?"
-        )
+    if not ids or tokenizer.eos_token_id is None:
+        return
+    if tokenizer.eos_token_id in ids:
+        return
+    if not set(ids).isdisjoint(end_tokens(tokenizer)):  # such as the chat template's end of turn
+        return
+    warn_once(
+        f"{name}: the model's eos_token_id is {ids[0]}, its tokenizer's is {tokenizer.eos_token_id} "
+        f"({tokenizer.eos_token}). Both end a response, and training writes the tokenizer's. Wrong tokenizer?"
+    )
 
 
 def saved_pad_token_id(tokenizer: Any) -> int | None:
@@ -280,17 +285,22 @@ def export_tokenizer(tokenizer: Any, directory: Path) -> None:
         _write_settings(directory, settings)
         return
 
-    # Try settings until AutoTokenizer reloads the same tokenizer: unchanged, with an explicit class, then generic.
-    # AutoTokenizer takes the class, and with it the special tokens, from config.json, which an adapter lacks.
-    name = type(tokenizer).__name__.replace("TokenizersBackend", _GENERIC_CLASS)
-    complete = tokenizer.special_tokens_map | settings | {"tokenizer_class": name}
-    attempts = [settings, complete] if settings.get("tokenizer_class") else [complete]
-    for attempt in attempts:  # change as little as possible
-        _write_settings(directory, attempt)
+    # Change as little as it takes for AutoTokenizer to reload the same tokenizer. First, try the settings as they are.
+    if settings.get("tokenizer_class"):
+        _write_settings(directory, settings)
         if _reloads_identically(tokenizer, directory):
             return
+
+    # Second, state the class and the special tokens. AutoTokenizer takes them from config.json, which an adapter lacks.
+    class_name = type(tokenizer).__name__.replace("TokenizersBackend", _GENERIC_CLASS)
+    explicit = tokenizer.special_tokens_map | settings | {"tokenizer_class": class_name}
+    _write_settings(directory, explicit)
+    if _reloads_identically(tokenizer, directory):
+        return
+
+    # Third, save the tokenizer as it is in memory, and name the generic class, which follows that file exactly.
     tokenizer.backend_tokenizer.save(str(directory / "tokenizer.json"))
-    _write_settings(directory, complete | {"tokenizer_class": _GENERIC_CLASS})
+    _write_settings(directory, explicit | {"tokenizer_class": _GENERIC_CLASS})
     if not _reloads_identically(tokenizer, directory):
         warn_once(
             f"transformers builds the tokenizer of {tokenizer.name_or_path} in its own way, so some texts get other "

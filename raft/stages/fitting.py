@@ -13,7 +13,6 @@ Only training counts, because sampling and scoring halve their batches after an 
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import product
@@ -205,8 +204,9 @@ def _choice_on_resume(config: StageConfig, run: RunDirectory, machine: Machine, 
     flags = _flags_of_last_start(config, run)
     if not flags:
         return None
-    choice = choose_for_gpus(with_flags(config, flags), machine, data)
-    previous = replace(choice, flags=flags | dict(choice.flags))
+    # Plan with the earlier flags fixed. The result has only the flags that were still unset, so add the earlier ones.
+    remaining = choose_for_gpus(with_flags(config, flags), machine, data)
+    previous = replace(remaining, flags=flags | dict(remaining.flags))
     if previous.needed <= machine.free:
         return previous
     new_choice = choose_for_gpus(config, machine, data)
@@ -224,11 +224,18 @@ def choose_for_gpus(config: StageConfig, machine: Machine, data: Any = None) -> 
     Call it inside ``raft.stages.planning.meta_device.caching_plans``, because it makes many plans.
     """
     choice = _fastest_choice(config, machine, data)
-    if choice.needed > machine.free and _may_skip_kl(config):
-        with suppress(UserError):  # another flag needs the metric
-            without_kl = _fastest_choice(with_flags(config, {KL_FLAG: 0}), machine, data)
-            if without_kl.needed < min(choice.needed, _REFUSAL_FACTOR * machine.free):
-                return replace(without_kl, flags={**without_kl.flags, KL_FLAG: 0})
+    if choice.needed <= machine.free or not _may_skip_kl(config):
+        return choice
+
+    # Nothing fits, so try again without measuring the KL.
+    try:
+        without_kl = _fastest_choice(with_flags(config, {KL_FLAG: 0}), machine, data)
+    except UserError:  # another flag needs the metric
+        return choice
+    saves_memory = without_kl.needed < choice.needed
+    can_start = without_kl.needed < _REFUSAL_FACTOR * machine.free
+    if saves_memory and can_start:
+        return replace(without_kl, flags={**without_kl.flags, KL_FLAG: 0})
     return choice
 
 
@@ -255,13 +262,22 @@ def _fastest_choice(config: StageConfig, machine: Machine, data: Any) -> Choice:
         tried.append(choice)
         if choice.needed <= budget:
             break
-    leanest = min(tried, key=lambda choice: choice.needed)
+    return _best_of(tried, machine)
+
+
+def _best_of(choices: Sequence[Choice], machine: Machine) -> Choice:
+    """Take the choice that needs the least memory, unless it is slow and saves little. ``choices`` are fastest first.
+
+    With 80 GiB free, ZeRO-2 at 70 GiB beats ZeRO-3 at 67 GiB, but not ZeRO-3 at 60 GiB.
+    """
+    leanest = min(choices, key=lambda choice: choice.needed)
     is_slow = leanest.flags.get("deepspeed", "").endswith(("zero3", "offload"))
     if not is_slow:
         return leanest
-    # Prefer a faster choice that needs only slightly more memory, as long as it fits.
-    slightly_more = min(leanest.needed + _MIN_SAVING_FRACTION * machine.free, machine.free)
-    return next(choice for choice in tried if choice.needed <= max(leanest.needed, slightly_more))
+    if leanest.needed > machine.free:  # nothing fits, so every byte counts
+        return leanest
+    max_bytes = min(leanest.needed + _MIN_SAVING_FRACTION * machine.free, machine.free)
+    return next(choice for choice in choices if choice.needed <= max_bytes)
 
 
 def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, Any]]:
@@ -382,7 +398,7 @@ def choose_for_cpus(
     """
     tried = []
     for flags in _cpu_flags(config, first or _default_cpu_flags(config, data)):
-        needed = _needed_if_too_large(with_flags(config, flags), machine, data)
+        needed = _peak_unless_it_fits(with_flags(config, flags), machine, data)
         if not needed:
             return flags, 0
         tried.append((flags, needed))
@@ -399,7 +415,7 @@ def _cpu_flags(config: Any, flags: dict[str, Any]) -> Iterator[dict[str, Any]]:
         yield from (flags | {"micro_batch_tokens": limit} for limit in (_CPU_BUSY_TOKENS, 1))
 
 
-def _needed_if_too_large(config: Any, machine: Machine, data: Any) -> int:
+def _peak_unless_it_fits(config: Any, machine: Machine, data: Any) -> int:
     """Return the bytes that training needs, or 0 if it fits into the free memory."""
     # An estimate takes seconds, so a rough formula first decides whether the run is large enough to need one.
     if data is not None and machine.libraries + _rough_bytes(config, data) <= machine.free:
@@ -500,12 +516,20 @@ def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine)
         return default_length, default_length
     if not config.data.check_memory or needed <= default_length:
         return needed, needed
-    length = needed
-    while not _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
-        if length == default_length:  # the row length is not the cause; fit_into_memory suggests other remedies
-            return needed, needed
-        length = max(default_length, LENGTH_UNIT * (2 * length // (3 * LENGTH_UNIT)))  # two thirds, in whole units
-    return needed, length
+    for length in _shrinking_lengths(needed, default_length):
+        if _fits(with_flags(config, {"max_length": length}), longest_rows, encode, machine):
+            return needed, length
+    return needed, needed  # not even the default fits, so the length is not the cause; fit_into_memory gives advice
+
+
+def _shrinking_lengths(longest: int, shortest: int) -> Iterator[int]:
+    """Yield lengths from ``longest`` down to ``shortest``, each about two thirds of the one before."""
+    length = longest
+    while length > shortest:
+        yield length
+        two_thirds = 2 * length // 3
+        length = two_thirds // LENGTH_UNIT * LENGTH_UNIT
+    yield shortest
 
 
 def _encoder(config: Any) -> tuple[_Encoder, int]:
@@ -530,8 +554,8 @@ def _fits(config: Any, rows: Sequence[Row], encode: _Encoder, machine: Machine) 
     try:
         data = rows if isinstance(config, RewardModelingConfig) else encode(rows, max_length=config.data.max_length)
         if not machine.on_gpu:
-            _, needed_if_too_large = choose_for_cpus(config, machine, data)
-            return not needed_if_too_large
+            _, needed = choose_for_cpus(config, machine, data)
+            return needed == 0  # 0 means that training fits
         with caching_plans():
             return choose_for_gpus(config, machine, data).needed <= machine.free
     except Exception:  # no long row is left, or the model cannot be planned

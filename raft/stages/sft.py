@@ -344,28 +344,34 @@ def _with_sampling_settings(
         if is_from_model(settings, source.rpartition(":")[0])
     }
 
-    # Print how many rows each model has sampled.
     sources = [row.source for row in encoded if row.source in settings_by_source]
     counts = Counter((settings_by_source[source].model, source in model_settings) for source in sources)
     for (sampler, is_trained_model), count in counts.items():
-        explanation = "which is not the model in training, and are fitted as plain texts"
-        if is_trained_model:
-            explanation = (
-                "the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)"
-            )
-        note(f"{count} of {len(encoded)} rows are samples of {sampler}, {explanation}")
+        _note_samples(f"{count} of {len(encoded)} rows are samples of {sampler}", is_trained_model=is_trained_model)
     return with_sampling_settings(encoded, [model_settings.get(row.source or "") for row in encoded])
+
+
+def _note_samples(fact: str, *, is_trained_model: bool) -> None:
+    """Print how many rows a model has sampled, and which loss they get."""
+    if is_trained_model:
+        note(f"{fact}, the model in training, and are fitted as they were sampled (--loss_distribution model: plainly)")
+    else:
+        note(f"{fact}, which is not the model in training, and are fitted as plain texts")
 
 
 def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
     """Whether ``model`` generated the samples in ``file``. Digests of the weights decide if there are any."""
     folder = Path(model_in(model))
     has_same_name = Path(model_in(record.model)).resolve() == folder.resolve()
-    if not (model_digest := digest_of_origin(folder)):
+    model_digest = digest_of_origin(folder)
+    if not model_digest:  # only the name identifies the model
         return has_same_name
-    if record.weights:
+    if record.weights:  # the sample has the digest of the model that generated it
         return record.weights == model_digest
-    return has_same_name or digest_of_origin(Path(model_in(sampler_of(record.model, Path(file))))) == model_digest
+    if has_same_name:
+        return True
+    sampler_folder = Path(model_in(sampler_of(record.model, Path(file))))  # the same weights may have another path
+    return digest_of_origin(sampler_folder) == model_digest
 
 
 def _unpack_if_unsupported(

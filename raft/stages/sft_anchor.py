@@ -40,8 +40,9 @@ from raft.stages.sft_config import SFTConfig
 MAX_PERPLEXITY_RATIO = 1.15
 FIRST_WORDS = ("The", "A", "In", "I", "It", "We", "This", "If", "When", "For", "He", "She", "You", "Our", "On", "How")
 TEXT_TOKENS, MIN_TEXTS, MAX_TEXTS = 32, 8, 256  # tokens per generated text, and limits on the number of texts
-# Every 2nd step adds one text per 8 training rows. Generate enough texts to use each about twice.
-STEPS_PER_TEXT, ROWS_PER_TEXT, USES_PER_TEXT = 2, 8, 2
+ANCHOR_EVERY_N_STEPS = 2  # the other steps have only the SFT loss
+TRAINING_ROWS_PER_TEXT = 8  # a step with the anchor and 32 training rows adds 4 texts
+USES_PER_TEXT = 2  # generate enough texts to use each about this often
 FIRST_CHECK_STEP = 4  # the step after which a run first measures its forgetting
 _SAMPLING_BATCH_SIZE, _FORWARD_BATCH_SIZE = 64, 8
 # Keys in the snapshot: the texts, their *sketches* (the initial model's compressed next-token distributions), and the
@@ -70,7 +71,7 @@ class SftAnchor:
     def __init__(self, config: SFTConfig, engine: Engine, template: ConversationTemplate, batching: Batching) -> None:
         self.engine, self.batching = engine, batching
         self.coefficient, self.seed = config.data.kl_loss_coefficient, config.run.seed
-        self.texts_per_step = math.ceil(rows_per_step(engine.training) / ROWS_PER_TEXT)
+        self.texts_per_step = math.ceil(rows_per_step(engine.training) / TRAINING_ROWS_PER_TEXT)
         self.is_requested = is_choice(config, "kl_loss_coefficient")  # by the user, and not by default
 
         # Measure the initial perplexity on general text.
@@ -117,9 +118,10 @@ class SftAnchor:
 
     def choose(self, engine: Engine, *, num_rows: int) -> list[int]:
         """Return the indices of the texts in the next step. ``num_rows`` is unused, but part of the interface."""
-        if self.start is None or engine.num_steps % STEPS_PER_TEXT:
+        is_anchor_step = self.start is not None and engine.num_steps % ANCHOR_EVERY_N_STEPS == 0
+        if not is_anchor_step:
             return []
-        first = engine.num_steps // STEPS_PER_TEXT * self.texts_per_step
+        first = engine.num_steps // ANCHOR_EVERY_N_STEPS * self.texts_per_step  # the steps cycle through the texts
         return [(first + i) % len(self.rows) for i in range(self.texts_per_step)]
 
     def backward(self, engine: Engine, *, num_rows: int) -> _AnchorMetrics | None:
@@ -148,7 +150,7 @@ class SftAnchor:
 
     def _generate_anchor_data(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
         """Sample the texts, and compute the initial model's predictions on them."""
-        num_uses = self.engine.total_steps // STEPS_PER_TEXT * self.texts_per_step
+        num_uses = self.engine.total_steps // ANCHOR_EVERY_N_STEPS * self.texts_per_step
         count = min(max(num_uses // USES_PER_TEXT, MIN_TEXTS), MAX_TEXTS)
         note(f"anchor: the model writes {count} texts, to be held to if it forgets (--kl_loss_coefficient 0: never)")
         rows = [*map(_as_row, _sample_texts(model, template, count, self.seed))]
@@ -159,7 +161,7 @@ class SftAnchor:
 
 def _is_check_due(step: int) -> bool:
     """Whether to measure forgetting now: up to four times per doubling of the steps, so long runs lose little time."""
-    last_power_of_two = 2 ** step.bit_length() // 2
+    last_power_of_two = 2 ** step.bit_length() // 2  # 64 for the steps from 64 to 127, which check every 16 steps
     interval = max(FIRST_CHECK_STEP, last_power_of_two // 4)
     return step % interval == 0
 

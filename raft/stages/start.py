@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from raft.algorithms.loop.algorithm_config import is_like_raft
 from raft.algorithms.loop.anchoring import KL_COEFFICIENT, describe_anchor
@@ -220,26 +220,11 @@ def check_inputs_outside_output_dir(config: Any, directory: Path) -> None:
 
 
 def unused_flags(config: Any) -> Iterator[str]:
-    """Yield a note for each flag that the user has set, but that has no effect in this run or a harmful one."""
+    """Yield the notes that a run prints about its flags, mostly about those without effect or with a harmful one."""
     training = config.training
     accumulation = training.gradient_accumulation_steps
     if isinstance(config, AlignConfig):
-        if is_like_raft(config.algorithm.algorithm):
-            if anchor := describe_anchor(flat_settings(config), is_default=is_open(config, "kl_loss_coefficient")):
-                yield anchor
-            elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
-                yield (
-                    "warning: --kl_budget has no effect, because this run has --kl_loss_coefficient 0. Start a new "
-                    f"run with --kl_loss_coefficient {KL_COEFFICIENT:g} too"
-                )
-        if config.needs.pairs and config.discard.discard_unfinished:
-            yield (
-                "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses "
-                "can become longer. Without that flag, they are ranked last"
-            )
-        if config.has_own_steps and accumulation > 1:
-            algorithm = config.algorithm.algorithm
-            yield f"--gradient_accumulation_steps has no effect with {algorithm}: see --updates_per_iteration"
+        yield from _notes_for_align(config)
 
     if isinstance(config, OnPolicyConfig) and not config.needs.pool:  # only RAFT trains on a pool of samples
         is_model_distribution = config.raft.loss_distribution == "model"
@@ -265,6 +250,26 @@ def unused_flags(config: Any) -> Iterator[str]:
             yield f"--eval_steps {eval_steps} has no effect in raft align; use --eval_every_n_iterations"
         elif not (config.data.eval_dataset_path or config.data.validation_split_percentage):
             yield f"--eval_steps {eval_steps} has no effect without held-out rows: --validation_split_percentage is 0"
+
+
+def _notes_for_align(config: AlignConfig) -> Iterator[str]:
+    """Describe RAFT's anchor, and yield a note for each flag that does not suit the algorithm."""
+    algorithm = config.algorithm.algorithm
+    if is_like_raft(algorithm):
+        if anchor := describe_anchor(flat_settings(config), is_default=is_open(config, "kl_loss_coefficient")):
+            yield anchor
+        elif config.algorithm.kl_budget and origin_of(config, "kl_budget") in ("user", "file"):
+            yield (
+                "warning: --kl_budget has no effect, because this run has --kl_loss_coefficient 0. Start a new "
+                f"run with --kl_loss_coefficient {KL_COEFFICIENT:g} too"
+            )
+    if config.needs.pairs and config.discard.discard_unfinished:
+        yield (
+            "--discard_unfinished with online-dpo: truncated responses are never the rejected ones, so responses "
+            "can become longer. Without that flag, they are ranked last"
+        )
+    if config.has_own_steps and config.training.gradient_accumulation_steps > 1:
+        yield f"--gradient_accumulation_steps has no effect with {algorithm}: see --updates_per_iteration"
 
 
 def _preserve_global_batch_size[C: StageConfig](run: RunDirectory, config: C, recorded: Mapping[str, Any]) -> C:
@@ -336,26 +341,47 @@ def _renewed_digests(
         flag = run.moved_inputs.get(old_flag, old_flag)
         if current.get(flag) in (None, recorded[flag]):  # the flag is no longer used, or its digest still matches
             continue
-        name, _, reward_spec = flag.removeprefix("--").partition(" ")  # a key may be "--reward model:PATH"
-        old_value, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
-        if reward_spec:  # the digest covers only one of the flag's rewards
-            _, _, old_reward_spec = old_flag.partition(" ")
-            old_value, value = [old_reward_spec], [reward_spec]
-        if stored_run.names_same_inputs(name, old_value, value, run.path):
-            renewed[flag] = current[flag]
-        elif _is_known_to_differ(run, name, old_value, value) or run.accepts_changed_inputs:
-            continue  # the old digest stays, so the input counts as changed
-        elif run.confirms_inputs or stored_run.is_untouched(name, value, run.path):
-            warn_once(f"{flag} is now read in another way, and counts as unchanged")
-            renewed[flag] = current[flag]
-        else:
-            unchecked.append(flag)
+        match _compare_input(run, config, old_flag, flag):
+            case "same":
+                renewed[flag] = current[flag]
+            case "assumed same":
+                warn_once(f"{flag} is now read in another way, and counts as unchanged")
+                renewed[flag] = current[flag]
+            case "changed":
+                pass  # the old digest stays, so the caller finds the change
+            case "unknown":
+                unchecked.append(flag)
     if unchecked:
         raise UserError(
             f"{', '.join(unchecked)}: either the contents differ from the original run, or this version reads them in "
             "another way. Say which: --changed_inputs unchanged if nothing has changed, else --changed_inputs accept."
         )
     return renewed
+
+
+def _compare_input(
+    run: RunDirectory, config: StageConfig, old_flag: str, flag: str
+) -> Literal["same", "assumed same", "changed", "unknown"]:
+    """Compare an input with that of the run's first start, without using its digest.
+
+    Args:
+        old_flag, flag: the input's key among the digests, then and now: "--dataset_path", or "--reward model:PATH".
+    """
+    name, _, reward_spec = flag.removeprefix("--").partition(" ")
+    old_value, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
+    if reward_spec:  # the digest covers only one of the flag's rewards
+        _, _, old_reward_spec = old_flag.partition(" ")
+        old_value, value = [old_reward_spec], [reward_spec]
+
+    if stored_run.names_same_inputs(name, old_value, value, run.path):
+        return "same"
+    if _is_known_to_differ(run, name, old_value, value):
+        return "changed"
+    if run.accepts_changed_inputs:  # --changed_inputs accept
+        return "changed"
+    if run.confirms_inputs:  # --changed_inputs unchanged
+        return "assumed same"
+    return "assumed same" if stored_run.is_untouched(name, value, run.path) else "unknown"
 
 
 def _is_known_to_differ(run: RunDirectory, name: str, old_value: Any, value: Any) -> bool:
@@ -397,24 +423,36 @@ def _follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict
             if not stored_run.INPUT_FLAG.fullmatch(name):
                 continue
             old_value = recorded.get(group, {}).get(name)
-            if not value or value == old_value:
+            if not _has_moved(name, old_value, value, run_path, is_recorded=group in recorded):
                 continue
-            # A flag that was unset has not moved. The exception is --reward_base_model: an adapter names its own base
-            # model, so the user first needs that flag after the base model has moved.
-            adds_base_model = name == "reward_base_model" and group in recorded
-            if not old_value and not adds_base_model:
-                continue
-            has_moved = name in MODEL_FLAGS or stored_run.has_only_moved(name, old_value, value, run_path)
+            settings[group] = {**settings[group], name: value}
             if name in SOURCE_FLAGS:
                 old_specs, new_specs = parse_specs(old_value, f"--{name}"), parse_specs(value, f"--{name}")
-                keeps_names = [spec.name for spec in old_specs] == [spec.name for spec in new_specs]
-                differs_only_in_models = [*map(_without_paths, old_specs)] == [*map(_without_paths, new_specs)]
-                has_moved = (has_moved and keeps_names) or differs_only_in_models
-                if has_moved:
-                    new_keys |= {old.flag: new.flag for old, new in zip(old_specs, new_specs, strict=True)}
-            if has_moved:
-                settings[group] = {**settings[group], name: value}
+                new_keys |= {old.flag: new.flag for old, new in zip(old_specs, new_specs, strict=True)}
     return settings, new_keys
+
+
+def _has_moved(name: str, old_value: Any, value: Any, run_path: Path, *, is_recorded: bool) -> bool:
+    """Whether an input flag has a new value that counts as a new path to the same input.
+
+    Args:
+        is_recorded: whether the run has stored settings for the flag's group. A new run has none.
+    """
+    if not value or value == old_value:
+        return False
+    if not old_value:  # an adapter names its own base model, so the user first sets this flag after that has moved
+        return name == "reward_base_model" and is_recorded
+    if name in MODEL_FLAGS:  # the digest of the weights is compared later
+        return True
+    has_same_contents = stored_run.has_only_moved(name, old_value, value, run_path)
+    if name not in SOURCE_FLAGS:  # such as --dataset_path
+        return has_same_contents
+
+    old_specs, new_specs = parse_specs(old_value, f"--{name}"), parse_specs(value, f"--{name}")
+    if [*map(_without_paths, old_specs)] == [*map(_without_paths, new_specs)]:  # only the paths of models differ
+        return True
+    # Another file of a reward, such as its Python code, has moved. The rewards must keep their names.
+    return has_same_contents and [spec.name for spec in old_specs] == [spec.name for spec in new_specs]
 
 
 def _without_paths(spec: RewardSpec) -> RewardSpec:

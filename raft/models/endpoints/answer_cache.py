@@ -4,7 +4,8 @@ A client cannot tell whether a served model has changed. So by default, answers 
 command, with a warning. The option ``cache=true`` makes answers *lasting*: any later command may reuse them.
 
 Each process appends to files of its own, which needs no locks, even on a network's file system. A line has the digest
-of a request, and its answer. Neither requests nor API keys are stored.
+of a request, and its answer. Neither requests nor API keys are stored. A *reply* is whatever one request returns. An
+*answer* is the reply that the caller gets: the last one, if the request was repeated with a higher token limit.
 
 Every answer, cached or not, also counts towards the *demand*: the requests and tokens that a part of a run has needed.
 :func:`forecast` extrapolates the demand to the whole run.
@@ -111,14 +112,14 @@ class CachedEndpoint(ChatEndpoint):
         if not usual_tokens or limit >= fields["max_tokens"]:
             return [self.reply(messages, fields, tools)]
         reduced = self._reply_unless_refused(messages, {**fields, "max_tokens": limit}, tools)
-        if reduced and reduced.cut_off not in AT_THE_LIMIT:
-            return [reduced]
-        full = self.reply(messages, fields, tools)
-        if reduced:
-            return [reduced, full]
-        if not full.lost:  # the server has refused only the reduced limit, so do not try that again
-            self._min_token_limit = fields["max_tokens"]
-        return [full]
+        if reduced is None:
+            full = self.reply(messages, fields, tools)
+            if not full.lost:  # the server has refused only the reduced limit, so do not try that again
+                self._min_token_limit = fields["max_tokens"]
+            return [full]
+        if reduced.cut_off in AT_THE_LIMIT:
+            return [reduced, self.reply(messages, fields, tools)]
+        return [reduced]
 
     def _count_demand(self, messages: Messages, reply: Reply) -> None:
         count = 1 + reply.num_timeouts  # a service bills an answer that came too late
@@ -248,40 +249,54 @@ class AnswerCache:
         """Return a cached answer, or else send the request. Only lasting, deterministic answers are served twice."""
         digest = _digest(request)
         key = (_digest([digest, 1]) if is_random else digest).encode()  # random answers have keys of their own
-        is_shared = self._is_lasting and not is_random
-        request_lock = threading.Lock()
-        if is_shared:  # wait for an identical request that is in flight
-            with _lock:
-                request_lock = self._request_locks.setdefault(key, request_lock)
+        if is_random or not self._is_lasting:
+            reply, _ = self._take_or_send(key, send, is_worth_keeping)
+            return reply
+
+        # Identical requests share one answer, so wait for any that is in flight.
+        with _lock:
+            request_lock = self._request_locks.setdefault(key, threading.Lock())
         with request_lock:
-            cached = self._take(key)
-            location: _Location | None = None
-            if cached:
-                reply, location = cached
-            else:
-                reply = send()
-            if location is None and not reply.lost and is_worth_keeping(reply):
-                with self._command.warning_on_failure():
-                    location = self._write(key, reply)
-            if location and is_shared:  # make the answer available again
+            reply, location = self._take_or_send(key, send, is_worth_keeping)
+            if location:  # make the answer available again
                 self._locations[key] = [location]
             return reply
+
+    def _take_or_send(
+        self, key: bytes, send: Callable[[], Reply], is_worth_keeping: Callable[[Reply], bool]
+    ) -> tuple[Reply, _Location | None]:
+        """Take a cached answer, or get and store a new one. Also return its place on disk, if it has one."""
+        if cached := self._take(key):
+            return cached
+        reply = send()
+        location = None
+        if not reply.lost and is_worth_keeping(reply):
+            with self._command.warning_on_failure():
+                location = self._write(key, reply)
+        return reply, location
 
     def finish(self) -> None:
         """Delete the answers that were only kept to continue the command."""
         if self._is_lasting:
             return
-        # Commands without outputs share a folder, so another command may still need the remaining answers.
         files_with_unused = {path for locations in self._locations.values() for path, _ in locations}
         for path in self._folder.glob("*.txt"):
-            is_used_up = path in self._used_offsets and path not in files_with_unused
             with suppress(FileNotFoundError):  # another rank does the same
-                if self._command.outputs or path.name.startswith(self._name) or is_used_up:
-                    path.unlink()
-                elif path in self._used_offsets:
-                    _mark_as_spent(path, self._used_offsets[path])
+                self._clear_file(path, has_unused=path in files_with_unused)
         with suppress(OSError):
             self._folder.rmdir()
+
+    def _clear_file(self, path: Path, *, has_unused: bool) -> None:
+        """Remove this command's answers from a file. Commands without outputs share a folder, and keep the others'."""
+        owns_folder, wrote_file = bool(self._command.outputs), path.name.startswith(self._name)
+        if owns_folder or wrote_file:
+            path.unlink()
+        elif path not in self._used_offsets:  # this command has read nothing in it
+            return
+        elif has_unused:  # another command may still need those answers
+            _mark_as_spent(path, self._used_offsets[path])
+        else:
+            path.unlink()
 
     def _index(self, path: Path) -> None:
         """Note where each answer in a file starts. Raise ValueError at the end if any line is corrupt."""

@@ -181,40 +181,24 @@ class ChatEndpoint:
         tools_hash = hash(json.dumps([*tools]))
         translated = ServiceTools(messages, tools) if tools_hash in self._refused_tools else None
         user_fields = {name: value for name, value in self.with_extra_body(fields).items() if name in self.extra_body}
-        fields = {name: value for name, value in fields.items() if name not in user_fields}
-        is_new = not self._has_worked
-        refused = set(self._refused)  # a copy, which is stored only if the request succeeds
+        draft = _Draft(
+            messages,
+            tools,
+            fields={name: value for name, value in fields.items() if name not in user_fields},
+            translated=translated,
+            is_server_untried=not self._has_worked,
+            refused=set(self._refused),  # a copy, which is stored only if the request succeeds
+        )
         while True:
-            # Send the request without what the server has refused so far.
-            sent_fields = _without_refused(fields, refused)
-            sent_messages, sent_tools = (translated.messages, translated.tools) if translated else (messages, tools)
-            turns = [{key: value for key, value in message.items() if key not in refused} for message in sent_messages]
-            tools_field = {"tools": [*sent_tools]} if sent_tools else {}
-            request = {"model": self.model, **tools_field, "messages": turns, **sent_fields, **user_fields}
+            request = {"model": self.model, **draft.body(), **user_fields}
             try:
-                reply = self._send(request, fields.get("max_tokens"), retries, failures, translated)
+                reply = self._send(request, draft.fields.get("max_tokens"), retries, failures, draft.translated)
                 break
             except Refused as error:
-                # Change one thing for the next attempt, or raise if nothing can help.
-                if _CONTENT_ERROR.search(str(error)) or _ERROR_AFTER_OUTPUT.search(error.body):
+                is_revised = draft.revise(error, were_tools_refused=tools_hash in self._refused_tools)
+                if not is_revised:
                     raise
-                if _TOO_LONG.search(error.body):  # without max_tokens, the reply may fill the remaining context
-                    dropped_limit = fields.pop("max_tokens", None)
-                    if dropped_limit is None:
-                        raise
-                    continue
-                blamed = _fields_to_drop(sent_fields, turns, error.body, is_new=is_new) - refused
-                # A complaint about a tool may name an argument such as temperature, which is also a field.
-                blames_tools = not translated and (_TOOL_ERROR.search(error.body) or not blamed)
-                if blames_tools and (translation := ServiceTools(messages, tools)).differs:
-                    translated = translation
-                elif blamed:
-                    refused |= blamed
-                    if tools_hash not in self._refused_tools:  # the field may have been the only fault
-                        translated = None
-                else:
-                    raise
-        self._remember_refusals(fields, refused, tools_hash if translated else None)
+        self._remember_refusals(draft.fields, draft.refused, tools_hash if draft.translated else None)
         return reply
 
     def _remember_refusals(self, fields: Mapping[str, Any], refused: set[str], tools_hash: int | None) -> None:
@@ -274,10 +258,70 @@ class ChatEndpoint:
         return replies[0]
 
 
-def _fields_to_drop(sent_fields: Mapping[str, Any], messages: Messages, error_text: str, *, is_new: bool) -> set[str]:
+@dataclass
+class _Draft:
+    """A request during negotiation, with the changes that the server's refusals have led to so far.
+
+    Attributes:
+        fields: the request's fields, without the user's own.
+        translated: replaces ``messages`` and ``tools``, unless it is None.
+        is_server_untried: whether no request has succeeded yet.
+        refused: the fields and message keys to omit.
+    """
+
+    messages: Messages
+    tools: Messages
+    fields: dict[str, Any]
+    translated: ServiceTools | None
+    is_server_untried: bool
+    refused: set[str]
+
+    def body(self) -> dict[str, Any]:
+        """Build the request's tools, messages and fields, without what the server has refused."""
+        tools = self.translated.tools if self.translated else self.tools
+        tools_field = {"tools": [*tools]} if tools else {}
+        return {**tools_field, "messages": self._sent_messages(), **_without_refused(self.fields, self.refused)}
+
+    def revise(self, error: Refused, *, were_tools_refused: bool) -> bool:
+        """Change one thing after a refusal. Return False if no change can help.
+
+        Args:
+            were_tools_refused: whether another request has shown that these tools need translating.
+        """
+        if _CONTENT_ERROR.search(str(error)) or _ERROR_AFTER_OUTPUT.search(error.body):  # such as a content filter
+            return False
+        if _TOO_LONG.search(error.body):  # without max_tokens, the reply may fill the remaining context
+            dropped_limit = self.fields.pop("max_tokens", None)
+            return dropped_limit is not None
+
+        sent_fields = _without_refused(self.fields, self.refused)
+        to_drop = _fields_to_drop(sent_fields, self._sent_messages(), error.body, is_untried=self.is_server_untried)
+        blamed = to_drop - self.refused
+        # Try the tools first: a complaint about a tool may name an argument such as temperature, which is also a field.
+        may_blame_tools = _TOOL_ERROR.search(error.body) or not blamed
+        if may_blame_tools and not self.translated:
+            translation = ServiceTools(self.messages, self.tools)
+            if translation.differs:
+                self.translated = translation
+                return True
+        if not blamed:
+            return False
+        self.refused |= blamed
+        if not were_tools_refused:  # the field may have been the only fault, so try the original tools again
+            self.translated = None
+        return True
+
+    def _sent_messages(self) -> Messages:
+        messages = self.translated.messages if self.translated else self.messages
+        return [{key: value for key, value in message.items() if key not in self.refused} for message in messages]
+
+
+def _fields_to_drop(
+    sent_fields: Mapping[str, Any], messages: Messages, error_text: str, *, is_untried: bool
+) -> set[str]:
     """Choose the fields to drop: the least important of the fields that the server's error names.
 
-    ``is_new`` means that the server has not answered yet, so it may be rejecting a field without naming it.
+    ``is_untried`` means that the server has not answered yet, so it may be rejecting a field without naming it.
     """
     candidates = {*sent_fields, *(key for message in messages for key in message if key in SENT_BACK)}
     named = {name for name in candidates if re.search(rf"\b{name}\b", error_text)}
@@ -287,7 +331,7 @@ def _fields_to_drop(sent_fields: Mapping[str, Any], messages: Messages, error_te
         return {_TOP_K_ZERO}
     neutral = {name for name in sent_fields if _is_neutral(name, sent_fields)}
     if not named:
-        return neutral if is_new else set()
+        return neutral if is_untried else set()
     if named_neutral := named & neutral:  # dropping these changes least
         return named_neutral
     all_but_temperature = named - {"temperature"}
@@ -332,15 +376,20 @@ def _read_reply(body: Any, max_tokens: int | None) -> Reply:
     text = with_calls(_text(content, "text"), calls)
     if not text and message.get("refusal"):
         return Reply(lost=f"the model refused: {str(message['refusal'])[:200]!r}")
-    # Without a finish reason, use the token count. Ollama reports no reason when it stops a repetitive text.
-    num_generated = usage.get("completion_tokens")
-    if not reason:
-        has_ended = num_generated is None or 0 < num_generated < (max_tokens or math.inf)
-        reason = "stop" if has_ended else "length"
+    reason = reason or _guess_finish_reason(usage.get("completion_tokens"), max_tokens)
     thoughts += _text(content, "thinking") if isinstance(content, list) else ""
     cut_off = None if reason in FINISHED else reason
     model, tokens = str(body.get("model") or ""), _tokens_in(choice)
     return Reply(text, thoughts, cut_off, message=message, tokens=tokens, model=model, **counts)
+
+
+def _guess_finish_reason(num_generated: float | None, max_tokens: int | None) -> str:
+    """Infer a missing finish reason from the number of tokens that the server reports."""
+    if num_generated is None:
+        return "stop"
+    if num_generated == 0:  # Ollama reports no reason when it stops a repetitive text
+        return "length"
+    return "length" if max_tokens and num_generated >= max_tokens else "stop"
 
 
 def _read_calls(message: Mapping[str, Any]) -> list[Call]:

@@ -250,8 +250,21 @@ def _simplify_schema(schema: Any, argument_names: Mapping[str, str]) -> Any:
         schema["$ref"] = _ARGUMENT_IN_REF.sub(renamed, schema["$ref"])
     if "const" in schema:
         schema["enum"] = [schema.pop("const")]
+    _move_constraints_to_description(schema)
+    if not isinstance(schema.get("required", []), list):  # such as "required": true
+        del schema["required"]
+    if "array" in str(schema.get("type")) and not isinstance(schema.get("items"), dict):
+        _use_one_schema_for_items(schema)
+    if isinstance(schema.get("type"), list) and "anyOf" not in schema:
+        _split_types(schema)
+    return schema
 
-    # Move a schema for additional properties, and an enum with other values than strings, to the description.
+
+def _move_constraints_to_description(schema: dict[str, Any]) -> None:
+    """Remove ``additionalProperties``, and an enum such as [1, 2] that has other values than strings, in place.
+
+    Those that are an object or a list are appended to the description as JSON, so that the model still reads them.
+    """
     constraints = {"additionalProperties": schema.pop("additionalProperties", None)}
     if isinstance(schema.get("enum"), list) and not all(isinstance(value, str) for value in schema["enum"]):
         constraints["enum"] = schema.pop("enum")
@@ -259,20 +272,23 @@ def _simplify_schema(schema: Any, argument_names: Mapping[str, str]) -> Any:
         description = schema.get("description") or ""
         schema["description"] = f"{description} {json.dumps(constraints, ensure_ascii=False)}".lstrip()
 
-    # ``required`` must be a list, and an array needs one schema for all its items.
-    if not isinstance(schema.get("required", []), list):
-        del schema["required"]
-    if "array" in str(schema.get("type")) and not isinstance(schema.get("items"), dict):
-        item_schemas = schema.get("prefixItems") or schema.get("items")
-        schema["items"] = {"anyOf": item_schemas} if item_schemas and isinstance(item_schemas, list) else {}
-    if isinstance(schema.get("type"), list) and "anyOf" not in schema:
-        # Turn a list of types into alternatives, each with the keywords that belong to its type.
-        keywords_by_type = {"array": ("items",), "object": ("properties", "required")}
-        schema["anyOf"] = []
-        for kind in schema.pop("type"):
-            moved = {keyword: schema.pop(keyword) for keyword in keywords_by_type.get(kind, ()) if keyword in schema}
-            schema["anyOf"].append({"type": kind, **moved})
-    return schema
+
+def _use_one_schema_for_items(schema: dict[str, Any]) -> None:
+    """Give an array one schema for all its items, in place: "prefixItems": [A, B] adds "items": {"anyOf": [A, B]}."""
+    item_schemas = schema.get("prefixItems") or schema.get("items")
+    schema["items"] = {"anyOf": item_schemas} if item_schemas and isinstance(item_schemas, list) else {}
+
+
+def _split_types(schema: dict[str, Any]) -> None:
+    """Turn a list of types into alternatives in place, each with the keywords that belong to its type.
+
+    {"type": ["array", "null"], "items": A} becomes {"anyOf": [{"type": "array", "items": A}, {"type": "null"}]}.
+    """
+    keywords_by_type = {"array": ("items",), "object": ("properties", "required")}
+    schema["anyOf"] = []
+    for kind in schema.pop("type"):
+        moved = {keyword: schema.pop(keyword) for keyword in keywords_by_type.get(kind, ()) if keyword in schema}
+        schema["anyOf"].append({"type": kind, **moved})
 
 
 def _with_calls_renamed(

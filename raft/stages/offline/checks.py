@@ -194,9 +194,9 @@ class _WritingComparison:
         end_ids: the IDs of the tokens that end a response.
         added_ids: the IDs of the tokens that the user has added to the vocabulary.
         questions: the user messages of each example, by the row's location in the data.
-        decoded: the rows whose prompts are decoded, the examples first.
+        to_decode: the rows whose prompts are decoded, the examples first.
         labels: the rows to check for exactly correct labels after DPO.
-        before: the initial model's responses to the ``decoded`` rows.
+        initial_responses: the initial model's responses to the ``to_decode`` rows.
         chosen_before: the result of :meth:`_measure_chosen` for the initial model; {} in SFT.
     """
 
@@ -230,16 +230,16 @@ class _WritingComparison:
         self.questions = {row.source: _user_messages(row) for row in rows if row.source in locations}
         has_labels = are_labels(self.trained)
         self.labels = spread(self.trained, _NUM_LABELS) if are_chosen and has_labels else []
-        self.decoded = [*self.examples]
+        self.to_decode = [*self.examples]
         if self.rows and (are_chosen or not has_labels):  # only free text can degenerate
-            self.decoded += self._more_prompts()
+            self.to_decode += self._more_prompts()
         self.max_new_tokens = self._decoding_limit(max_tokens)
 
         # Measure the initial model.
         self.forgetting = Forgetting(model, template, self._evaluate)
         if checks.has_full_weights:
-            self.before = self._greedy_responses()
-            self.chosen_before = self._measure_chosen() if are_chosen and self.decoded else {}
+            self.initial_responses = self._greedy_responses()
+            self.chosen_before = self._measure_chosen() if are_chosen and self.to_decode else {}
 
     def results(self) -> dict[str, Any]:
         """Measure the trained model."""
@@ -251,10 +251,10 @@ class _WritingComparison:
         return results
 
     def _compare_responses(self) -> dict[str, Any]:
-        responses = self._greedy_responses() if self.before else []
+        responses = self._greedy_responses() if self.initial_responses else []
         results = self._change_of_chosen() if self.chosen_before else self._match_targets()
-        if self.before and responses:
-            results |= self._degeneration_flags(self.before, responses)
+        if self.initial_responses and responses:
+            results |= self._degeneration_flags(self.initial_responses, responses)
         results["examples"] = [
             {
                 "prompt": shortened(self._question_of(row)),
@@ -262,7 +262,7 @@ class _WritingComparison:
                 "before": old,
                 "after": new,
             }
-            for row, old, new in zip(self.examples, self.before, responses, strict=False)
+            for row, old, new in zip(self.examples, self.initial_responses, responses, strict=False)
         ]
         return results | {"rows": self.split}
 
@@ -288,18 +288,18 @@ class _WritingComparison:
 
     def _decoding_limit(self, max_tokens: int) -> int:
         """Limit decoding to twice the target length. After DPO, allow enough tokens to reveal repetition."""
-        wanted = 2 * max((row.num_targets for row in self.decoded), default=0)
+        wanted = 2 * max((row.num_targets for row in self.to_decode), default=0)
         if self.are_chosen:
             wanted = max(wanted, _EXAMPLE_TOKENS)
-        longest_prompt = max((len(_prompt_tokens(row)) for row in self.decoded), default=0)
+        longest_prompt = max((len(_prompt_tokens(row)) for row in self.to_decode), default=0)
         return min(wanted, max_tokens, self.context_length - longest_prompt)
 
     def _degeneration_flags(self, before: list[dict[str, Any]], after: list[dict[str, Any]]) -> dict[str, Any]:
         """Flag the responses that repeat themselves, never end or are empty, before and after training."""
         flags: dict[str, Any] = {"repeating": [], "endless": [], "empty": [], "is_unchanged": before == after}
         for responses in (before, after):
-            flags["repeating"].append([*map(self._repeats, self.decoded, responses, strict=False)])
-            flags["endless"].append([*map(self._is_endless, self.decoded, responses, strict=False)])
+            flags["repeating"].append([*map(self._repeats, self.to_decode, responses, strict=False)])
+            flags["endless"].append([*map(self._is_endless, self.to_decode, responses, strict=False)])
             flags["empty"].append([not response["text"] for response in responses])
         return flags
 
@@ -312,15 +312,15 @@ class _WritingComparison:
 
     def _measure_chosen(self) -> Sums:
         """Measure the loss on the chosen responses, whether the model stops after them, and its correct labels."""
-        end_counts = self._evaluate([*map(self._target_end_and_added, self.decoded)], self._count_matches)
-        loss = self._evaluate([replace(row, weight=None) for row in self.decoded], next_token_loss)["loss"]
+        end_counts = self._evaluate([*map(self._keep_end_and_added_targets, self.to_decode)], self._count_matches)
+        loss = self._evaluate([replace(row, weight=None) for row in self.to_decode], next_token_loss)["loss"]
         exact = self._evaluate(self.labels, self._count_matches)["exact"] if self.labels else 0.0
         return end_counts | {"loss": loss, "exact": round(exact * len(self.labels))}
 
     def _change_of_chosen(self) -> dict[str, Any]:
         before, after = self.chosen_before, self._measure_chosen()
         rates = {"num_ends": after["ends"], "num_stops": after["stops"], "num_stops_before": before["stops"]}
-        counts = {name: round(rate * len(self.decoded)) for name, rate in rates.items()}
+        counts = {name: round(rate * len(self.to_decode)) for name, rate in rates.items()}
         labels = {"chosen_labels": [before["exact"], after["exact"], len(self.labels)]} if self.labels else {}
         return {**counts, **labels, "chosen_loss": [before["loss"], after["loss"]]}
 
@@ -341,29 +341,40 @@ class _WritingComparison:
             return {}
         num_wanted = math.ceil(_CHECKED_FRACTION * self.engine.num_steps * rows_per_step(self.engine.training))
         short = [row for row in self.rows if row.num_targets <= _MAX_LABEL_TOKENS]
-        is_short = len(short) >= _MIN_SHORT_FRACTION * len(self.rows)
-        if is_short:
-            rows = spread(short, min(max(num_wanted, _MIN_SHORT_RESPONSES), _MAX_SHORT_RESPONSES))
-        else:
-            rows = [self._target_end_and_added(row) for row in spread(self.rows, min(num_wanted, _MAX_LONG_RESPONSES))]
-        if not rows:
-            return {}
+        if len(short) >= _MIN_SHORT_FRACTION * len(self.rows):
+            return self._match_short(spread(short, min(max(num_wanted, _MIN_SHORT_RESPONSES), _MAX_SHORT_RESPONSES)))
+        return self._match_long(spread(self.rows, min(num_wanted, _MAX_LONG_RESPONSES)))
+
+    def _match_short(self, rows: Sequence[TokenRow]) -> dict[str, Any]:
+        """Check all tokens of short responses, and compare with always giving the commonest training response."""
         means = self._evaluate(rows, self._count_matches)
-        count_names = ("ends", "stops", "added", "added_written") if means["added"] else ("ends", "stops")
-        results: dict[str, Any] = {f"num_{name}": round(means[name] * len(rows)) for name in count_names}
-        if is_short and self.trained:  # compare with a baseline that always gives the commonest training response
+        results = _token_counts(means, len(rows))
+        if self.trained:
             commonest = Counter(map(_response_tokens, self.trained)).most_common(1)[0][0]
             results |= {"num_rows": len(rows), "exact": means["exact"], "has_labels": are_labels(self.trained)}
             results["most_common"] = sum(_response_tokens(row) == commonest for row in rows) / len(rows)
         return results
 
-    def _target_end_and_added(self, row: TokenRow) -> TokenRow:
+    def _match_long(self, rows: Sequence[TokenRow]) -> dict[str, Any]:
+        """Check only the end token and the added tokens of long responses, which are hardly ever exactly right."""
+        if not rows:
+            return {}
+        means = self._evaluate([*map(self._keep_end_and_added_targets, rows)], self._count_matches)
+        return _token_counts(means, len(rows))
+
+    def _keep_end_and_added_targets(self, row: TokenRow) -> TokenRow:
         """Keep the loss only on a row's last token and on its added tokens."""
         mask = [has_loss and token in self.added_ids for token, has_loss in zip(row.tokens, row.loss_mask, strict=True)]
         return replace(row, loss_mask=[*mask[:-1], True])
 
     def _count_matches(self, model: Any, batch: Batch) -> LossSums:
-        """Count the rows, end tokens and added tokens that greedy decoding would get right."""
+        """Count what greedy decoding would get right.
+
+        Returns:
+            The sums ``exact``: rows with all targets right; ``ends``: end tokens among the targets; ``stops``: those at
+            which the model stops; ``added``: added tokens among the targets; ``added_written``: those at which the
+            model writes an added token.
+        """
         logits, targets = target_logits(model, batch)
         ends, likeliest = torch.tensor(self.end_ids).to(targets.device), logits.argmax(-1)
         is_end = torch.isin(targets, ends)
@@ -376,16 +387,16 @@ class _WritingComparison:
         return LossSums(exact.float(), {"exact": exact, "ends": is_end.sum(), "stops": stops.sum()} | counts)
 
     def _greedy_responses(self) -> list[dict[str, Any]]:
-        """Answer the prompts of ``decoded``. A failure only skips this check: some trainable models cannot sample."""
-        if not self.decoded:
+        """Answer the prompts of ``to_decode``. A failure only skips this check: some trainable models cannot sample."""
+        if not self.to_decode:
             return []
         with Extra(_RESPONSE_CHECK, expected=(UserError,)).attempt() as attempt:  # a ruined model has no finite logits
-            return halve_on_oom(self._decode, len(self.decoded), what="examples")
+            return halve_on_oom(self._decode_batch, len(self.to_decode), what="examples")
         self.checks.omitted[_RESPONSE_CHECK] = f"it failed with {attempt.cause}"
         return []
 
-    def _decode(self, indices: range) -> list[dict[str, Any]]:
-        prompts = [[*_prompt_tokens(self.decoded[i])] for i in indices]
+    def _decode_batch(self, indices: range) -> list[dict[str, Any]]:
+        prompts = [[*_prompt_tokens(self.to_decode[i])] for i in indices]
         greedy = SamplingParams(temperature=0.0, max_tokens=self.max_new_tokens)
         uniforms = torch.zeros(len(prompts), self.max_new_tokens)  # greedy decoding needs no random numbers
         responses = generate(self.engine.module, prompts, range(len(prompts)), uniforms, greedy, self.tokenizer)
@@ -395,6 +406,12 @@ class _WritingComparison:
 
     def _text(self, tokens: Sequence[int]) -> str:
         return shortened(self.tokenizer.decode([token for token in tokens if token not in self.end_ids]))
+
+
+def _token_counts(means: Sums, num_rows: int) -> dict[str, Any]:
+    """Turn the means per row of ``_count_matches`` into totals, such as ``num_stops``."""
+    names = ("ends", "stops", "added", "added_written") if means["added"] else ("ends", "stops")
+    return {f"num_{name}": round(means[name] * num_rows) for name in names}
 
 
 def _shortest_distinct(rows: Sequence[TokenRow]) -> list[TokenRow]:
@@ -458,7 +475,7 @@ class Forgetting:
         return self.evaluate(self.rows, next_token_loss)["loss"]
 
 
-def with_checks(parts: RunParts, machine: Machine, *, decodes: bool) -> RunParts:
+def with_checks(parts: RunParts, machine: Machine, *, is_language_model: bool) -> RunParts:
     """Add the checks' gathered ZeRO-3 weights and KV cache to a plan. Their other passes need less than training."""
     model = parts.models[0]
     model_bytes = [part.memory(machine) for part in parts.models]
@@ -468,14 +485,18 @@ def with_checks(parts: RunParts, machine: Machine, *, decodes: bool) -> RunParts
     width = min(_PLANNED_PROMPT_TOKENS, batch.input_ids.shape[1]) + _EXAMPLE_TOKENS
 
     def decoding(num_rows: int) -> Pass:
-        def hold_cache(module: Any, batch: Batch) -> torch.Tensor:
-            size = num_rows * measured_cache_bytes(module, width) if num_rows else 0
-            return batch.input_ids.new_empty(size, dtype=torch.uint8)
-
+        hold_cache = partial(_allocate_kv_cache, num_rows=num_rows, width=width)
         halved = partial(decoding, num_rows // 2) if num_rows > 1 else None
         return Pass("checks", model.role, batch, hold_cache, gathers=has_full_weights, halved=halved)
 
-    return replace(parts, passes=[*parts.passes, decoding(_NUM_DECODED if decodes and has_full_weights else 0)])
+    num_decoded = _NUM_DECODED if is_language_model and has_full_weights else 0
+    return replace(parts, passes=[*parts.passes, decoding(num_decoded)])
+
+
+def _allocate_kv_cache(module: Any, batch: Batch, *, num_rows: int, width: int) -> torch.Tensor:
+    """Allocate a tensor of the size of a KV cache, for the plan to count."""
+    size = num_rows * measured_cache_bytes(module, width) if num_rows else 0
+    return batch.input_ids.new_empty(size, dtype=torch.uint8)
 
 
 def are_labels(rows: Sequence[TokenRow]) -> bool:

@@ -105,21 +105,29 @@ def _warn_of_truncation(name: str, counts: Tally, encoded: Sequence[Any], num_ro
     Args:
         counts: the number of rows by what truncation did to them, such as ``NO_RESPONSE``.
     """
-    lost_parts = dict.fromkeys((NO_RESPONSE, ONLY_PROMPT), "their whole answer")
-    lost_parts[IDENTICAL] = "all that tells chosen from rejected"
+
+    def warn(count: int, lost_part: str, first_location: str = "") -> None:
+        remedy = "Raise --max_length if the model's context allows. Longer rows are skipped with --overlong drop."
+        warn_once(f"{count} of {num_rows} {name} rows lose {lost_part}{first_location}. {remedy}")
+
+    def warn_of(reason: str, lost_part: str) -> None:
+        if counts[reason] > 0:
+            warn(counts[reason], lost_part, f" (first: {counts.first[reason]})")
+
+    warn_of(NO_RESPONSE, "their whole answer")
+    warn_of(ONLY_PROMPT, "their whole answer")
+    warn_of(IDENTICAL, "all that tells chosen from rejected")
+
     # A reward model's rows have no loss on tokens. They lose the start of the prompt instead, which needs no warning.
-    if encoded and _has_token_loss(encoded[0]):
-        lost_parts[TRUNCATED] = "the end of their answer, where a model learns to stop"
-    for reason, lost_part in lost_parts.items():
-        # An SFT row that has lost its whole answer also counts as TRUNCATED. Do not report it twice.
-        num_reported = 0
-        if reason == TRUNCATED and isinstance(encoded[0], TokenRow):
-            num_reported = counts[NO_RESPONSE] + counts[ONLY_PROMPT]
-        count = counts[reason] - num_reported
-        if count > 0:
-            first_location = "" if num_reported else f" (first: {counts.first[reason]})"
-            remedy = "Raise --max_length if the model's context allows. Longer rows are skipped with --overlong drop."
-            warn_once(f"{count} of {num_rows} {name} rows lose {lost_part}{first_location}. {remedy}")
+    if not encoded or not _has_token_loss(encoded[0]):
+        return
+    the_end = "the end of their answer, where a model learns to stop"
+    # In SFT, TRUNCATED also counts the rows that have lost their whole answer, which are reported above.
+    num_reported = counts[NO_RESPONSE] + counts[ONLY_PROMPT] if isinstance(encoded[0], TokenRow) else 0
+    if not num_reported:
+        warn_of(TRUNCATED, the_end)
+    elif counts[TRUNCATED] > num_reported:  # name no first row, because that may be one of those above
+        warn(counts[TRUNCATED] - num_reported, the_end)
 
 
 def _has_token_loss(row: TokenRow | PreferencePair) -> bool:
@@ -136,18 +144,18 @@ def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDire
     template, run_digests = task.reading.template, seen_prompts.NO_DIGESTS
     if distributed.is_main():
         run_digests = seen_prompts.digests_of_training(data.rows, template)
-    digested = replace(data, digests=run_digests)
+    with_digests = replace(data, digests=run_digests)
     if run and run.kept.evaluates_trained:  # a run of an earlier version keeps its rows; only its verdict excludes them
-        return digested
+        return with_digests
     are_new = from_rank_0(
         lambda: seen_prompts.are_new(data.held_out, template, _previously_seen(model, run), run_digests)
     )
     if any(are_new):
-        return replace(digested, held_out=[*compress(data.held_out, are_new)], num_trained=are_new.count(False))
+        return replace(with_digests, held_out=[*compress(data.held_out, are_new)], num_trained=are_new.count(False))
 
     # The model has seen every held-out prompt.
     if task.measures_training_rows:  # the user has passed the training data as --eval_dataset_path
-        return digested
+        return with_digests
     if task.eval_dataset_path:
         refuse_all_seen(len(are_new), task)
     all_rows = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)  # in the order of their file

@@ -123,23 +123,25 @@ class NewTokens:
 
         # Decide on the added tokens.
         if self.trained is None:
-            requested, detected = _tokens_to_embed(model, tokenizer, rows, named, end_id, trains_end=bool(end_ids))
-            self.trained = self._choose(model, tokenizer, requested, detected)
+            named_ids, detected_ids = _tokens_to_embed(
+                model, tokenizer, rows, named, end_id, is_end_trained=bool(end_ids)
+            )
+            self.trained = self._choose(model, tokenizer, named_ids, detected_ids)
         return [*dict.fromkeys([*end_ids, *self.trained])]
 
-    def _choose(self, model: Any, tokenizer: Any, requested: set[int], detected: set[int]) -> list[int]:
+    def _choose(self, model: Any, tokenizer: Any, named_ids: set[int], detected_ids: set[int]) -> list[int]:
         """Choose the tokens whose embeddings to train, and print the consequences."""
 
-        def listed(tokens: set[int]) -> str:
+        def spelled_out(tokens: set[int]) -> str:
             return _listed(tokenizer.convert_ids_to_tokens(sorted(tokens)))
 
-        if self.only_named and detected:
-            warn_once(f"--skip embeddings: LoRA alone may not teach the added tokens {listed(detected)}.")
-        chosen = requested if self.only_named else requested | detected
+        if self.only_named and detected_ids:
+            warn_once(f"--skip embeddings: LoRA alone may not teach the added tokens {spelled_out(detected_ids)}.")
+        chosen = named_ids if self.only_named else named_ids | detected_ids
         if not chosen:
             return []
-        problem = f"LoRA alone cannot teach the added tokens {listed(chosen)}"
-        advice = "For vLLM, merge the adapter with raft merge." if requested else VLLM_ADVICE
+        problem = f"LoRA alone cannot teach the added tokens {spelled_out(chosen)}"
+        advice = "For vLLM, merge the adapter with raft merge." if named_ids else VLLM_ADVICE
         note(f"{problem}: their embeddings are trained too. {advice}")
         return sorted(chosen)
 
@@ -157,12 +159,12 @@ def _tokens_to_embed(
     named: Collection[str] | None,
     end_id: int,
     *,
-    trains_end: bool,
+    is_end_trained: bool,
 ) -> tuple[set[int], set[int]]:
     """Find the added tokens in the rows whose embeddings should be trained.
 
     Args:
-        trains_end: whether the run trains the embedding of the end token, ``end_id``, in any case.
+        is_end_trained: whether the run trains the embedding of the end token, ``end_id``, in any case.
 
     Returns:
         The IDs of the tokens that ``--add_tokens`` names, and the IDs of the other such tokens.
@@ -177,30 +179,38 @@ def _tokens_to_embed(
     input_ids = {token for token in input_ids if token < vocabulary_size}
 
     # Sort the added tokens in the rows into three disjoint sets.
-    requested = input_ids & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
+    named_ids = input_ids & {*tokenizer.convert_tokens_to_ids([*(named or ())])}  # even if the chat template has them
     user_added = set[int]()  # the tokens that the user had added to the tokenizer before this run
-    if named is not None:
-        user_added = (input_ids & {*task_tokens(tokenizer).values()}) - requested - {end_id}
+    if named is not None:  # only in SFT
+        user_added = (input_ids & {*task_tokens(tokenizer).values()}) - named_ids - {end_id}
     # The model's makers add tokens too, such as <think>, and do not always train them.
-    already_handled = requested | user_added | {end_id, tokenizer.bos_token_id}
+    already_handled = named_ids | user_added | {end_id, tokenizer.bos_token_id}
     other_added = (target_ids & _added_ids(tokenizer)) - already_handled
     untrained = {*untrained_tokens(head, other_added)}
 
     # An adapter with any trained embedding must be merged for vLLM. Once it has one, further embeddings cost nothing.
-    trains_embeddings_anyway = trains_end or requested or untrained
-    if trains_embeddings_anyway or not user_added:
-        return requested, user_added | untrained
+    trains_embeddings_anyway = is_end_trained or named_ids or untrained
+    if trains_embeddings_anyway:
+        return named_ids, user_added | untrained
 
-    # Only ``user_added`` is left. Keep the adapter plain if the model seems to have learned these tokens already.
-    embeddings = model.get_input_embeddings()
-    if not look_learned(head, user_added & target_ids) or untrained_tokens(embeddings, user_added):
-        return requested, user_added
+    # Otherwise keep the adapter plain, unless the model has yet to learn the user's tokens.
+    if not user_added:
+        return set(), set()
+    if not _seems_to_know(model, inputs=user_added, targets=user_added & target_ids):
+        return set(), user_added
     known_tokens = _listed(tokenizer.convert_ids_to_tokens(sorted(user_added)))
     note(
         f"the model seems to know the added tokens {known_tokens}, so the adapter stays plain. "
         "To train their embeddings too, name them in --add_tokens."
     )
-    return requested, set()
+    return set(), set()
+
+
+def _seems_to_know(model: Any, *, inputs: set[int], targets: set[int]) -> bool:
+    """Whether the weights look trained: the output layer's for ``targets``, and the embeddings of ``inputs``."""
+    if not look_learned(model.get_output_embeddings(), targets):
+        return False
+    return not untrained_tokens(model.get_input_embeddings(), inputs)
 
 
 def warn_of_untrained_tokens(classifier: Any, lora: LoraConfig, tokenizer: Any, rows: Iterable[TokenRow]) -> None:

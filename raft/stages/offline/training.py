@@ -202,19 +202,30 @@ class _TrainingLoop:
 
     def _evaluate_and_decide(self, *, is_due: bool) -> None:
         """Evaluate if that is due or the run ends. Then update ``best/``, and decide whether the run stops."""
-        engine, history, progress = self.engine, self.history, self.progress
-        step = engine.num_steps
-        if self.trainer.held_out and (is_due or engine.is_done) and step not in history.evaluations:
-            start = progress.seconds
-            history.evaluations[step] = self.trainer.evaluate(self.run, engine)
-            progress.evaluation_seconds = progress.seconds - start
-        is_evaluated = step in history.evaluations
-        if is_evaluated and step != self.keeper.best:  # keep_best exports the model only if it is the best so far
-            self.keeper.keep_best(partial(self._export, "best", history.latest))
-            history.exported_best = self.keeper.best
-        history.stopped = progress.stopped_by_time
+        engine, history = self.engine, self.history
+        if is_due or engine.is_done:
+            self._evaluate_once()
+        is_evaluated = engine.num_steps in history.evaluations
+        if is_evaluated:
+            self._export_if_best()
+        history.stopped = self.progress.stopped_by_time
         if is_evaluated and not engine.is_done:
             history.consider_stopping(self.config.stopping)
+
+    def _evaluate_once(self) -> None:
+        """Evaluate this step, and time that. A resumed run may have the evaluation already."""
+        step = self.engine.num_steps
+        if not self.trainer.held_out or step in self.history.evaluations:
+            return
+        start = self.progress.seconds
+        self.history.evaluations[step] = self.trainer.evaluate(self.run, self.engine)
+        self.progress.evaluation_seconds = self.progress.seconds - start
+
+    def _export_if_best(self) -> None:
+        """Save the model to ``best/`` if it has the lowest held-out loss so far, and is not there yet."""
+        if self.engine.num_steps != self.keeper.best:
+            self.keeper.keep_best(partial(self._export, "best", self.history.latest))
+            self.history.exported_best = self.keeper.best
 
     def _measure_if_missing(self) -> Sums:
         """Compute the per-row held-out results at this step, unless an evaluation has already recorded them."""
@@ -253,10 +264,12 @@ class _TrainingLoop:
 
     def _save_if_due(self) -> None:
         """Write a checkpoint if enough time has passed, or if the run ends here and the user may want to resume it."""
-        if self.history.stopped:
+        if self.history.stopped:  # by --max_minutes or --early_stopping
             self.keeper.save_if_due(self._save, ignores_age=True)
-        elif not self.engine.is_done or self.config.stopping.save_every_minutes:
-            self.keeper.save_if_due(self._save, ignores_age=self.engine.is_done)
+        elif not self.engine.is_done:
+            self.keeper.save_if_due(self._save, ignores_age=False)
+        elif self.config.stopping.save_every_minutes:  # the last step gets no default checkpoint
+            self.keeper.save_if_due(self._save, ignores_age=True)
 
     def _resume(self) -> None:
         """Load the last checkpoint. If it lacks the results of the initial model, measure that model first."""

@@ -90,35 +90,41 @@ def tried_remedies(
 def _changes(config: Any, machine: Machine, phase: str) -> Iterator[tuple[str, dict[str, Any], Machine]]:
     """Yield each change that may help in a phase: its text for the user, its flags, and the machine to plan it on."""
     values = flat_settings(config)
-    changes = _CHANGES_BY_PHASE[phase] | {"use_lora": True, "load_in_4bit": True}
-    if machine.on_gpu:
-        changes |= {"offload_reward_model": True, "offload_reference_model": True}
-    if machine.num_processes > 1:
-        changes["deepspeed"] = "raft:zero3"
-    if machine.on_gpu and phase == "training":  # None lets the run choose the best value of a flag
-        changes |= dict.fromkeys(("micro_batch_tokens", "gradient_checkpointing", "deepspeed"))
     if phase == "checks":
         skipped = [*values["skip"], "checks"]
         yield f"--skip {' '.join(skipped)}", {"skip": skipped}, machine
     if phase == "sampling" and values["rollout_backend"] == "vllm":
         yield "--rollout_backend native", _NATIVE_SAMPLER_FLAGS, machine
-        changes["vllm_gpu_memory_utilization"] = None
-        doubled = 2 * values["vllm_tensor_parallel_size"]
-        if machine.num_processes % doubled == 0:
-            changes["vllm_tensor_parallel_size"] = doubled
-    length_flag = _length_flag(config)
-    changes[length_flag] = min(values[length_flag], max(_MIN_SUGGESTED_LENGTH, values[length_flag] // 4))
-
-    # Yield each collected flag as a change of its own, if the command has that flag with another value.
-    for name, value in changes.items():
-        if name in values and values[name] != value:
-            text = f"--{name}" if value is True else f"--{name} {str(value).lower()}"
-            flags = {name: value}
-            if name == "load_in_4bit":
-                flags["load_in_8bit"] = False
-            yield text, flags, machine
+    for name, value in _values_to_try(config, machine, phase).items():
+        if name not in values or values[name] == value:  # the command lacks this flag, or has this value already
+            continue
+        text = f"--{name}" if value is True else f"--{name} {str(value).lower()}"
+        flags = {name: value}
+        if name == "load_in_4bit":
+            flags["load_in_8bit"] = False
+        yield text, flags, machine
     if machine.on_gpu:
         yield f"{2 * machine.num_processes} GPUs", {}, replace(machine, num_processes=2 * machine.num_processes)
+
+
+def _values_to_try(config: Any, machine: Machine, phase: str) -> dict[str, Any]:
+    """Return a new value for each flag that may help in a phase by itself. None lets the run choose the value."""
+    current = flat_settings(config)
+    values = _CHANGES_BY_PHASE[phase] | {"use_lora": True, "load_in_4bit": True}
+    if machine.on_gpu:
+        values |= {"offload_reward_model": True, "offload_reference_model": True}
+    if machine.num_processes > 1:
+        values["deepspeed"] = "raft:zero3"
+    if machine.on_gpu and phase == "training":
+        values |= {"micro_batch_tokens": None, "gradient_checkpointing": None, "deepspeed": None}
+    if phase == "sampling" and current["rollout_backend"] == "vllm":
+        values["vllm_gpu_memory_utilization"] = None
+        doubled = 2 * current["vllm_tensor_parallel_size"]
+        if machine.num_processes % doubled == 0:
+            values["vllm_tensor_parallel_size"] = doubled
+    length_flag = _length_flag(config)
+    values[length_flag] = min(current[length_flag], max(_MIN_SUGGESTED_LENGTH, current[length_flag] // 4))
+    return values
 
 
 def remedies_on_gpus(config: StageConfig) -> list[str]:

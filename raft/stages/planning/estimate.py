@@ -255,16 +255,11 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
     held["the anchor's predictions"] = 0 if machine.on_gpu else parts.anchor_predictions
     total_held = sum(held.values())
 
-    # Count the tensors of each pass. Halve a batch that does not fit, as the run would after an OOM.
+    # Count the tensors of each pass.
     counted_passes = []
     for model_pass in parts.passes:
-        model = models[model_pass.role]
-        free = TIGHT * machine.free - total_held - model_bytes[model.role].layer
-        live = count_pass(model_pass, model, on_gpu=machine.on_gpu)
-        while machine.on_gpu and model_pass.halved and 0 < free < live.peak:  # on a CPU, an OOM kills the run instead
-            model_pass = model_pass.halved()
-            live = count_pass(model_pass, model, on_gpu=True)
-        counted_passes.append((model_pass, live))
+        free = TIGHT * machine.free - total_held - model_bytes[model_pass.role].layer
+        counted_passes.append(_count_halving_on_oom(model_pass, models[model_pass.role], machine, free))
 
     # Add up each phase. A CPU's allocator keeps small blocks after a pass ends, so their maximum counts in every phase.
     small_blocks = max(live.small_blocks for _, live in counted_passes)
@@ -278,6 +273,19 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
         peaks[model_pass.phase] = max(peaks.get(model_pass.phase, 0), total_held + small_blocks + needed)
     host = _host_bytes(parts, machine) if machine.on_gpu else {}
     return ResourcePlan(_without_zeros(held), peaks, parts.disk, _without_zeros(host))
+
+
+def _count_halving_on_oom(model_pass: Pass, model: Model, machine: Machine, free: float) -> tuple[Pass, LiveBytes]:
+    """Count a pass. While it needs more than ``free`` bytes, halve its batch as the run would after an OOM."""
+    live = count_pass(model_pass, model, on_gpu=machine.on_gpu)
+    if not machine.on_gpu:  # on a CPU, an OOM kills the run instead
+        return model_pass, live
+    if free <= 0:  # no batch would fit
+        return model_pass, live
+    while live.peak > free and model_pass.halved:
+        model_pass = model_pass.halved()
+        live = count_pass(model_pass, model, on_gpu=True)
+    return model_pass, live
 
 
 def _without_zeros(sizes: Mapping[str, int]) -> dict[str, int]:

@@ -211,10 +211,11 @@ def _linear_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) 
 
 def lasting_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) -> int:
     """Count the bytes of weight copies that remain after sampling: on a CPU, a LoRA policy's base in 16 bits."""
+    if machine.on_gpu or config.backend.rollout_backend == "vllm" or not config.lora.use_lora:
+        return 0
     merging = config.backend.merge_for_sampling
-    merges = config.lora.use_lora and (merging == "true" or (merging == "auto" and not config.uses_ratios))
-    is_native_on_cpu = not machine.on_gpu and config.backend.rollout_backend != "vllm"
-    return _linear_copy_bytes(config, policy, machine) // 2 if merges and is_native_on_cpu else 0
+    merges = not config.uses_ratios if merging == "auto" else merging == "true"
+    return _linear_copy_bytes(config, policy, machine) // 2 if merges else 0  # half of the bytes in fp32
 
 
 def _batch_size_on_cpu(config: OnPolicyConfig, policy: Model, num_samples: int, machine: Machine) -> int:
@@ -270,8 +271,8 @@ def scoring_passes(
         num_tokens = min(prompt_length + config.sampling.output_max_length, context_length(classifier) or sys.maxsize)
         response_length = min(config.sampling.output_max_length, num_tokens - 1)
         rows = dummy_rows(num_rows, num_tokens - response_length, response_length)
-        packs = has_score_head(classifier) and will_pack(classifier, machine)
-        for collate_rows in _costliest_collations(num_prompts, machine, packs=packs):
+        is_packed = has_score_head(classifier) and will_pack(classifier, machine)
+        for collate_rows in _costliest_collations(num_prompts, machine, is_packed=is_packed):
             yield _halvable_pass("scoring", model, rows, score_batch, collate_rows)
 
 
@@ -283,12 +284,12 @@ def logprob_passes(
     Args:
         policies: the policy, and then the reference policy if that is a separate model.
     """
-    raft, packs = config.raft, will_pack(policies[0].module, machine)
+    raft, is_packed = config.raft, will_pack(policies[0].module, machine)
     num_samples = raft.num_prompts * raft.samples_per_prompt
 
     def passes(phase: str, model: Model, forward: _Forward, *, num_rows: int, num_prompts: int) -> Iterator[Pass]:
         rows = dummy_rows(min(num_rows, num_samples), prompt_length, config.sampling.output_max_length)
-        for collate_rows in _costliest_collations(num_prompts, machine, packs=packs):
+        for collate_rows in _costliest_collations(num_prompts, machine, is_packed=is_packed):
             yield _halvable_pass(phase, model, rows, forward, collate_rows)
 
     if raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
@@ -303,9 +304,9 @@ def logprob_passes(
             yield from passes("measuring", model, simulate_kl, num_rows=num_rows, num_prompts=raft.num_prompts)
 
 
-def _costliest_collations(num_prompts: int, machine: Machine, *, packs: bool) -> list[_Collate]:
+def _costliest_collations(num_prompts: int, machine: Machine, *, is_packed: bool) -> list[_Collate]:
     """List the collate functions that need the most memory for responses to at least ``num_prompts`` prompts."""
-    if not packs:
+    if not is_packed:
         return [padded(0).collate]
     without_sharing = partial(collate_packed, sharing=False)
     if machine.on_gpu:
@@ -360,20 +361,8 @@ def update_passes(
         prompts: the token IDs of one iteration's prompts.
         num_trained: the rows that one iteration trains on.
     """
-    token_limit, response_length = config.training.micro_batch_tokens, config.sampling.output_max_length
     num_rows = min(math.ceil(num_trained / machine.num_processes), config.training.per_device_train_batch_size)
-    row_length = prompt_length + response_length
-    row_sets = [dummy_rows(num_rows, prompt_length, response_length)]
-    if token_limit:
-        # Only a few of the longest rows fit the limit. More rows with shorter prompts would fit too, and need more
-        # logits. So give the few long rows as many response tokens as all those rows would have.
-        num_longest = min(num_rows, max(1, token_limit // row_length))
-        num_targets = min(row_length - 1, response_length * num_rows // num_longest)
-        row_sets = [dummy_rows(num_rows, row_length - num_targets, num_targets)]
-        has_spare_tokens = num_longest < num_rows and token_limit > row_length
-        if has_spare_tokens and prompt_length > LONG_PREFIX:  # more rows also fit if they share a prefix
-            row_sets.append(_with_short_responses(config, prompts, num_trained, num_rows))
-
+    row_sets = _costliest_row_sets(config, prompt_length, prompts, num_trained, num_rows)
     for rows, needs in product(row_sets, config.needs_of_phases):  # a run can switch between algorithms
         if needs.pairs and isinstance(config, AlignConfig):
             pairs = [PreferencePair(row, row) for row in rows]  # one dummy row stands for both responses
@@ -387,8 +376,30 @@ def update_passes(
         else:
             yield from token_loss_passes(rows, next_token_loss, policy, machine)
     if config.replay.replay_dataset_path:  # these texts have a loss on every token
-        rows = dummy_rows(num_rows, 0, config.sampling.prompt_max_length + response_length)
+        rows = dummy_rows(num_rows, 0, config.sampling.prompt_max_length + config.sampling.output_max_length)
         yield from token_loss_passes(rows, next_token_loss, policy, machine)
+
+
+def _costliest_row_sets(
+    config: OnPolicyConfig, prompt_length: int, prompts: Sequence[list[int]], num_trained: int, num_rows: int
+) -> list[list[TokenRow]]:
+    """Make the sets of rows from which the costliest micro-batch of up to ``num_rows`` rows can come."""
+    token_limit, response_length = config.training.micro_batch_tokens, config.sampling.output_max_length
+    if not token_limit:
+        return [dummy_rows(num_rows, prompt_length, response_length)]
+
+    # A limit of 2,000 tokens fits 2 rows of 900 + 100 tokens, or 8 rows of 150 + 100, which need four times the
+    # logits. Rows of 600 + 400 tokens cover both cases: they are the longest, and 2 of them have all 800 targets.
+    row_length = prompt_length + response_length
+    num_that_fit = min(num_rows, max(1, token_limit // row_length))
+    num_targets = min(row_length - 1, response_length * num_rows // num_that_fit)
+    longest = dummy_rows(num_rows, row_length - num_targets, num_targets)
+
+    # More rows also fit if they share a long prefix, which counts once.
+    limit_excludes_rows = num_that_fit < num_rows
+    if limit_excludes_rows and token_limit > row_length and prompt_length > LONG_PREFIX:
+        return [longest, _with_short_responses(config, prompts, num_trained, num_rows)]
+    return [longest]
 
 
 def _with_short_responses(
@@ -470,13 +481,14 @@ def _shared_prefix_length(rows: Iterable[Any], batching: Batching) -> int:
     """Count the tokens of the prefix that all rows share; 0 if it is shorter than ``LONG_PREFIX``."""
     if batching.beginnings is None:  # this batching shares no prefixes; otherwise it lists the token IDs of a row
         return 0
-    common: list[int] | None = None
-    for tokens in chain.from_iterable(map(batching.beginnings, rows)):
-        if common is None or tokens[: len(common)] != common:
-            common = tokens[: common_prefix_length([common or tokens, tokens])]
+    token_lists = chain.from_iterable(map(batching.beginnings, rows))
+    common = next(token_lists, [])
+    for tokens in token_lists:
         if len(common) < LONG_PREFIX:
-            return 0
-    return len(common or ())
+            break
+        if tokens[: len(common)] != common:
+            common = tokens[: common_prefix_length([common, tokens])]
+    return len(common) if len(common) >= LONG_PREFIX else 0
 
 
 def largest_batches(
@@ -507,13 +519,13 @@ def largest_batches(
     # Build the batch of the longest rows.
     longest = heapq.nlargest(batch_size, rows, key=batching.length)
     batching_of_longest = without_sharing or batching
-    if _share_long_prefix(longest, batching):
+    if _any_two_share_long_prefix(longest, batching):
         longest = [_with_shared_prefix(row, prefix_length, number) for number, row in enumerate(longest, 1)]
         batching_of_longest = batching
     while token_limit and len(longest) > 1 and fills(longest[:-1], batching_of_longest, token_limit):
         longest.pop()  # to be safe, the last row may exceed the limit
     batches: list[Batch] = [batching_of_longest.collate(longest)]
-    if batch_size == 1 or not _share_long_prefix(rows, batching):
+    if batch_size == 1 or not _any_two_share_long_prefix(rows, batching):
         return batches
 
     # Add each simulated batch that exceeds all batches so far in the cost for which it was chosen.
@@ -528,7 +540,7 @@ def largest_batches(
     return batches
 
 
-def _share_long_prefix(rows: Sequence[Any], batching: Batching) -> bool:
+def _any_two_share_long_prefix(rows: Sequence[Any], batching: Batching) -> bool:
     """Whether any two rows share a prefix of at least ``LONG_PREFIX`` tokens."""
     if batching.beginnings is None or any(isinstance(row, TokenRow) and row.is_packed for row in rows):
         return False

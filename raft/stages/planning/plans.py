@@ -104,7 +104,7 @@ def describe_run(config: Any, machine: Machine, data: Any = None, *, only_traini
         parts = _dpo_parts(config, machine, data)
     if only_training or "checks" in config.run.skip:
         return parts
-    return with_checks(parts, machine, decodes=not isinstance(config, RewardModelingConfig))
+    return with_checks(parts, machine, is_language_model=not isinstance(config, RewardModelingConfig))
 
 
 def _sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] | None) -> RunParts:
