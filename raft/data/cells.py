@@ -48,8 +48,8 @@ class Role(Enum):
     SHOWN = "a part of the prompt"
     RESPONSE = "the text to train on"
     RESPONSES = "one recorded response, or a list of them"
-    ANSWER = "one correct answer"
-    ANSWERS = "a correct text, or a list of accepted ones"
+    ANSWER = "one correct answer"  # as for rule:math
+    ANSWERS = "a correct text, or a list of accepted ones"  # as for rule:exact
     INDEX = "the number of the correct choice"
     JSON = "a correct object"
     STRUCTURE = "a list or an object, such as choices or tests"
@@ -167,11 +167,16 @@ class Cells:
         Returns:
             The decoded row before and after renaming.
         """
-        if not self.stores_strings:  # Arrow, or rows in memory
-            types = getattr(raw, "types", {})
-            raw = {name: self._decode_typed(str(name), value, types.get(name), rename) for name, value in raw.items()}
-            return raw, rename(raw)
+        if self.stores_strings:
+            return self._decoded_strings(raw, undecoded, rename, source)
+        types = getattr(raw, "types", {})  # Arrow, or rows in memory
+        raw = {name: self._decode_typed(str(name), value, types.get(name), rename) for name, value in raw.items()}
+        return raw, rename(raw)
 
+    def _decoded_strings(
+        self, raw: Columns, undecoded: Columns, rename: Callable[[Columns], Any], source: str
+    ) -> tuple[Columns, Columns]:
+        """Decode a row of CSV or Excel: see :meth:`decoded`."""
         # Check the columns in use for truncation by Excel.
         for name, text in raw.items():
             is_renamed = name not in undecoded
@@ -197,19 +202,22 @@ class Cells:
     def for_rewards(self, row: Row, undecoded: Columns, decoded: Columns) -> Row:
         """Put the undecoded cells back into ``row.extra``, where rewards read them.
 
-        A cell stays decoded only if built-in code needs that, and the user's code does not read its column.
+        The user's code always gets the undecoded cell. Any other cell stays decoded if built-in code needs that, or if
+        decoding has only respelt a list.
         """
         originals: Columns = {}
         for name, value in decoded.items():
             if name not in undecoded or value is undecoded[name] or _is_same(value, undecoded[name]):
                 continue
             role = self._role(str(name), undecoded)
-            is_needed = self._declared_role(str(name)) or role is Role.STORED  # built-in code needs the decoded value
-            only_spelling_changed = self.stores_strings and role in (Role.STRUCTURE, None)
-            if is_needed and self._is_read_by_user_code(str(name)):
-                self._warn_undecoded_for_user_code(name)
-            if not (is_needed or only_spelling_changed) or self._is_read_by_user_code(str(name)):
-                originals |= dict.fromkeys(row.extra.keys() & {name, plain_name(str(name))}, undecoded[name])
+            builtin_needs_decoded = self._declared_role(str(name)) or role is Role.STORED
+            only_spelling_changed = self.stores_strings and role in (Role.STRUCTURE, None)  # [12 30] -> [12, 30]
+            if self._is_read_by_user_code(str(name)):
+                if builtin_needs_decoded:
+                    self._warn_undecoded_for_user_code(name)
+            elif builtin_needs_decoded or only_spelling_changed:
+                continue  # the cell stays decoded
+            originals |= dict.fromkeys(row.extra.keys() & {name, plain_name(str(name))}, undecoded[name])
         return replace(row, extra={**row.extra, **originals}) if originals else row
 
     @cached_property
@@ -291,12 +299,15 @@ class Cells:
         """Decode a cell for the prompt. Lists of strings or messages are parsed, others are shown as JSON."""
         if name == "context" and messages_in(value := parse_printed(text)):
             return value
-        if not (text.startswith(("[", "{")) and self._has_only(column, _LIST_FORMS | {_Form.OBJECT})):
+        is_list_or_object = text.startswith(("[", "{")) and self._has_only(column, _LIST_FORMS | {_Form.OBJECT})
+        if not is_list_or_object:
             if plain_name(column) not in self.shown and _is_list_of(parse_nested(text), str):
                 self._warn(name, f"is shown as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
         _refuse_abridged(name, text, source)
-        if (value := parse_printed(text)) != [] and not _is_list_of(value, str):
+        value = parse_printed(text)
+        is_list_of_passages = value == [] or _is_list_of(value, str)
+        if not is_list_of_passages:
             value = json.dumps(value, ensure_ascii=False)
         if value != text:
             self._warn(name, f"is shown as lists or objects. If its cells are texts, save {_AS_JSONL}")
@@ -308,16 +319,7 @@ class Cells:
             return text
         if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
             return value
-
-        # A column holds alternatives if some cell has a clear list form, and all others have that or an ambiguous form.
-        ambiguous_forms = {_Form.BLANK, _Form.EMPTY_LIST, _Form.NUMBERS}  # [1, 3] may be an interval
-        list_forms = {_Form.STRINGS}
-        if role is not Role.ANSWER:  # in mathematics, [1 2 3] is one vector
-            list_forms |= {_Form.NUMPY_NUMBERS, _Form.ABRIDGED}
-        if role in (Role.ANSWER, Role.ANSWERS):  # a recorded response may be a JSON list
-            list_forms.add(_Form.JSON_STRINGS)
-        is_all_ambiguous = self._has_only(column, ambiguous_forms)
-        if is_all_ambiguous or not self._has_only(column, ambiguous_forms | list_forms):
+        if not self._holds_alternatives(column, role):
             if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact prints a warning itself
                 self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
             return text
@@ -325,6 +327,18 @@ class Cells:
         if not self._is_read_by_user_code(name):
             self._warn(name, f"is read as lists of alternatives. If a whole list is one answer, save {_AS_JSONL}")
         return [*value, text] if value and role is Role.ANSWERS else value  # rule:exact accepts the whole text too
+
+    def _holds_alternatives(self, column: str, role: Role) -> bool:
+        """Whether each cell of a column lists alternatives, as ``['Ulm', 'Bonn']`` does, instead of being one text."""
+        ambiguous_forms = {_Form.BLANK, _Form.EMPTY_LIST, _Form.NUMBERS}  # [1, 3] may be an interval
+        if self._has_only(column, ambiguous_forms):
+            return False
+        list_forms = {_Form.STRINGS}
+        if role is not Role.ANSWER:  # in mathematics, [1 2 3] is one vector
+            list_forms |= {_Form.NUMPY_NUMBERS, _Form.ABRIDGED}
+        if role in (Role.ANSWER, Role.ANSWERS):  # a recorded response may be a JSON list
+            list_forms.add(_Form.JSON_STRINGS)
+        return self._has_only(column, ambiguous_forms | list_forms)
 
     def _decode_typed(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
         """Decode a cell of a typed table such as Arrow: dates and class indices become text, and float32 is rounded.

@@ -4,7 +4,9 @@
 messages in those columns to OpenAI's format.
 
 Capitalised names in comments, such as ShareGPT, Alpaca, LMFlow and LLaMA-Factory, are data sets or training tools with
-a format of their own, as is ms-swift. A *reply* is a response column, and ``source`` is a row's location for errors.
+a format of their own, as is ms-swift. ``source`` is a row's location for errors.
+
+A *reply* is a column with a response, and an *answer* is an assistant turn within a list of messages.
 ``parse_nested`` parses a list or an object that is stored as a string, and returns any other value unchanged.
 """
 
@@ -12,10 +14,11 @@ import re
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from decimal import Decimal
+from functools import partial
 from typing import Any, TypeGuard
 
 from raft.core.errors import UserError
-from raft.data.cells import NEVER_TEXT_COLUMNS, ROLE_KEY, ColumnTest, messages_in
+from raft.data.cells import NEVER_TEXT_COLUMNS, ROLE_KEY, messages_in
 from raft.data.chat.json_schema import properties_of, resolved
 from raft.data.chat.thoughts import REASONING_KEYS, THINK, leading_thoughts, with_thoughts
 from raft.data.chat.tool_calls import decoded_schema, objects_in
@@ -63,13 +66,14 @@ _OPENAI_SIDES = {"preferred_output": "chosen", "non_preferred_output": "rejected
 
 
 def standardized(
-    raw: Columns, source: str, *, trains: bool, parses_tool_messages: ColumnTest
+    raw: Columns, source: str, *, is_for_training: bool, user_code_test: Callable[[str], bool]
 ) -> tuple[Columns, dict[str, str]]:
     """Rewrite a row with the standard column names and structure, such as ``Problem`` -> ``question``.
 
     Args:
-        trains: whether a reply is a text to train on, not a reference answer.
-        parses_tool_messages: whether a string in a column is also parsed if its messages have tool calls or results.
+        is_for_training: whether a reply is a text to train on. Otherwise it is a reference that a reward checks.
+        user_code_test: a function that tells whether a column is a reference that the user's own reward code reads.
+            There, a string that spells tool calls or results stays a string, because that code may parse it itself.
 
     Returns:
         The row, and a map from the new name of each renamed column to its name in the file.
@@ -82,16 +86,23 @@ def standardized(
 
     # Each step changes `row` in place.
     _standardize_names(row, rename, source)
-    _parse_text_columns(row, source, parses_tool_messages)
-    for name in (*DIALOGUE_COLUMNS, "prompt", *PAIR_REPLY_COLUMNS, *(REPLY_COLUMNS if trains else ())):
+    _parse_text_columns(row, source, user_code_test)
+    for name in (*DIALOGUE_COLUMNS, "prompt", *PAIR_REPLY_COLUMNS, *(REPLY_COLUMNS if is_for_training else ())):
         if isinstance(row.get(name), list):
-            row[name] = [message for turn in row[name] for message in _messages_of(turn, parses_tool_messages(name))]
+            row[name] = [message for turn in row[name] for message in _messages_of(turn)]
     if not _has_prompt(row) and isinstance(turns := parse_nested(row.get("turns")), list) and turns:
         row["prompt"] = turns[0]  # MT-bench: later questions need answers that the file does not have
     if _prompt_includes_output(row):  # it would give the answer away, so the column instruction becomes the prompt
         rename("prompt", "full_text")
-    _standardize_reply(row, rename, trains=trains, has_renamed_rejected="rejected" in origins)
-    if trains:
+
+    # Move the reply to a column where the parser finds it.
+    if "rejected" in origins and row.get("chosen") is None:  # ms-swift has rejected_response, but no column chosen
+        _move_reply_to_chosen(row, rename)
+    elif dialogue_column := _answered_dialogue_column(row):
+        _move_lone_answer_to_text(row, dialogue_column)
+    else:
+        _move_overlooked_reply_to_response(row, rename, is_for_training=is_for_training)
+    if is_for_training:
         _stringify_replies(row, source)
     return row, origins
 
@@ -113,35 +124,57 @@ def _standardize_names(row: Columns, rename: Callable[[str, str], None], source:
             rename(old, new)
 
 
-def _standardize_reply(
-    row: Columns, rename: Callable[[str, str], None], *, trains: bool, has_renamed_rejected: bool
+def _dialogue_column(row: Columns) -> str | None:
+    """Name the column ``messages`` or ``conversations`` if it has any turns."""
+    return next((name for name in DIALOGUE_COLUMNS if isinstance(row.get(name), list) and row[name]), None)
+
+
+def _answered_dialogue_column(row: Columns) -> str | None:
+    """Name the dialogue's column if its last turn is an answer."""
+    name = _dialogue_column(row)
+    return name if name and role_of(row[name][-1]) == "assistant" else None
+
+
+def _reply_column(row: Columns) -> str | None:
+    return next((name for name in (*REPLY_COLUMNS, "solution") if not is_missing(row.get(name))), None)
+
+
+def _move_reply_to_chosen(row: Columns, rename: Callable[[str, str], None]) -> None:
+    """Complete a pair that has only ``rejected``: the dialogue's last answer, or else the reply, becomes ``chosen``."""
+    if dialogue_column := _answered_dialogue_column(row):
+        *earlier_turns, answer = row[dialogue_column]
+        row[dialogue_column], row["chosen"] = earlier_turns, answer
+    elif reply_column := _reply_column(row):
+        rename(reply_column, "chosen")
+
+
+def _move_lone_answer_to_text(row: Columns, dialogue_column: str) -> None:
+    """Turn a dialogue that is only one answer, without any question, into a plain text."""
+    if len(row[dialogue_column]) == 1:
+        (answer,) = row.pop(dialogue_column)
+        row["text"] = answer.get("content") or answer.get("value") or ""
+
+
+def _move_overlooked_reply_to_response(
+    row: Columns, rename: Callable[[str, str], None], *, is_for_training: bool
 ) -> None:
-    """Move a row's reply to a column where the parser finds it, in place.
-
-    Args:
-        has_renamed_rejected: whether ``rejected`` had another name in the file, such as ``rejected_response``.
-    """
-    dialogue_column = next((name for name in DIALOGUE_COLUMNS if isinstance(row.get(name), list) and row[name]), None)
-    ends_with_answer = dialogue_column is not None and role_of(row[dialogue_column][-1]) == "assistant"
-    reply_column = next((name for name in (*REPLY_COLUMNS, "solution") if not is_missing(row.get(name))), None)
-    if has_renamed_rejected and row.get("chosen") is None:  # ms-swift: the ordinary answer is the chosen one
-        if dialogue_column and ends_with_answer:
-            row[dialogue_column], row["chosen"] = row[dialogue_column][:-1], row[dialogue_column][-1]
-        elif reply_column:
-            rename(reply_column, "chosen")
-    elif dialogue_column and ends_with_answer and len(row[dialogue_column]) == 1:  # an answer alone is a plain text
-        (message,) = row.pop(dialogue_column)
-        row["text"] = message.get("content") or message.get("value") or ""
-    elif reply_column and (trains or reply_column in ("response", "completion")) and not ends_with_answer:
-        layout = format_of(row)
-        # The known formats find a prompt but not this reply, as for the columns question and solution.
-        if layout and not layout.replies and layout.prompt != "text":
-            if dialogue_column:
-                rename(dialogue_column, "prompt")
-            rename(reply_column, "response")
+    """Rename a reply that no known format pairs with this prompt: question + solution -> question + response."""
+    reply_column = _reply_column(row)
+    if reply_column is None:
+        return
+    if not is_for_training and reply_column not in ("response", "completion"):
+        return  # a reference, such as solution, keeps the name by which rewards read it
+    layout = format_of(row)
+    if layout is None or layout.prompt == "text":
+        return  # the row has no prompt to reply to
+    if layout.replies:
+        return  # the format already includes a reply, as question + answer does
+    if dialogue_column := _dialogue_column(row):  # no format has messages + response, but one has prompt + response
+        rename(dialogue_column, "prompt")
+    rename(reply_column, "response")
 
 
-def _parse_text_columns(row: Columns, source: str, parses_tool_messages: ColumnTest) -> None:
+def _parse_text_columns(row: Columns, source: str, user_code_test: Callable[[str], bool]) -> None:
     """Parse the strings that stand for messages, lists or numbers, in place. Even JSON files may have such strings."""
     for name in NEVER_TEXT_COLUMNS:
         if isinstance(text := row.get(name), str):
@@ -158,32 +191,46 @@ def _parse_text_columns(row: Columns, source: str, parses_tool_messages: ColumnT
         if "\r\n" in text and parse_markup(unix_text := text.replace("\r\n", "\n")):
             row[name] = unix_text
         elif name not in ("text", "input") and text.lstrip().startswith(("[", "{")) and ROLE_KEY.search(text):
-            row[name] = _text_or_messages(name, row, source, parses_tool_messages(name))
+            row[name] = _text_or_messages(name, row, source, is_read_by_user_code=user_code_test(name))
 
 
-def _text_or_messages(name: str, row: Columns, source: str, parses_tool_messages: bool) -> Any:
-    """Parse a string cell as messages if it clearly holds some; otherwise return the string."""
+def _text_or_messages(name: str, row: Columns, source: str, *, is_read_by_user_code: bool) -> Any:
+    """Parse the string in the column ``name`` if it clearly stands for messages; otherwise return the string."""
     text = row[name]
-    start = _MESSAGES_START.match(text)
     value = parse_nested(text)
+    # A plain question such as "Write a dialogue as JSON" has a reply that only looks like messages.
+    is_reply_to_plain_question = name in REPLY_COLUMNS and not isinstance(row.get("prompt"), list)
 
-    # A plain question may ask for a conversation in JSON, so the response to such a question stays a string.
-    may_be_text = name in REPLY_COLUMNS and not isinstance(row.get("prompt"), list)
-    are_plain_messages = start and all(map(role_of, value if isinstance(value, list) else [value]))
-    if (turns := messages_in(value)) and (parses_tool_messages or are_plain_messages):
-        is_reply = isinstance(value, list) and ROLES.get(speaker(turns[0])) == "assistant"
-        return turns if is_reply or not may_be_text else text
+    # The string cannot be parsed. That is an error if it starts as a list of messages: '[{"role": "user", "cont'.
+    if value is text:
+        if _starts_as_message_list(text) and not is_reply_to_plain_question:
+            raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
+        return text
 
-    # LMFlow stores each side of a pair as {"messages": [...]}.
-    is_lmflow_side = name in PAIR_REPLY_COLUMNS and isinstance(value, dict) and "prompt" not in row
-    if parses_tool_messages and is_lmflow_side:
+    # The string is one message, or a list of messages.
+    if messages := messages_in(value):
+        if is_read_by_user_code and not _spells_plain_messages(text, value):
+            return text
+        if is_reply_to_plain_question:  # only '[{"role": "assistant", ...}]' is a reply in the form of messages
+            starts_with_answer = isinstance(value, list) and ROLES.get(speaker(messages[0])) == "assistant"
+            return messages if starts_with_answer else text
+        return messages
+
+    # The string is one side of a pair, as LMFlow stores it: '{"messages": [...]}', which includes the prompt.
+    if name in PAIR_REPLY_COLUMNS and isinstance(value, dict) and "prompt" not in row:
         return value if messages_in(value.get("messages")) else text
-
-    is_unparsed = value is text
-    looks_like_list = start and "[" in start[0] and re.search(r"""['"](role|from)['"]""", text)
-    if is_unparsed and looks_like_list and not may_be_text:
-        raise_field_error(source, name, "messages as text that cannot be parsed (truncated?)", "a complete list")
     return text
+
+
+def _starts_as_message_list(text: str) -> bool:
+    start = _MESSAGES_START.match(text)
+    return bool(start and "[" in start[0] and re.search(r"""['"](role|from)['"]""", text))
+
+
+def _spells_plain_messages(text: str, value: Any) -> bool:
+    """Whether ``text``, which parses as ``value``, has only system, user and assistant messages with a content."""
+    messages = value if isinstance(value, list) else [value]
+    return bool(_MESSAGES_START.match(text)) and all(map(role_of, messages))
 
 
 def _openai_input(value: Any, source: str) -> Columns:
@@ -195,15 +242,14 @@ def _openai_input(value: Any, source: str) -> Columns:
     return {}
 
 
-def _messages_of(turn: Any, parses_tool_messages: bool) -> list[Any]:
+def _messages_of(turn: Any) -> list[Any]:
     """Return the messages that one item of a conversation stands for.
 
     An exchange such as ``{"human": ..., "assistant": ...}`` gives several. In a single message, the keys
     ``loss_weight`` and ``value`` of LLaMA-Factory v1 are copied to ``weight`` and ``text``.
     """
     if isinstance(turn, str) and isinstance(parsed := parse_nested(turn), dict) and "role" in parsed:
-        # `datasets` saves a list of its Json type as one string per message.
-        turn = parsed if parses_tool_messages or str(parsed["role"]) in ROLES else turn
+        turn = parsed  # `datasets` saves a list of its Json type as one string per message
     if not isinstance(turn, dict):
         return [turn]
     for question_key, answer_key in (("human", "assistant"), ("user", "assistant"), ("input", "output")):
@@ -261,7 +307,7 @@ def with_openai_messages(
     This also merges turns that were logged in parts, and sorts tool results into the order of their calls.
 
     Args:
-        has_added_nulls: whether the row comes from Arrow: see :func:`_with_restored_arguments`.
+        has_added_nulls: whether the row comes from Arrow: see :func:`_restored_call`.
     """
     # Plain strings have no messages to convert.
     if "text" in names and isinstance(row["text"], str):
@@ -284,26 +330,32 @@ def with_openai_messages(
         if converted_row.get(name):
             with suppress(ValueError, RecursionError):
                 schemas = _decoded_tools(converted_row[name])
-    has_flags = any(isinstance(row.get(name), list) for name in LOSS_FLAG_COLUMNS)
 
-    def restored(message: Columns) -> Columns:
-        return _with_decoded_tools(_with_restored_arguments(message, schemas, is_json_file, has_added_nulls))
+    # Convert the messages. If a column has one loss flag per message, merging messages would misalign the flags.
+    may_merge = not any(isinstance(row.get(name), list) for name in LOSS_FLAG_COLUMNS)
+    restore_call = partial(_restored_call, schemas=schemas, is_json_file=is_json_file, has_added_nulls=has_added_nulls)
+    converted_row = _with_decoded_tools(converted_row)
+    return converted_row | {name: _converted_column(row[name], restore_call, may_merge=may_merge) for name in names}
 
-    def converted(value: Any) -> Any:
-        """Convert the messages in one column. Invalid values stay unchanged, for the parser to report."""
-        if isinstance(value, list) and all(map(is_plain_message, value)):
-            return value
-        if isinstance(value, dict):  # an object with a list of messages, or a single message
-            inner = {key: converted(value[key]) for key in DIALOGUE_COLUMNS if isinstance(value.get(key), list)}
-            return value | inner if inner else restored(_with_reasoning_in_content(value))
-        if not (_is_list_of_objects(value) and all("role" in item or "from" in item for item in value)):
-            return value
-        messages = [_with_reasoning_in_content(part) for message in value for part in _as_openai_messages(message)]
-        if not has_flags:  # a column with one flag per message would no longer line up
-            messages = _merge_split_turns(messages)
-        return _sort_tool_results([*map(restored, messages)])
 
-    return _with_decoded_tools(converted_row) | {name: converted(row[name]) for name in names}
+def _converted_column(value: Any, restore_call: Callable[[Any], Any], *, may_merge: bool) -> Any:
+    """Convert the messages in one column. Invalid values stay unchanged, for the parser to report."""
+    if isinstance(value, dict):
+        dialogue_keys = [key for key in DIALOGUE_COLUMNS if isinstance(value.get(key), list)]
+        if dialogue_keys:  # {"messages": [...]}
+            return value | {
+                key: _converted_column(value[key], restore_call, may_merge=may_merge) for key in dialogue_keys
+            }
+        return _with_restored_calls(_with_reasoning_in_content(value), restore_call)  # a single message
+
+    if not _is_list_of_objects(value) or all(map(is_plain_message, value)):
+        return value
+    if not all("role" in item or "from" in item for item in value):  # objects, but not messages
+        return value
+    messages = [_with_reasoning_in_content(part) for message in value for part in _as_openai_messages(message)]
+    if may_merge:
+        messages = _merge_split_turns(messages)
+    return _sort_tool_results([_with_restored_calls(message, restore_call) for message in messages])
 
 
 def _decoded_tools(value: Any) -> list[Columns]:
@@ -434,10 +486,17 @@ def _as_one_turn(first: Columns, second: Columns) -> Columns | None:
     return None
 
 
-def _with_restored_arguments(
-    message: Columns, schemas: list[Columns], is_json_file: bool, has_added_nulls: bool
-) -> Columns:
-    """Undo the changes that Arrow makes to the arguments of a message's tool calls.
+def _with_restored_calls(message: Columns, restore_call: Callable[[Any], Any]) -> Columns:
+    """Apply ``restore_call`` to each tool call of a message, and decode the tools that the message lists."""
+    if isinstance(message.get("function_call"), dict):
+        message = message | {"function_call": restore_call(message["function_call"])}
+    elif isinstance(message.get("tool_calls"), list):
+        message = message | {"tool_calls": [*map(restore_call, message["tool_calls"])]}
+    return _with_decoded_tools(message)
+
+
+def _restored_call(call: Any, schemas: list[Columns], is_json_file: bool, has_added_nulls: bool) -> Any:
+    """Undo the changes that Arrow makes to the arguments of a tool call.
 
     Arrow adds missing keys as null, and turns integers into floats if their field also has floats. Any file may have
     been exported from Arrow, so null arguments are removed, except where the model probably wrote the null:
@@ -446,30 +505,23 @@ def _with_restored_arguments(
     * A null is kept for an argument that is required and nullable.
     * Unless the row comes directly from Arrow (``has_added_nulls``), a null is kept if it overrides a default.
     """
-
-    def restored(call: Any) -> Any:
-        if not isinstance(call, dict):
-            return call
-        if isinstance(call.get("function"), dict):
-            return call | {"function": restored(call["function"])}
-        arguments = next((call[key] for key in ARGUMENT_KEYS if call.get(key) is not None), {})
-        properties = properties_of(schemas, str(call.get("name")))
-        if not isinstance(arguments, dict):
-            return call | {"arguments": arguments}
-        parameters = next((tool.get("parameters") for tool in schemas if tool["name"] == call.get("name")), None)
-        cleaned = without_added_nulls(arguments, resolved(parameters), keeps_overrides=not has_added_nulls)
-        restored_arguments = {}
-        for key, value in arguments.items():
-            if is_json_file and key in properties:
-                restored_arguments[key] = value
-            elif key in cleaned:
-                restored_arguments[key] = _restore_integer(cleaned[key], properties.get(key, {}))
-        return call | {"arguments": restored_arguments}
-
-    if isinstance(message.get("function_call"), dict):
-        return message | {"function_call": restored(message["function_call"])}
-    calls = message.get("tool_calls")
-    return message | {"tool_calls": [*map(restored, calls)]} if isinstance(calls, list) else message
+    if not isinstance(call, dict):
+        return call
+    if isinstance(call.get("function"), dict):  # OpenAI wraps a call: {"type": "function", "function": {...}}
+        return call | {"function": _restored_call(call["function"], schemas, is_json_file, has_added_nulls)}
+    arguments: Any = next((call[key] for key in ARGUMENT_KEYS if call.get(key) is not None), {})
+    properties = properties_of(schemas, str(call.get("name")))
+    if not isinstance(arguments, dict):  # such as JSON text, which Arrow does not change
+        return call | {"arguments": arguments}
+    parameters = next((tool.get("parameters") for tool in schemas if tool["name"] == call.get("name")), None)
+    cleaned = without_added_nulls(arguments, resolved(parameters), keeps_overrides=not has_added_nulls)
+    restored_arguments = {}
+    for key, value in arguments.items():
+        if is_json_file and key in properties:
+            restored_arguments[key] = value
+        elif key in cleaned:
+            restored_arguments[key] = _restore_integer(cleaned[key], properties.get(key, {}))
+    return call | {"arguments": restored_arguments}
 
 
 def _restore_integer(value: Any, schema: Columns) -> Any:

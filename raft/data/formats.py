@@ -221,20 +221,14 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) 
     tokens = error = None
 
     is_dialogue = layout.prompt in DIALOGUE_COLUMNS
-    # A prompt column whose messages end with an assistant turn gives the start of the answer.
-    may_have_prefill = not is_dialogue and isinstance(columns.get(str(layout.prompt)), list)
-    roles = [message["role"] for message in messages[-2:]]
-    prefill = messages[-1]["content"] if may_have_prefill and roles == ["user", "assistant"] else ""
+    prefill = "" if is_dialogue else _prefill_of(messages, columns.get(str(layout.prompt)))
 
     # Append the reply. A reference answer such as 42 is an error only for a caller that trains on it, so the error is
     # stored in the row instead of being raised.
     if layout.replies:
         name = layout.replies[0]
         if _is_reference(columns[name]):
-            problem = f'{source}: field "{name}": found {type_name(columns[name])}'
-            error = f"{problem}, expected a string, a message or a list of messages"
-            if isinstance(columns[name], list | dict):
-                error += f". {JSON_REMEDY}"
+            error = _reference_error(columns[name], source, name)
         else:
             messages = parse_reply(columns[name], source, name, messages, is_marked_up=_is_markup(layout, columns))
             tokens = _token_ids(columns, "response_tokens", source)
@@ -253,6 +247,18 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) 
         reply_error=error,
         prefill="" if uses_tools(messages) and split_calls(prefill)[1] else prefill,  # a tool call is a whole answer
     )
+
+
+def _prefill_of(messages: list[Message], prompt_cell: object) -> str:
+    """Return the start of the answer, if a prompt column is a list such as [user: "2+2?", assistant: "It is"]."""
+    last_roles = [message["role"] for message in messages[-2:]]
+    return messages[-1]["content"] if isinstance(prompt_cell, list) and last_roles == ["user", "assistant"] else ""
+
+
+def _reference_error(value: object, source: str, name: str) -> str:
+    """Write the error for a caller that wants to train on a reference answer, such as 42 or a list."""
+    error = f'{source}: field "{name}": found {type_name(value)}, expected a string, a message or a list of messages'
+    return f"{error}. {JSON_REMEDY}" if isinstance(value, list | dict) else error
 
 
 def _is_reference(value: object) -> bool:
@@ -302,7 +308,7 @@ def _parse_preference(layout: ColumnFormat, columns: Columns, source: str) -> Ro
     dialogues = []
     for name, value in zip(layout.replies, (better, worse), strict=True):
         # Some files repeat the prompt in each reply, others do not.
-        turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_candidate=True)
+        turns = parse_reply(value, source, name, prompt, is_marked_up=is_marked_up, is_pair_side=True)
         dialogue, _ = pop_loss_flags(_with_conversation_columns(turns, columns, source))  # pairs ignore loss flags
         dialogues.append(dialogue)
 
@@ -458,7 +464,8 @@ def split_common_turns(
 def take_branches(dialogues: list[list[Message]]) -> tuple[tuple[Message, ...], ...]:
     """Cut out and return each dialogue's branch: the turns from the first differing answer to just before the last.
 
-    The dialogues are changed in place, so that they differ only in their last answer.
+    The dialogues are changed in place, so that they differ only in their last answer. For example, [question, call,
+    result, answer] and [question, other answer] have the branches (call, result) and ().
     """
     # From the first difference on, spell each side's roles by their initials, such as "aua".
     start = next((i for i, (left, right) in enumerate(zip(*dialogues, strict=False)) if left != right), None)
@@ -511,10 +518,10 @@ class VoteColumns:
             wins = [truth_of(row[name]) for name in self.verdicts]
             return wins.index(True) if wins.count(True) == 1 else None
         (column,) = self.verdicts
-        vote = _plain_value(row[column])
-        if _NO_WINNER.fullmatch(vote):
+        verdict = _plain_value(row[column])
+        if _NO_WINNER.fullmatch(verdict):
             return None
-        winners = [side for side in (0, 1) if vote in self._names_of(side, row)]
+        winners = [side for side in (0, 1) if verdict in self._names_of(side, row)]
         if len(winners) != 1:
             expected = f"{', '.join(self.suffixes)} or tie, to choose between {' and '.join(self.sides)}"
             raise_field_error(source, column, describe_value(row[column]), expected)
@@ -532,15 +539,15 @@ class VoteColumns:
 
     def as_pair(self, row: Mapping[str, Any], winner: int, source: str) -> Columns:
         """Replace the columns of the vote by ``chosen`` and ``rejected``."""
-        others = {name: value for name, value in row.items() if name not in (*self.sides, *self.verdicts)}
+        columns = {name: value for name, value in row.items() if name not in (*self.sides, *self.verdicts)}
         pair = {"chosen": row[self.sides[winner]], "rejected": row[self.sides[1 - winner]]}
         if self.has_lists_of_turns(row):
             pair = {name: _interleaved(row["prompt"], answers) for name, answers in pair.items()}
-            others["prompt"] = None
-        turn = next((value for name, value in row.items() if plain_name(str(name)) == "turn"), None)
-        return others | {
-            name: "" if side is None else _up_to_judged_turn(turn, side, source) for name, side in pair.items()
-        }
+            columns["prompt"] = None  # each side now includes the questions
+        judged_turn = next((value for name, value in row.items() if plain_name(str(name)) == "turn"), None)
+        for name, side in pair.items():
+            columns[name] = "" if side is None else _up_to_judged_turn(judged_turn, side, source)
+        return columns
 
 
 def _up_to_judged_turn(turn: object, side: Any, source: str) -> Any:

@@ -190,33 +190,33 @@ def parse_reply(
     prompt: list[Message],
     *,
     is_marked_up: bool = False,
-    is_candidate: bool = False,
+    is_pair_side: bool = False,
 ) -> list[Message]:
     """Append a reply column to ``prompt``: text, a message, a list or object of messages, or a dialogue.
 
     Args:
         is_marked_up: the prompt column is a dialogue with markup, so the reply may have markup as well.
-        is_candidate: the reply belongs to a preference pair, whose replies may be dialogues that repeat the prompt.
+        is_pair_side: the reply belongs to a preference pair, whose replies may be dialogues that repeat the prompt.
     """
     # A string is the assistant's text, unless it is a dialogue with markup that continues the prompt.
     if isinstance(value, str):
         text = require_string(value, source, field)
-        turns = parse_markup(text) if is_marked_up or is_candidate else None
-        dialogue = None if turns is None else _continued(prompt, turns, is_marked_up)
-        # Any other dialogue is text that the assistant was asked to write.
-        return dialogue or [*prompt, assistant(text.strip() if is_marked_up else text)]
+        turns = parse_markup(text) if is_marked_up or is_pair_side else None
+        if turns is not None and (dialogue := _continued(prompt, turns, is_marked_up)):
+            return dialogue
+        return [*prompt, assistant(text.strip() if is_marked_up else text)]
 
     try:
         turns = _reply_messages(value, source, field)
     except UserError as error:
-        if is_candidate:
+        if is_pair_side:
             raise
         raise UserError(f"{error}. {JSON_REMEDY}") from None
     if turns[0]["role"] == "assistant":
         return [*prompt, *turns]
 
-    # The reply does not start with an answer, so it should repeat the prompt. A pair may repeat only its last turns.
-    if is_candidate:
+    # The reply does not start with an answer, so it should repeat the prompt.
+    if is_pair_side:  # a side may repeat only the prompt's last turns, and then gets the turns before those
         start = next((i for i in range(len(prompt)) if _repeats(prompt[i:], turns)), 0)
         return [*prompt[:start], *turns]
     # Keep the prompt's system message, unless the reply has its own.
@@ -229,23 +229,25 @@ def parse_reply(
 
 def _repeats(prompt: list[Message], turns: list[Message]) -> bool:
     """Whether ``turns`` start with the messages of ``prompt``, ignoring white space; True for an empty prompt."""
-    prompt_turns, reply_turns = (
-        [(turn["role"], turn["content"].strip()) for turn in messages] for messages in (prompt, turns)
-    )
-    if not any(role == "system" for role, _ in prompt_turns[:1]):
-        reply_turns = [turn for turn in reply_turns if turn[0] != "system"]
-    return reply_turns[: len(prompt_turns)] == prompt_turns or not any(content for _, content in prompt_turns)
+    prompt_turns = [(turn["role"], turn["content"].strip()) for turn in prompt]
+    if not any(content for _, content in prompt_turns):
+        return True
+    if prompt[0]["role"] != "system":  # the reply may add a system message that the prompt lacks
+        turns = [turn for turn in turns if turn["role"] != "system"]
+    return [(turn["role"], turn["content"].strip()) for turn in turns[: len(prompt)]] == prompt_turns
 
 
 def _continued(prompt: list[Message], turns: list[Message], is_marked_up: bool) -> list[Message] | None:
     """Append the new turns of ``turns`` to ``prompt``; None if they do not continue it."""
-    if is_marked_up and turns[0]["role"] == "assistant":
+    if is_marked_up and turns[0]["role"] == "assistant":  # the prompt is "Human: Hi", and the reply "Assistant: Hello"
         return [*prompt, *turns]
-    prompt_turns = [message for message in prompt if message["role"] != "system"]
-    if not any(message["content"].strip() for message in prompt_turns):
-        return [*(message for message in prompt if message["role"] == "system"), *turns]
-    stripped_prompt = [{**message, "content": message["content"].strip()} for message in prompt_turns]
-    return [*prompt, *turns[len(prompt_turns) :]] if turns[: len(prompt_turns)] == stripped_prompt else None
+    system = [message for message in prompt if message["role"] == "system"]
+    prompt_turns = [{**turn, "content": turn["content"].strip()} for turn in prompt if turn["role"] != "system"]
+    if not any(turn["content"] for turn in prompt_turns):  # the prompt is empty, so the reply is the whole dialogue
+        return [*system, *turns]
+    if turns[: len(prompt_turns)] == prompt_turns:  # the reply repeats the prompt: "Human: Hi ... Assistant: Hello"
+        return [*prompt, *turns[len(prompt_turns) :]]
+    return None
 
 
 def _reply_messages(value: object, source: str, field: str) -> list[Message]:

@@ -69,8 +69,8 @@ class OtherColumns:
         unused: the columns that the model does not see: the name in the file -> the name that rewards know.
     """
 
-    def __init__(self, reading: ReadingConfig, readers: Readers, *, trains: bool) -> None:
-        self._reading, self._readers, self._trains = reading, readers, trains
+    def __init__(self, reading: ReadingConfig, readers: Readers, *, is_for_training: bool) -> None:
+        self._reading, self._readers, self._is_for_training = reading, readers, is_for_training
         self.added: dict[str, None] = {}
         self.withheld: dict[str, None] = {}
         self.exposed: dict[str, None] = {}
@@ -110,12 +110,7 @@ class OtherColumns:
         response = row.messages[-1]["content"] if row.kind == "conversation" else None
         unused = [name for name, value in others.items() if name not in added_by_raft and value != response]
         self._record_unused(row, unused, origins, references)
-
-        # Reward functions also get a renamed column by its name in the file, unless parsing has consumed it.
-        under_old_names = {
-            old: raw[old] for new, old in origins.items() if new not in row.columns or new in (*row.extra, "rejected")
-        }
-        return replace(row, extra={**row.extra, **under_old_names}) if under_old_names else row
+        return _with_original_names(row, raw, origins)
 
     def _with_visible_parts(
         self, row: Row, others: Mapping[str, Any], origins: Mapping[str, str], references: Collection[str]
@@ -128,20 +123,22 @@ class OtherColumns:
         def is_read_by_reward(name: str) -> bool:
             return name in KNOWN_COLUMNS and any(map(self._readers.names, {name, name_in_file(name)}))
 
+        # Withhold the columns that may give the answer away.
         reward_columns = {*filter(is_read_by_reward, others)}
-        hidden = {*references, *reward_columns.intersection(_AMBIGUOUS_COLUMNS)}
+        withheld = {*references, *reward_columns.intersection(_AMBIGUOUS_COLUMNS)}
         # Stored configs may have the entry "input?": that column may be the whole prompt, but is never added to one.
         if "input?" in self._reading.reference_columns:
-            hidden.add("input")
-        if hidden:
-            wanted = [name for part in _prompt_parts(row, others) for name in part.columns]
-            self.withheld |= dict.fromkeys(name_in_file(name) for name in wanted if name in hidden)
-        visible = {name: value for name, value in others.items() if name not in hidden}
+            withheld.add("input")
+        if withheld:
+            would_be_added = [name for part in _prompt_parts(row, others) for name in part.columns]
+            self.withheld |= dict.fromkeys(name_in_file(name) for name in would_be_added if name in withheld)
+
+        # Add the rest. If a reward reads one of them, it may be the answer, unless it holds the choices.
+        visible = {name: value for name, value in others.items() if name not in withheld}
         row, added, already_present = _with_parts(row, _prompt_parts(row, visible))
+        exposed = [name for name in added if name in reward_columns and name not in CHOICE_COLUMNS]
         self.added |= dict.fromkeys(map(name_in_file, added))
-        self.exposed |= dict.fromkeys(
-            name_in_file(name) for name in added if name in reward_columns and name not in CHOICE_COLUMNS
-        )
+        self.exposed |= dict.fromkeys(map(name_in_file, exposed))
         return row, added + already_present
 
     def _record_label(self, row: Row, others: Collection[str]) -> None:
@@ -159,7 +156,7 @@ class OtherColumns:
         if row.is_dialogue and row.kind == "conversation":
             self._has_dialogues = True
         expected = {*_NEVER_REPORTED}
-        if not self._trains:
+        if not self._is_for_training:
             expected.update(references)
             if row.kind == "prompt":
                 expected.add("answer")
@@ -175,9 +172,13 @@ class OtherColumns:
         That is the case if a label is not boolean, or if each label always has the same response, such as 0 with
         "negative" and 1 with "positive".
         """
-        labels = self._responses_by_label
-        is_one_text_each = 1 < len(labels) < self._num_labelled and all(len(texts) == 1 for texts in labels.values())
-        return is_one_text_each or bool(labels.keys() - {"0", "1", "true", "false"})
+        responses_by_label = self._responses_by_label
+        if responses_by_label.keys() - {"0", "1", "true", "false"}:
+            return True
+        num_labels = len(responses_by_label)
+        if num_labels < 2 or num_labels == self._num_labelled:  # a pattern needs two labels, and one that repeats
+            return False
+        return all(len(responses) == 1 for responses in responses_by_label.values())
 
     def ambiguity_error(self, path: str) -> str:
         """Return an error message if plain texts have a column that may be their response; "" otherwise."""
@@ -216,7 +217,7 @@ class OtherColumns:
                     f"--prompt_template: got {{{name}}}, expected a name without special characters. Write {{short}}, "
                     f"and add --columns {quote(f'short={name}')}."
                 )
-        if self._num_labelled and not self.labels_are_classes and self._trains:
+        if self._num_labelled and not self.labels_are_classes and self._is_for_training:
             self.unused.pop("label", None)  # the label is used, to skip bad responses
         if lists_unused:
             yield from self._note_on_unused()
@@ -234,9 +235,19 @@ class OtherColumns:
         names = ", ".join(sorted(unused, key=lambda name: name != reply)[:MAX_NAMED])
         if len(unused) > MAX_NAMED:
             names += f" and {len(unused) - MAX_NAMED} more"
-        is_usable = reply and self._trains and not self._has_dialogues
+        is_usable = reply and self._is_for_training and not self._has_dialogues
         remedy = f"--columns response={reply} uses it" if is_usable else "see --columns"
         yield f"columns that the model does not see: {names} ({remedy})"
+
+
+def _with_original_names(row: Row, raw: Mapping[str, Any], origins: Mapping[str, str]) -> Row:
+    """Let rewards read a renamed column by its name in the file too, such as ``Answer`` in addition to ``answer``."""
+    originals = {}
+    for new_name, name_in_file in origins.items():
+        was_consumed_by_parser = new_name in row.columns and new_name not in row.extra
+        if not was_consumed_by_parser or new_name == "rejected":
+            originals[name_in_file] = raw[name_in_file]
+    return replace(row, extra={**row.extra, **originals}) if originals else row
 
 
 def _keys_added_by_raft(raw: Mapping[str, Any]) -> set[str]:

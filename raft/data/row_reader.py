@@ -106,7 +106,7 @@ class RowReader:
             readers, reads=cache(readers.reads), names=cache(readers.names), is_own=cache(readers.is_own)
         )
         self.skipped = Tally()
-        self.other_columns = OtherColumns(reading, self._readers, trains=self.trains)
+        self.other_columns = OtherColumns(reading, self._readers, is_for_training=self.trains)
         self._winner_columns: dict[str, None] = {}  # an ordered set: the columns that have decided a vote so far
         self._has_added_nulls = False  # whether the current file is from Arrow, which adds missing keys as null
         self._cells: Cells | None = None  # the decoder of the current file
@@ -212,10 +212,8 @@ class RowReader:
         return [_with_schema(parsed, schema) for parsed in self._rows(row, in_file | {"schema": schema}, source)]
 
     def _rows(self, row: Columns, in_file: Columns, source: str) -> list[Row]:
-        """Run steps 2 to 5 of the module docstring on one renamed row."""
+        """Convert a renamed row's expected calls, vote or ranked outputs to ordinary columns, and then parse it."""
         _check_size(row, source)
-
-        # Convert special layouts to ordinary columns: expected calls, votes and ranked outputs.
         row, expected_calls = self._resolve_expected_calls(row, source)
         if self._has_added_nulls and self.reading.reference_columns:
             row = {name: self._without_added_nulls(value, str(name)) for name, value in row.items()}
@@ -226,7 +224,12 @@ class RowReader:
         json_texts = self._json_replies(row, source)
         if self.takes_pairs and "output" not in json_texts:
             row = _with_ranked_outputs_as_pair(row)
+        return self._rows_of_ordinary_columns(row, in_file, expected_calls, json_texts, source)
 
+    def _rows_of_ordinary_columns(
+        self, row: Columns, in_file: Columns, expected_calls: CallsCell | None, json_texts: dict[str, str], source: str
+    ) -> list[Row]:
+        """Run steps 2 to 5 of the module docstring. ``json_texts`` is the result of :meth:`_json_replies`."""
         # Set the references aside, and standardise the rest. `origins` maps new column names to those in the file.
         references = {name: row[name] for name in self._reference_columns(row, expected_calls)}
         visible = {name: value for name, value in row.items() if name not in references}
@@ -246,22 +249,18 @@ class RowReader:
             is_blank = template.is_blank_for(in_file | row, source)  # the parser then skips an empty prompt
             columns["prompt"] = "" if is_blank else template.filled(in_file | row, source)
 
-        # Parse the row, and give it back its references and the columns that rewards read.
+        # Parse the row, and complete it with what the parser has not seen.
         is_unwanted = any(thumb_of(columns[name]) is False for name in QUALITY_COLUMNS if name in columns)
         may_skip = self.reading.invalid_rows == "skip"
-        json_for_rewards = json_texts if self.trains else row  # a reward gets the columns as the file has them
+        unwrapped_json = json_texts if self.trains else {name: row[name] for name in json_texts}
         rows = []
         for parsed in self._parse(columns, source):
             tools = schemas_of(parsed.messages)
             if template and has_turns and not _was_built_by(template, parsed):
                 parsed = _with_template(parsed, template, in_file | row)
-            extra = {**parsed.extra, **references}
-            for name in extra:  # replace each JSON reply, which the parser got wrapped in a message
-                if (name_in_file := origins.get(name, name)) in json_texts:
-                    extra[name] = json_for_rewards[name_in_file]
+            extra = _with_unwrapped_json({**parsed.extra, **references}, unwrapped_json, origins)
             parsed = fast_replace(parsed, extra=extra, is_unwanted=is_unwanted, may_skip=may_skip)
             parsed = self.other_columns.with_full_prompt(parsed, row, origins)  # adds context and choices
-
             if expected_calls:  # their column must not be reported as unused
                 self.other_columns.unused.pop(expected_calls.column, None)
 
@@ -297,9 +296,10 @@ class RowReader:
         by_plain_name = _with_plain_names(others)
         if not (_has_reply(by_plain_name) or "chosen" in by_plain_name):
             return self._with_calls_as_reply(row, "response", calls, source)
+        if not calls.expected or plain_name(calls.column) != "tool_calls":
+            return row  # calls in a column such as ground_truth are only a reference
         name = next((name for name in others if plain_name(str(name)) in RESPONSE_COLUMNS), None)
-        extends_reply = calls.expected and plain_name(calls.column) == "tool_calls"
-        if name and extends_reply and isinstance(row[name], str) and not CALL_OPENER.search(row[name]):
+        if name and isinstance(row[name], str) and not CALL_OPENER.search(row[name]):  # a text without any calls
             return row | {name: calls.reply(row[name])}
         return row
 
@@ -360,16 +360,22 @@ class RowReader:
         filled = _with_plain_names({name: value for name, value in row.items() if not is_missing(value)})
         # If the prompt shows the responses, the task is to judge them, and the winner is the answer.
         model_is_judge = any(side in reading.joined or (template and template.reads(side)) for side in vote.sides)
-        if model_is_judge or "chosen" in filled or reading.renames_to(*PAIR_REPLY_COLUMNS):
+        if model_is_judge:
             return False
-        if self._only_pairs:
+        if "chosen" in filled or reading.renames_to(*PAIR_REPLY_COLUMNS):  # the row already has a pair
+            return False
+        if self._only_pairs:  # as for DPO or a reward model
             return True
-        if self.takes_pairs:
+        if self.takes_pairs:  # as for SFT, which can also train on a plain text or on an ordinary reply
+            if reading.renames_to("winner"):
+                return True
             is_document = not template and format_of(_with_plain_names(row)) == ColumnFormat("text")
-            return reading.renames_to("winner") or not (is_document or _has_reply(filled))
-        # With a prompt, the row stays unchanged, so that rewards and column:NAME get its columns.
-        has_prompt = template or PROMPT_COLUMNS.intersection(filled)
-        return not has_prompt or vote.has_lists_of_turns(row)
+            return not (is_document or _has_reply(filled))
+
+        # The caller wants only prompts. A row that has one stays unchanged, so that rewards get its columns.
+        if not template and PROMPT_COLUMNS.isdisjoint(filled):
+            return True  # the prompt is within both sides, as in conversation_a and conversation_b
+        return vote.has_lists_of_turns(row)  # a prompt of several questions needs the answers between them
 
     def _json_replies(self, row: Columns, source: str) -> dict[str, str]:
         """Return column -> JSON text for the replies that ``rule:json`` or ``--reference_columns`` declares as JSON.
@@ -412,15 +418,16 @@ class RowReader:
 
     def _standardized(self, row: Columns, json_texts: Mapping[str, str], source: str) -> tuple[Columns, dict[str, str]]:
         """Standardise a row, and wrap each JSON reply in a message so that the JSON is not parsed as messages."""
-
-        def parses_tool_messages(name: str) -> bool:  # a reference answer that the user's code reads stays a string
-            return self.trains or name not in ("answer", "output") or not self._readers.is_own(name)
-
-        columns, origins = standardized(row, source, trains=self.trains, parses_tool_messages=parses_tool_messages)
+        user_code_test = self._is_reference_for_user_code
+        columns, origins = standardized(row, source, is_for_training=self.trains, user_code_test=user_code_test)
         for name in columns:
             if (name_in_file := origins.get(name, name)) in json_texts:
                 columns[name] = assistant(json_texts[name_in_file])
         return columns, origins
+
+    def _is_reference_for_user_code(self, name: str) -> bool:
+        """Whether a column is a reference answer that the user's own reward code reads."""
+        return not self.trains and name in ("answer", "output") and self._readers.is_own(name)
 
     def _check_has_prompt(self, columns: Columns, row: Columns, source: str) -> None:
         """Raise UserError if the only columns that could be the prompt are references."""
@@ -465,6 +472,11 @@ class RowReader:
 
 def _with_plain_names(row: Columns) -> Columns:
     return {plain_name(str(name)): value for name, value in row.items()}
+
+
+def _with_unwrapped_json(extra: Columns, json_replies: Mapping[str, object], origins: Mapping[str, str]) -> Columns:
+    """Give rewards each JSON reply itself, instead of the message in which it was wrapped for the parser."""
+    return {name: json_replies.get(origins.get(name, name), value) for name, value in extra.items()}
 
 
 def _has_reply(columns: Columns) -> bool:

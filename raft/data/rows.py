@@ -46,10 +46,11 @@ class Row:
     number: int | None = field(default=None, compare=False)  # index among all rows read, including skipped ones
     # For each answer, the end token that the file had typed out as text, such as "</s>", and that loading removed.
     _typed_ends: tuple[str, ...] = ()
-    # A prompt that was cut from a conversation with tools remembers the rest, so that every answer in which the model
-    # decides whether to call a tool can become a prompt of its own (raft.data.tool_rows.prompts_per_turn).
-    _later: tuple[Message, ...] = ()  # the turns after the prompt
-    _steps: tuple[int, ...] = ()  # the positions of those answers, as negative indices into messages + _later
+    # The next two fields serve raft.data.tool_rows.prompts_per_turn, which makes several prompts of one conversation
+    # with tools. For example, [user, call, result, call] is cut to the prompt [user, call, result]. Then _later is the
+    # last call, and _steps is (-3, -1), because the model can be asked to write either call.
+    _later: tuple[Message, ...] = ()  # the turns that were cut off after the prompt
+    _steps: tuple[int, ...] = ()  # the turns to ask for, counted from the end of the whole conversation
 
     def sides(self) -> list[tuple[tuple[Message, ...], str]]:
         """Return (preceding turns, reply) for the chosen and for the rejected side of a pair."""

@@ -100,11 +100,12 @@ def _were_answers_seen(rows: Sequence[Row], template: PromptTemplate | None, see
     matchers = _matchers([*map(conversation_of, rows)], template, seen)
 
     def was_seen(row: Row) -> bool | None:
+        if row.text is not None:  # a plain text is its own answer
+            return True
+        # Pair the last answer of each side with every digest of its prompt.
         last_question = sum(message["role"] == "user" for message in row.messages) - 1
         exchanges = [side[last_question] for matcher in matchers for side in _exchanges(row, matcher) if side]
         answers = [(prompt, answer) for prompts, answer in exchanges for prompt in prompts]
-        if row.text is not None:  # a plain text is its own answer
-            return True
         if any(_contains(seen, _answer_digest(answer, prompt)) for prompt, answer in answers):
             return True
         has_sft_marker = any(_contains(seen, _answer_digest("", prompt)) for prompt, _ in answers)
@@ -119,15 +120,14 @@ def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Dig
     Earlier SFT on other responses to a pair's prompt does not count, because it does not give the label away.
     """
     prompts = [*map(conversation_of, rows)]
-    by_prompt = were_seen(prompts, template, seen)
-    if not any(by_prompt) or rows[0].chosen is None:
-        return by_prompt
+    is_prompt_seen = were_seen(prompts, template, seen)
+    if not any(is_prompt_seen) or rows[0].chosen is None:
+        return is_prompt_seen
 
     # The rows are preference pairs.
-    by_this_run = were_seen(prompts, template, this_run)
-    by_answer = _were_answers_seen(rows, template, seen)
-    per_row = zip(by_prompt, by_this_run, by_answer, strict=True)
-    return [in_this_run or (is_seen and answer_seen is not False) for is_seen, in_this_run, answer_seen in per_row]
+    is_in_this_run = were_seen(prompts, template, this_run)
+    had_only_other_answers = [was_seen is False for was_seen in _were_answers_seen(rows, template, seen)]
+    return [is_in_this_run[i] or (is_prompt_seen[i] and not had_only_other_answers[i]) for i in range(len(rows))]
 
 
 def are_new(

@@ -308,14 +308,22 @@ class CallsCell:
 
 def _calls_in_cell(cell: Any, name: str, tools: Collection[str]) -> list[Expected] | None:
     """Parse the calls in the column ``name``; None if the cell holds anything else. [] expects that no call is made."""
-    is_reply = name in (*REPLY_COLUMNS, *PAIR_REPLY_COLUMNS)
-    expected = None if is_reply and _is_text_or_message(cell) else expected_in(cell, tools)
-    if is_reply and any(call.has_choices and call.name not in tools for call in expected or ()):
-        return None  # ordinary JSON such as {"a": {"b": [1]}}, which only looks like BFCL's lists of accepted values
+    expected = None
+    if name in (*REPLY_COLUMNS, *PAIR_REPLY_COLUMNS):
+        if not tools:  # without tools, JSON in a reply is only data
+            return None
+        if not _is_text_or_message(cell):
+            expected = expected_in(cell, tools)
+        if any(call.has_choices and call.name not in tools for call in expected or ()):
+            return None  # ordinary JSON such as {"a": {"b": [1]}}, which only looks like BFCL's accepted values
+    else:
+        expected = expected_in(cell, tools)
+
+    # A broken call, such as '[{"name": "tide", "argu', is kept without a name. It later becomes the row's fault.
     is_unparsed_text = expected is None and isinstance(parse_nested(cell), str)
     if is_unparsed_text and name in EXPECTED_CALL_COLUMNS and _LIKE_CALLS.match(cell):
-        expected = [Expected("", cell)]  # an unreadable call, which later becomes the row's fault
-    if not tools and (expected or is_reply):
+        expected = [Expected("", cell)]
+    if expected and not tools:  # a row without tools can only expect that no call is made
         return None
     return expected
 
@@ -372,34 +380,42 @@ def _with_expected(row: Row, expected: Sequence[Expected]) -> Row:
 def as_prompt_with_expected_calls(row: Row, columns: Columns) -> Row:
     """Cut a row with tools before the answer that the model must give, and store that answer's calls as expected.
 
-    That answer is the first after the prompt column, or the call with which a conversation ends. Any other conversation
-    is cut after the user's last turn. ``columns`` is the standardised raw row that ``row`` was parsed from.
+    ``columns`` is the standardised raw row that ``row`` was parsed from.
     """
     tools = schemas_of(row.messages)
-    if row.kind in ("prompt", "text") or row.prefill:  # there is no final answer to cut off
-        is_unanswered = row.is_dialogue and row.messages[-1]["role"] == "user" and CALLS_COLUMN not in row.extra
-        if is_unanswered and any(_calls_of(turn, tools) for turn in row.messages if _is_answer(turn)):
-            return replace(row, _steps=_decision_turns(row.messages, row))  # the earlier calls can be checked
-        return row.as_prompt()
+    if row.kind in ("prompt", "text") or row.prefill:
+        return _unanswered_as_prompt(row, tools)
 
-    # Find the answer that the model must give. If it follows a tool result, the prompt extends up to that result.
+    # Cut after the last user turn, or after the tool result that the answer follows.
     messages, prompt = _chosen_messages(row), row.as_prompt()
-    num_prompt_messages = _num_prompt_messages(row, columns)
-    search_from = max(len(prompt.messages), num_prompt_messages)
-    if not num_prompt_messages and _calls_of(messages[-1], tools):
-        search_from = max(search_from, len(messages) - 1)
+    prompt_column_length = _num_prompt_messages(row, columns)
+    is_whole_conversation = prompt_column_length == 0
+    if is_whole_conversation and _calls_of(messages[-1], tools):  # [user, call, result, call]: ask for the last call
+        search_from = max(len(prompt.messages), len(messages) - 1)
+    else:  # [user, call, result, text]: ask for the first answer after the last user turn and the prompt column
+        search_from = max(len(prompt.messages), prompt_column_length)
     answer_index = next(i for i in range(search_from, len(messages)) if _is_answer(messages[i]))
     if answer_index > len(prompt.messages) and messages[answer_index - 1]["role"] == "tool":
         prompt = replace(prompt, messages=messages[:answer_index])
 
-    # Expect that answer's calls, unless the row has its own expected calls or only a final answer.
+    # Expect that answer's calls.
     calls = _calls_of(messages[answer_index], tools)
-    is_final_answer = row.columns[-1:] == ("answer",) and not calls  # such as 42, after any calls
-    if CALLS_COLUMN in row.extra or is_final_answer:
+    if CALLS_COLUMN in row.extra:  # the row has its own expected calls
         return prompt
-    steps = () if num_prompt_messages else _decision_turns(messages, row)
-    prompt = replace(prompt, _later=messages[len(prompt.messages) :], _steps=steps)
+    if row.columns[-1:] == ("answer",) and not calls:  # a final result, such as 42, does not tell which calls it takes
+        return prompt
+    decision_turns = _decision_turns(messages, row) if is_whole_conversation else ()
+    prompt = replace(prompt, _later=messages[len(prompt.messages) :], _steps=decision_turns)
     return _with_expected(prompt, expecting(calls))
+
+
+def _unanswered_as_prompt(row: Row, tools: Sequence[Schema]) -> Row:
+    """Make a prompt of a row without a final answer. In [user, call, result, text, user], note the earlier calls."""
+    ends_with_question = row.is_dialogue and row.messages[-1]["role"] == "user"
+    if not ends_with_question or CALLS_COLUMN in row.extra:
+        return row.as_prompt()
+    has_earlier_calls = any(_calls_of(turn, tools) for turn in row.messages if _is_answer(turn))
+    return replace(row, _steps=_decision_turns(row.messages, row)) if has_earlier_calls else row.as_prompt()
 
 
 def _chosen_messages(row: Row) -> tuple[Message, ...]:
@@ -453,8 +469,9 @@ def _decision_turns(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
 def _calls_of(message: Message, tools: Sequence[Schema]) -> list[Call]:
     """List the calls of an answer: the structured ones, then any in its text. An unreadable call has no name."""
     text, calls = split_calls(message["content"])
-    may_only_quote = calls and not CALL_OPENER.search(text)  # next to structured calls, a call in the text needs markup
-    called = None if may_only_quote else _parse_leniently(text, tools)
+    if calls and not CALL_OPENER.search(text):  # next to structured calls, JSON without a call's markup is only quoted
+        return [*calls]
+    called = _parse_leniently(text, tools)
     in_text = called.calls if called else ()
     return [*calls, *(Call("", call.arguments) if call.name == UNREADABLE else call for call in in_text)]
 
@@ -484,14 +501,24 @@ def with_repaired_calls(row: Row, tools: Sequence[Schema]) -> Row:
 def _repair_calls(content: str, tools: Sequence[Schema]) -> str:
     """Apply :func:`with_repaired_calls` to the content of one answer."""
     text, tagged_calls = split_calls(content)
+    if not tagged_calls:
+        rewritten = _with_text_calls_structured(text, tools)
+        return content if rewritten is None else rewritten
     calls = [repaired(call, tools) for call in tagged_calls]
-    # Convert only a text that ends with its calls, because parsing drops any words after them.
-    if not tagged_calls and text.rstrip().endswith(_ENDS_OF_CALLS) and (called := _parse_leniently(text, tools)):
-        prose_before_calls = split_calls(called.text)[0].rpartition("</think>")[2].strip()
-        # After prose, a call without markup is only shown as an example, and not made.
-        is_example = prose_before_calls and not CALL_OPENER.search(text)
-        return content if is_example or any(call.name == UNREADABLE for call in called.calls) else called.text
     return content if calls == tagged_calls else with_calls(text, calls)
+
+
+def _with_text_calls_structured(text: str, tools: Sequence[Schema]) -> str | None:
+    """Rewrite the calls that end a plain text as structured calls; None if the text must stay as it is."""
+    if not text.rstrip().endswith(_ENDS_OF_CALLS):  # parsing would drop the words after a call
+        return None
+    called = _parse_leniently(text, tools)
+    if not called or any(call.name == UNREADABLE for call in called.calls):
+        return None
+    prose_before_calls = split_calls(called.text)[0].rpartition("</think>")[2].strip()
+    if prose_before_calls and not CALL_OPENER.search(text):  # 'You could send {"name": ...}' only shows a call
+        return None
+    return called.text
 
 
 def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> str:
