@@ -30,7 +30,7 @@ if str(ROOT) not in sys.path:
     sys.path.insert(0, str(ROOT))
 
 from raft.data.chat.templates import ConversationTemplate  # noqa: E402
-from raft.data.chat.thoughts import END_THINK, open_thoughts  # noqa: E402
+from raft.data.chat.thoughts import END_THINK, unclosed_thoughts_in  # noqa: E402
 from raft.data.chat.tool_calls import UNREADABLE, Call, Schema, schemas_of, with_tools  # noqa: E402
 from raft.data.chat.tool_formats import with_served_order  # noqa: E402
 from raft.rollout.samples import Sample  # noqa: E402
@@ -196,7 +196,7 @@ def main() -> int:
     for family, name in FAMILIES.items():
         template = with_template(options.model, Path(options.llama_cpp, "models/templates", f"{family}.jinja"))
         markup, cases = template.layout.markup, dict[str, list[Schema]]()
-        closing = f"{END_THINK}\n\n" if open_thoughts(template.render_prompt(QUESTION)) else ""
+        closing = f"{END_THINK}\n\n" if unclosed_thoughts_in(template.render_prompt(QUESTION)) else ""
         for call, schemas in sorted(largest.values(), key=lambda pair: -len(pair[0].arguments))[:2]:
             text = markup.call_writer.write_bare_calls([with_served_order(call, schemas)], markup.stops).strip()
             cases |= {closing + one: schemas for one in (text, *near_misses(text))}

@@ -27,7 +27,7 @@ from raft.core.text_files import entries
 from raft.data.chat.markup import SYSTEM, markup_of, stop_strings
 from raft.data.chat.probes import PROBE
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thoughts import THINK, opened_by, split_thoughts
+from raft.data.chat.thoughts import THINK, split_thoughts, trailing_opening_tag
 from raft.data.chat.tool_formats import HERMES, OWN_SYNTAX, TAGS, TOOL_FORM
 from raft.models.adapter_settings import UPDATE_KEY, bits_for_other_programs, non_plain_setting, read_record
 from raft.models.config_json import LENGTH, ORIGINAL, context_in, recorded_positions, scaling_of, text_part
@@ -284,7 +284,7 @@ def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
         return "", ""
 
     # Find the tag that opens the thoughts, and its parser.
-    forced_tag = opened_by(prompt)  # if the prompt itself ends with that tag, the model always thinks
+    forced_tag = trailing_opening_tag(prompt)  # if the prompt itself ends with that tag, the model always thinks
     opening = forced_tag or _tag_in_template(tokenizer, thought_markup)
     if not opening or opening.startswith("<|channel|>"):  # vLLM parses gpt-oss without a flag
         return "", ""
@@ -401,7 +401,7 @@ def _modelfile_lines(tokenizer: Any, end_tokens: Sequence[str], *, has_parser: b
             # From 0.30, Ollama prefers the GGUF's template if that knows tools or thoughts, and then turns thinking on.
             yield "# Keep the next line: without a parser, Ollama may ignore the template above."
             # A reasoning parser treats all text before </think> as thoughts, so the prompt must open <think>.
-            yield f"PARSER {'qwen3-vl-thinking' if opened_by(layout.end) == THINK else 'passthrough'}"
+            yield f"PARSER {'qwen3-vl-thinking' if trailing_opening_tag(layout.end) == THINK else 'passthrough'}"
     elif tokenizer.chat_template:
         yield "# The chat template could not be translated, so Ollama chooses one. Check it with raft compare."
     else:

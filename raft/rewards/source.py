@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeGuard
 
 from raft.core.errors import UserError, did_you_mean
 from raft.data.chat.sampled_responses import Called, called_in_text
-from raft.data.chat.thoughts import Reading, open_thoughts, opens_thoughts, read, split_thoughts
+from raft.data.chat.thoughts import Reading, read, split_thoughts, starts_with_thoughts, unclosed_thoughts_in
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.messages import PREFILL, Message
 from raft.data.nested_values import field_at
@@ -150,7 +150,7 @@ class Candidate:
     @property
     def response_gives_reading(self) -> bool:
         """Whether ``reading`` can be rebuilt from ``response``, so records can omit ``as_sampled`` and the tail."""
-        if open_thoughts(self.prompt_tail):
+        if unclosed_thoughts_in(self.prompt_tail):
             return False
         sampled = self.as_sampled or self.response
         if any(PREFILL in message for message in self.messages):
@@ -189,9 +189,9 @@ class Candidate:
 
     def _text_and_opening(self) -> tuple[str, str]:
         """Return the response with any prefill, and the start of any thoughts that the prompt has left open."""
-        if opens_thoughts(self.completion):
+        if starts_with_thoughts(self.completion):
             return self.completion, ""
-        if open_prefix := open_thoughts(self.prompt_tail):
+        if open_prefix := unclosed_thoughts_in(self.prompt_tail):
             return self.completion, open_prefix
         return self._prefill() + self.completion, ""
 

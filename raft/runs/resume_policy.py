@@ -62,8 +62,11 @@ def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, An
     changed = []
     for group, flag, value in flags_in(config):
         stored, on_resume = _group(recorded, group).get(flag.name, value), flag.options.on_resume
-        takes_stored_value = flag.options.resolved_at_start and value == "auto"
-        if takes_stored_value or _comparable(stored) == _comparable(value) or on_resume in ("free", "rows_per_step"):
+        if flag.options.resolved_at_start and value == "auto":  # --dtype auto takes the stored value
+            continue
+        if _comparable(stored) == _comparable(value):
+            continue
+        if on_resume in ("free", "rows_per_step"):
             continue
         if on_resume == "fixed":
             raise UserError(

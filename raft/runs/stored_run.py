@@ -84,29 +84,34 @@ def run_of_config(file: Path) -> Path | None:
 def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, may_start: bool) -> str:
     """Choose the directory to resume when ``output_dir`` comes from the config ``file``.
 
-    If the file is a run's own config, resume that run, even if it has moved. Keep ``output_dir`` instead if the user
-    has edited it, if it also holds a run, or if the config serves as a template for a new run. It is a template if the
-    user changes its settings, or uses it in another project.
+    If the file is a run's own config, resume that run, even if it has moved away from ``output_dir``. Keep
+    ``output_dir`` if it also holds a run, if the user has edited it, or if the config is a template for a new run.
 
     Args:
         may_start: whether the command starts a new run if it finds none.
         changes: the user's new values of settings that a resumed run must keep.
     """
     run = run_of_config(file)
-    if not run or run.resolve() == Path(output_dir).resolve():
+    if not run or run.resolve() == Path(output_dir).resolve():  # an ordinary config, or the run has not moved
         return output_dir
     settings = flattened(upgrade.settings(load_yaml(file)))
-    if settings.get("output_dir") != settings_of(run).get("output_dir"):
+    if settings.get("output_dir") != settings_of(run).get("output_dir"):  # a copy of config.yaml names another place
         return output_dir
+
     is_dir_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
+    # The config is a template for a new run if the user changes its settings, or uses it in another project.
     has_changes = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
     is_template = has_changes or _has_callers_copies(settings, run)
-    action = "starting a new run in" if may_start else "looking in"
-    has_run = _is_run(Path(output_dir))
-    if has_run:
-        action = "continuing"
-    if is_dir_edited or has_run or (is_template and may_start):
-        warn_once(f"--resume: {action} {output_dir}, as {file} says. To continue {run}, pass it as --output_dir")
+
+    advice = f"as {file} says. To continue {run}, pass it as --output_dir"
+    if _is_run(Path(output_dir)):
+        warn_once(f"--resume: continuing {output_dir}, {advice}")
+        return output_dir
+    if may_start and (is_dir_edited or is_template):
+        warn_once(f"--resume: starting a new run in {output_dir}, {advice}")
+        return output_dir
+    if is_dir_edited:
+        warn_once(f"--resume: looking in {output_dir}, {advice}")
         return output_dir
     warn_once(f"--resume: {output_dir} has no run, so this continues {run}. For a new run, pass --output_dir")
     return str(run)
@@ -319,30 +324,40 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
     Data and code may have any new path if the run has a digest for that flag, because the digests are compared later.
     """
     has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in _environment_of(run).get("inputs") or ())
-
-    def may_replace(prefix: str, old_path: str, new_path: str) -> bool:
-        if _is_same_path(old_path, new_path):
-            return True
-        recorded = _Input.of(old_path, run)
-        if not recorded:
-            return False
-        is_option = re.search(r",\w+=$", prefix)  # such as ",rubric="; the flag's digest may not cover that file
-        is_compared_later = has_digest and recorded.has_identity and not is_option
-        return is_compared_later or _is_same_path(recorded.moved_path, new_path) or recorded.is_at(new_path)
-
-    def has_moved(old: str, new: str) -> bool:
-        if name == "candidates" and _source_name(old) != _source_name(new):
-            return False
-        if name in _SOURCE_FLAGS:  # ignore the names; the caller compares those of rewards and judges
-            old, new = (f"name={_NAME_PREFIX.sub('', text)}" for text in (old, new))
-        old_pieces, new_pieces = _split_paths(name, old, run), _split_paths(name, new)
-        prefixes = old_pieces[::2]
-        if prefixes != new_pieces[::2]:
-            return False
-        return all(map(may_replace, prefixes, old_pieces[1::2], new_pieces[1::2], strict=False))
-
     old_texts, new_texts = _as_texts(stored), _as_texts(value)
-    return len(old_texts) == len(new_texts) and all(map(has_moved, old_texts, new_texts, strict=True))
+    if len(old_texts) != len(new_texts):
+        return False
+    pairs = zip(old_texts, new_texts, strict=True)
+    return all(_differs_only_in_paths(name, old, new, run, has_digest=has_digest) for old, new in pairs)
+
+
+def _differs_only_in_paths(flag: str, old: str, new: str, run: Path, *, has_digest: bool) -> bool:
+    """Whether two values of a flag have the same text around their paths, and each new path may replace the old one."""
+    if flag == "candidates" and _source_name(old) != _source_name(new):
+        return False
+    if flag in _SOURCE_FLAGS:  # give both the same name; the caller compares the names of rewards and judges
+        old, new = (f"name={_NAME_PREFIX.sub('', text)}" for text in (old, new))
+    old_pieces, new_pieces = _split_paths(flag, old, run), _split_paths(flag, new)
+    prefixes = old_pieces[::2]
+    if prefixes != new_pieces[::2]:
+        return False
+    for prefix, old_path, new_path in zip(prefixes, old_pieces[1::2], new_pieces[1::2], strict=False):
+        is_option = re.search(r",\w+=$", prefix)  # such as ",rubric="; the flag's digest may not cover that file
+        if not _may_replace(old_path, new_path, run, is_compared_later=has_digest and not is_option):
+            return False
+    return True
+
+
+def _may_replace(old_path: str, new_path: str, run: Path, *, is_compared_later: bool) -> bool:
+    """Whether a resumed run may read an input from a new path. ``is_compared_later``: a digest will check it."""
+    if _is_same_path(old_path, new_path):
+        return True
+    recorded = _Input.of(old_path, run)
+    if not recorded:
+        return False
+    if is_compared_later and recorded.has_identity:
+        return True
+    return _is_same_path(recorded.moved_path, new_path) or recorded.is_at(new_path)
 
 
 def first_data_path(name: str, run: Path) -> str:
@@ -392,33 +407,45 @@ class _Input:
 
     def find(self, *, restores: bool, prefers: Preference) -> str | None:
         """Choose the input's current path. Warn if its contents have changed, or if another candidate differs."""
-        # Prefer a place that has the original contents. A model may also be found elsewhere, or be recreated.
         order = (self.moved_path, self.path) if self.has_identity else (self.path, self.moved_path)
         existing = [*filter(os.path.exists, order)]
-        uses_stored_path = prefers == "as_written" and self.path in existing
-        candidates = [self.path] if uses_stored_path else existing
-        original = next(filter(self.is_at, candidates), None)
-        accepts_changed = uses_stored_path or (prefers != "original" and self.moved_path in existing)
-        if self.model and not original and not accepts_changed:
-            original = self.model.find(self.run, restores=restores)
-        place = original or next(iter(candidates), None)
+        place, is_original = self._choose(existing, restores=restores, prefers=prefers)
         if not place:
             return None
 
-        # The rest only prints warnings.
-        def differs(other: str) -> bool:
-            return not self.is_at(other) if original else _digest(other) != _digest(place)
-
-        alternatives = [other for other in existing if not _is_same_path(other, place) and differs(other)]
+        rejected = [other for other in existing if not _is_same_path(other, place)]
+        if is_original:
+            differing = [other for other in rejected if not self.is_at(other)]
+        else:
+            differing = [other for other in rejected if _digest(other) != _digest(place)]
         reader = "this command" if prefers == "as_written" else self.run
-        for other in alternatives:
+        for other in differing:
             warn_once(f"{reader} uses {place}, which differs from {other}. To use the latter, pass its path")
-        has_changed = not original and not any(map(self.is_at, alternatives))
-        if has_changed and self.model:
-            warn_of_change(_path_for_flag(place), self.run)
-        elif has_changed and self.digest:
-            warn_once(f"{_path_for_flag(place)} has changed since {self.run} used it")
+        if not is_original and not any(map(self.is_at, differing)):
+            self._warn_of_change(place)
         return place
+
+    def _choose(self, existing: list[str], *, restores: bool, prefers: Preference) -> tuple[str | None, bool]:
+        """Return the best place of the input, and whether it has the original contents."""
+        if prefers == "as_written" and self.path in existing:
+            return self.path, self.is_at(self.path)
+        for place in existing:
+            if self.is_at(place):
+                return place, True
+
+        # The input has changed or is missing. A model's original may be somewhere else, or can be recreated.
+        accepts_changed = prefers != "original" and self.moved_path in existing
+        if self.model and not accepts_changed:
+            original = self.model.find(self.run, restores=restores)
+            if original:
+                return original, True
+        return next(iter(existing), None), False
+
+    def _warn_of_change(self, place: str) -> None:
+        if self.model:
+            warn_of_change(_path_for_flag(place), self.run)
+        elif self.digest:
+            warn_once(f"{_path_for_flag(place)} has changed since {self.run} used it")
 
 
 def _digest(path: str) -> str:

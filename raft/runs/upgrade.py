@@ -313,14 +313,15 @@ def stale_digests(run: Path) -> list[str]:
     if (version := _format_of_data(run)) == FORMAT:
         return []
     default_model = str(flattened(_config_of(run)).get("reward_model_or_path"))
-
-    def is_stale(flag: str) -> bool:
-        source = _SOURCE_FLAG.fullmatch(f"--reward {default_model}" if flag == "--reward_model_or_path" else flag)
-        if source:
-            return version <= 10 and not Path(located(source[1]), "reward_model.json").is_file()
-        return bool(_DATA_FLAG.fullmatch(flag))
-
-    return [*filter(is_stale, _environment_section(run, "inputs"))]
+    stale = []
+    for flag in _environment_section(run, "inputs"):
+        as_source = f"--reward {default_model}" if flag == "--reward_model_or_path" else flag
+        if source := _SOURCE_FLAG.fullmatch(as_source):  # "--judge llm:..." or "--reward models/rm"
+            if version <= 10 and not Path(located(source[1]), "reward_model.json").is_file():
+                stale.append(flag)
+        elif _DATA_FLAG.fullmatch(flag):  # "--dataset_path"
+            stale.append(flag)
+    return stale
 
 
 def path_entry(path: str, run: Path) -> dict[str, str] | None:
@@ -328,7 +329,9 @@ def path_entry(path: str, run: Path) -> dict[str, str] | None:
     if os.path.isabs(path) and os.path.exists(path):
         return None
     output = flattened(load_yaml(run / "config.yaml")).get("output_dir")
-    if not (output and isinstance(output, str) and os.path.isabs(output) == os.path.isabs(path)):
+    if not output or not isinstance(output, str):
+        return None
+    if os.path.isabs(output) != os.path.isabs(path):  # relating the two would need the old working directory
         return None
     from_run = os.path.relpath(path, output)
     is_path = re.search("[./]", path) or os.path.isfile(run / from_run / "config.json")  # not a bare word

@@ -27,7 +27,7 @@ from raft.core.settings import is_choice
 from raft.core.terminal import warn_once
 from raft.data.chat.sampled_responses import MALFORMED
 from raft.data.chat.templates import ConversationTemplate
-from raft.data.chat.thoughts import END_THINK, THINK, open_thoughts, read, split_thoughts, with_thoughts
+from raft.data.chat.thoughts import END_THINK, THINK, read, split_thoughts, unclosed_thoughts_in, with_thoughts
 from raft.data.chat.tool_calls import with_calls
 from raft.data.files.raw_rows import iter_values
 from raft.data.messages import PREFILL, Message, parse_messages, user
@@ -127,7 +127,7 @@ def _with_adapted_thoughts(sample: Sample, prompt: Prompt) -> Sample:
         sample = replace(sample, response=_response_to_train(sample, has_prefill))
 
     lacks_thoughts = not has_prefill and split_thoughts(sample.response) is None
-    if lacks_thoughts and open_thoughts(prompt.tail):  # the template closes the thoughts before such an answer
+    if lacks_thoughts and unclosed_thoughts_in(prompt.tail):  # the template closes the thoughts before such an answer
         return replace(sample, as_sampled=THINK + END_THINK + sample.response)
     return replace(sample, as_sampled=None)
 
@@ -136,7 +136,7 @@ def _response_to_train(sample: Sample, has_prefill: bool) -> str:
     """Return the text of a single response, with the thoughts that the teacher's prompt has opened."""
     if has_prefill:
         return sample.as_candidate().continuation
-    if open_thoughts(sample.prompt.tail) and sample.reading.thoughts:
+    if unclosed_thoughts_in(sample.prompt.tail) and sample.reading.thoughts:
         return with_thoughts(sample.reading.thoughts, sample.reading.answer or "")
     return sample.response
 

@@ -85,12 +85,8 @@ def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) 
 
     Something that is marked as a call but cannot be read becomes a call named ``UNREADABLE``.
     """
-    # Give up on a model that loops.
-    opener_patterns = [CALL_OPENER, re.compile(syntax.head)] if syntax else [CALL_OPENER]
-    for pattern in opener_patterns:
-        openers = [*islice(pattern.finditer(text), MAX_OPENERS + 1)]
-        if len(openers) > MAX_OPENERS:
-            return text[: openers[0].start()], [Call(UNREADABLE, text[openers[0].start() :])]
+    if opener := _first_opener_of_loop(text, syntax):
+        return text[: opener.start()], [Call(UNREADABLE, text[opener.start() :])]
 
     # The reader with the earliest call wins, because the arguments of a call may look like a call in another format.
     tools = {schema["name"]: schema for schema in schemas}
@@ -99,21 +95,41 @@ def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) 
 
     # The reader for the template's own syntax competes in the same way.
     words, calls = syntax.read(text, schemas) if syntax else (text, [])
-    if calls and located and text.find(calls[0].name, len(words)) < located[0].start:
-        located = []
+    if calls:
+        first_name_index = text.find(calls[0].name, len(words))
+        if not located or first_name_index < located[0].start:
+            return _without_trailing_markup(words), calls
 
-    if located:  # a general reader has won
-        words = text[: located[0].start]
-        if syntax and "{" in syntax.opening and not CALL_OPENER.search(words):  # remove the markup before the JSON
-            words = words.removesuffix(common_end(words, syntax.opening.partition("{")[0]))
+    if located:
         calls = [repaired(call, schemas) for _, call in located]
         calls += [Call(UNREADABLE, part) for part in _unparsed_parts(text, located)]
-    elif not calls:  # no reader has found a call, but the model may have started one
-        opener = _first_opener(text) or _first_template_opener(text, syntax)
-        if not opener:
-            return text, []
-        words, calls = text[: opener.start()], [Call(UNREADABLE, text[opener.start() :])]
-    return _without_trailing_markup(words), calls
+        words = _without_text_before_json(text[: located[0].start], syntax)
+        return _without_trailing_markup(words), calls
+
+    # No reader has found a call, but the model may have started one.
+    if opener := _first_opener(text) or _first_template_opener(text, syntax):
+        return _without_trailing_markup(text[: opener.start()]), [Call(UNREADABLE, text[opener.start() :])]
+    return text, []
+
+
+def _first_opener_of_loop(text: str, syntax: CallSyntax | None) -> re.Match[str] | None:
+    """Return the first opener of a turn that has more than ``MAX_OPENERS``; None for an ordinary turn."""
+    patterns = [CALL_OPENER, re.compile(syntax.head)] if syntax else [CALL_OPENER]
+    for pattern in patterns:
+        openers = [*islice(pattern.finditer(text), MAX_OPENERS + 1)]
+        if len(openers) > MAX_OPENERS:
+            return openers[0]
+    return None
+
+
+def _without_text_before_json(words: str, syntax: CallSyntax | None) -> str:
+    """Remove from the end of the words what the template writes before a call's JSON, such as ``<TOOLCALL>[``."""
+    if syntax is None or "{" not in syntax.opening:
+        return words
+    if CALL_OPENER.search(words):  # _without_trailing_markup removes a known opener
+        return words
+    text_before_json = syntax.opening.partition("{")[0]
+    return words.removesuffix(common_end(words, text_before_json))
 
 
 class TurnParts(NamedTuple):
@@ -166,15 +182,18 @@ def repaired(call: Call, schemas: Sequence[Schema]) -> Call:
 def _unparsed_parts(text: str, located: Sequence[_Located]) -> list[str]:
     """List the parts that start with the same markup as the first call, but in which no call was found."""
     openers = [match[0] for match in CALL_OPENER.finditer(text) if match.start() <= located[0].start]
-    if not openers or any(openers[-1] in str(call.arguments) for _, call in located):
+    if not openers:
         return []
-    opener = openers[-1]
+    opener = openers[-1]  # the one that announces the first call
+    if any(opener in str(call.arguments) for _, call in located):  # splitting at it would cut through an argument
+        return []
     starts = [match.start() for match in re.finditer(re.escape(opener), text) if not is_mention(match)]
-    return [
-        text[start:end]
-        for start, end in pairwise([*starts, len(text)])
-        if text[start + len(opener) : end].strip() and not any(start <= position < end for position, _ in located)
-    ]
+    parts = []
+    for start, end in pairwise([*starts, len(text)]):
+        has_call = any(start <= position < end for position, _ in located)
+        if not has_call and text[start + len(opener) : end].strip():
+            parts.append(text[start:end])
+    return parts
 
 
 def _first_opener(text: str, pattern: re.Pattern[str] = CALL_OPENER) -> re.Match[str] | None:
@@ -221,12 +240,35 @@ def _read_json(text: str, tools: _Tools) -> Iterator[_Located]:
     If the turn has call markup, an object outside that markup is plain text, not a call.
     """
     all_calls, calls_in_markup = list[_Located](), list[_Located]()
-    first_opener = CALL_OPENER.search(text)
     is_in_markup = has_markup = False
-    consumed = 0  # the end of the last call; braces before it are skipped
+    previous_end = 0
+    for located, end in _find_json_calls(text, tools):
+        # The last tag before this call tells whether it stands within call markup.
+        for tag in _CALL_TAG.finditer(text, previous_end, located.start):
+            is_in_markup = not tag["closing"]
+            has_markup = has_markup or is_in_markup
+        all_calls.append(located)
+        if is_in_markup:
+            calls_in_markup.append(located)
+        previous_end = end
+    if has_markup or CALL_OPENER.search(text, previous_end):
+        yield from calls_in_markup
+    else:
+        yield from all_calls
+
+
+def _find_json_calls(text: str, tools: _Tools) -> Iterator[tuple[_Located, int]]:
+    """Yield each JSON object that looks like a call, and the index at which it ends."""
+    first_opener = CALL_OPENER.search(text)
+    previous_end = num_attempts = 0
     chars_to_parse = _MAX_PASSES * len(text)  # a budget for failed attempts, which keeps the time linear
-    starts = (brace.start() for brace in re.finditer(r'\{\s*"', text) if brace.start() >= consumed)
-    for start in islice(starts, MAX_OBJECTS):
+    for brace in re.finditer(r'\{\s*"', text):
+        start = brace.start()
+        if start < previous_end:  # within the previous call
+            continue
+        num_attempts += 1
+        if num_attempts > MAX_OBJECTS or chars_to_parse < 0:
+            return
         try:
             value, end = _DECODER.raw_decode(text, start)
             call = _as_call(value, tools, is_announced=bool(first_opener and first_opener.start() < start))
@@ -234,19 +276,9 @@ def _read_json(text: str, tools: _Tools) -> Iterator[_Located]:
             call, end = None, getattr(error, "pos", len(text))
         if call is None:
             chars_to_parse -= end - start
-            if chars_to_parse < 0:
-                break
-            continue
-
-        # The last tag before this call tells whether it stands within call markup.
-        for tag in _CALL_TAG.finditer(text, consumed, start):
-            is_in_markup = not tag["closing"]
-            has_markup = has_markup or is_in_markup
-        all_calls.append(_Located(start, call))
-        if is_in_markup:
-            calls_in_markup.append(_Located(start, call))
-        consumed = end
-    yield from calls_in_markup if has_markup or CALL_OPENER.search(text, consumed) else all_calls
+        else:
+            yield _Located(start, call), end
+            previous_end = end
 
 
 def _as_call(value: dict[str, Any], tools: _Tools, *, is_announced: bool) -> Call | None:
@@ -457,26 +489,42 @@ class CallSyntax:
         heads = list(re.finditer(self.head, text))
         if not heads:
             return text, []
-        calls = []
-        json_end = 0
-        for head, body in _with_bodies(heads, text):
-            name, end = head[1], head.end() + len(body)
-            if self.argument:  # each argument has its own markup
-                declared = properties_of(schemas, name)
-                # The pattern looks ahead for the end of the last value, which may overlap the next call's head.
-                matches = re.findall(self.argument, text[head.end() : end + 4], re.DOTALL)
-                calls.append(
-                    Call(name, {key: parse_argument("".join(value), declared.get(key, {})) for key, *value in matches})
-                )
-            elif head.start(1) >= json_end:  # JSON arguments; a head within the previous call's JSON is skipped
-                start = max(text.find("{", head.end()), head.end())
-                with suppress(ValueError, RecursionError):
-                    json_end = end = json.JSONDecoder().raw_decode(text, start)[1]
-                calls.append(Call(name, as_arguments(text[start:end])))
+        if self.argument:
+            calls = [*_calls_with_argument_markup(text, heads, self.argument, schemas)]
+        else:
+            calls = [*_calls_with_json_arguments(text, heads)]
 
         # The words are the text before the first name, without the markup that opens the call.
         before, opening = text[: heads[0].start(1)], self.opening.replace(PROBE_NAME, heads[0][1])
         return before.removesuffix(common_end(before, opening)).strip(), calls
+
+
+def _calls_with_argument_markup(
+    text: str, heads: Sequence[re.Match[str]], argument_pattern: str, schemas: Sequence[Schema]
+) -> Iterator[Call]:
+    """Read the call after each head, in a syntax that has markup around each key and value."""
+    for head, body in _with_bodies(heads, text):
+        name, end = head[1], head.end() + len(body)
+        declared = properties_of(schemas, name)
+        # The pattern looks ahead for the end of the last value, which may overlap the next call's head.
+        matches = re.findall(argument_pattern, text[head.end() : end + 4], re.DOTALL)
+        # A match has one group for a string value and one for any other value. The unused one is empty.
+        yield Call(name, {key: parse_argument("".join(groups), declared.get(key, {})) for key, *groups in matches})
+
+
+def _calls_with_json_arguments(text: str, heads: Sequence[re.Match[str]]) -> Iterator[Call]:
+    """Read the call after each head, in a syntax whose arguments are one JSON object."""
+    previous_json_end = 0
+    for head, body in _with_bodies(heads, text):
+        if head.start(1) < previous_json_end:  # an argument of the previous call only looks like a head
+            continue
+        start = max(text.find("{", head.end()), head.end())
+        try:
+            _, end = json.JSONDecoder().raw_decode(text, start)
+            previous_json_end = end
+        except ValueError, RecursionError:  # take the text up to the next head
+            end = head.end() + len(body)
+        yield Call(head[1], as_arguments(text[start:end]))
 
 
 def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:

@@ -186,7 +186,8 @@ class CallWriter:
     def _has_calls_after_end(self, text: str, content: str) -> bool:
         """Whether the last end token in a rendered turn only ends its thoughts."""
         after_end = text.rpartition(self.end)[2] if self.end and self.end_may_close_thoughts else ""
-        return any(call.name in after_end for call in split_calls(content)[1])
+        _, calls = split_calls(content)
+        return any(call.name in after_end for call in calls)
 
     def _render_with_json_values(self, messages: Sequence[Message], content: str) -> str:
         """Render an answer with JSON for the values that the template would print as Python, such as ``None``.
@@ -194,23 +195,30 @@ class CallWriter:
         The template gets a unique number in place of each such value, and the JSON then replaces that number.
         """
         json_by_placeholder: dict[int, str] = {}
-
-        def mask(value: Any) -> Any:
-            if not isinstance(value, str | int | float) and type(value) in self._python_printed_types:
-                placeholder = _PLACEHOLDER_BASE + len(json_by_placeholder)
-                json_by_placeholder[placeholder] = self.renderer.texts.protect(json.dumps(value, ensure_ascii=False))
-                return placeholder
-            return [*map(mask, value)] if isinstance(value, list) else mask_dict_values(value)
-
-        def mask_dict_values(value: Any) -> Any:
-            return {key: mask(item) for key, item in value.items()} if isinstance(value, dict) else value
-
         words, calls = split_calls(content)
-        calls = [Call(call.name, mask_dict_values(call.arguments)) for call in calls]
+        calls = [Call(call.name, self._with_placeholders(call.arguments, json_by_placeholder)) for call in calls]
         text = self._render_turn(messages, with_calls(words, calls) if json_by_placeholder else content)
         for placeholder, json_text in json_by_placeholder.items():
             text = text.replace(str(placeholder), json_text)
         return text
+
+    def _with_placeholders(self, container: Any, json_by_placeholder: dict[int, str]) -> Any:
+        """Replace the Python-printed values within a dict or a list by numbers, and record the JSON of each."""
+
+        def replaced(item: Any) -> Any:
+            if isinstance(item, str | int | float):
+                return item
+            if type(item) not in self._python_printed_types:
+                return self._with_placeholders(item, json_by_placeholder)
+            placeholder = _PLACEHOLDER_BASE + len(json_by_placeholder)
+            json_by_placeholder[placeholder] = self.renderer.texts.protect(json.dumps(item, ensure_ascii=False))
+            return placeholder
+
+        if isinstance(container, dict):
+            return {key: replaced(item) for key, item in container.items()}
+        if isinstance(container, list):
+            return [replaced(item) for item in container]
+        return container
 
     @cached_property
     def _python_printed_types(self) -> set[type]:

@@ -117,11 +117,13 @@ def with_defaults(template: str, settings: Mapping[str, Any]) -> str:
 def set_defaults(tokenizer: Any, text: str, *, warns: bool = True) -> None:
     """Prepend the settings in ``text``, the flag's JSON, to a tokenizer's templates. Warn of unused settings."""
     settings, original = parse_settings(text, f"--{SETTINGS_KEY}"), tokenizer.chat_template
-    templates = original if isinstance(original, dict) else {"": original or ""}  # a single template is named ""
     if warns:
-        _warn_of_unused(settings, " ".join(templates.values()), f"--{SETTINGS_KEY}")
-    changed = {name: with_defaults(template, settings) for name, template in templates.items()}
-    tokenizer.chat_template = changed if isinstance(original, dict) else changed[""] or None
+        all_sources = " ".join(original.values()) if isinstance(original, dict) else original or ""
+        _warn_of_unused(settings, all_sources, f"--{SETTINGS_KEY}")
+    if isinstance(original, dict):  # named templates, such as "default" and "tool_use"
+        tokenizer.chat_template = {name: with_defaults(template, settings) for name, template in original.items()}
+    else:
+        tokenizer.chat_template = with_defaults(original or "", settings) or None
 
 
 def _warn_of_unused(settings: Mapping[str, Any], template: str, where: str) -> None:

@@ -280,27 +280,42 @@ def parse_argument(text: str, schema: Mapping[str, Any], _depth: int = 0) -> Any
         text = cdata[1]
     schema = resolved(schema)
     types = schema.types
-    if types == {"string"} or ("string" in types and is_only_python(text)):
+    if types == {"string"}:
+        return text
+    if "string" in types and is_only_python(text):  # "None" for the type str | None
         return text
 
-    # Try JSON and Python. If a string is allowed too, the parsed value must have another allowed type.
     for parse in (json.loads, ast.literal_eval):
-        with suppress(*PARSE_ERRORS):
+        try:
             value = json.loads(json.dumps(parse(text.strip())))  # turns tuples into lists, and rejects sets
-            is_other_allowed_type = not isinstance(value, str) and _has_type(value, types)
-            return value if "string" not in types or is_other_allowed_type else text
+        except PARSE_ERRORS:
+            continue
+        if "string" not in types:
+            return value
+        # For the type str | int, "3" becomes a number, and "[3]" stays text.
+        return value if not isinstance(value, str) and _has_type(value, types) else text
+    return _parse_by_declared_type(text, schema, _depth)
 
-    # The text is neither, so the declared type decides.
-    if types - {"null"} == {"integer"} and re.fullmatch(r"\s*-?\d{1,99}\s*", text):  # with leading zeros
+
+def _parse_by_declared_type(text: str, schema: ResolvedSchema, depth: int) -> Any:
+    """Parse an argument that is neither JSON nor Python. Return the text itself if it does not fit the type."""
+    types = schema.types - {"null"}
+    if types == {"integer"} and re.fullmatch(r"\s*-?\d{1,99}\s*", text):  # "007"
         return int(text)
-    if types - {"null"} in ({"array"}, {"object"}) and not text.strip():
-        return [] if "array" in types else {}
-    if types & {"array", "object"} and _depth < MAX_DEPTH and (elements := _xml_elements(text)):
-        if "array" in types:
-            return [parse_argument(inner, schema.at_index(i), _depth + 1) for i, (_, inner) in enumerate(elements)]
-        schema = schema.narrowed(dict(elements))
-        return {key: parse_argument(inner, schema.at_key(key), _depth + 1) for key, inner in elements}
-    return text
+    if types == {"array"} and not text.strip():
+        return []
+    if types == {"object"} and not text.strip():
+        return {}
+    if types.isdisjoint({"array", "object"}) or depth >= MAX_DEPTH:
+        return text
+
+    elements = _xml_elements(text)  # "<x>1</x><y>2</y>"
+    if not elements:
+        return text
+    if "array" in types:
+        return [parse_argument(inner, schema.at_index(i), depth + 1) for i, (_, inner) in enumerate(elements)]
+    schema = schema.narrowed(dict(elements))
+    return {key: parse_argument(inner, schema.at_key(key), depth + 1) for key, inner in elements}
 
 
 def is_only_python(text: str) -> bool:

@@ -39,10 +39,10 @@ from raft.data.chat.thoughts import (
     THINK,
     closing_of,
     leading_thoughts,
-    open_thoughts,
-    opened_by,
-    opens_thoughts,
-    unopened_thoughts,
+    split_at_lone_closing_tag,
+    starts_with_thoughts,
+    trailing_opening_tag,
+    unclosed_thoughts_in,
     with_thoughts,
 )
 from raft.data.chat.tokenizing import TextEncoder, common_start
@@ -448,8 +448,12 @@ class ChatLayout(PlainChatLayout):
         lead, because servers send it back that way. ``messages`` ends with the answer.
         """
         forms = [answer.text]
-        if not answer.has_loss or (uses_tools(messages) and not leading_thoughts(messages[-1]["content"])[0]):
-            forms += [self._plain_answer(messages, answer.prompt), END_OF_THOUGHTS.split(answer.text)[-1].lstrip()]
+        thoughts, _ = leading_thoughts(messages[-1]["content"])
+        may_lose_lead = not answer.has_loss or (uses_tools(messages) and not thoughts)
+        if may_lose_lead:
+            without_lead = self._plain_answer(messages, answer.prompt)
+            after_thoughts = END_OF_THOUGHTS.split(answer.text)[-1].lstrip()
+            forms += [without_lead, after_thoughts]
         if _ends_with_calls(messages):  # the model must learn to stop there
             return forms
         return forms + [form.removesuffix(self.end) for form in forms]
@@ -488,7 +492,7 @@ class ChatLayout(PlainChatLayout):
         if THINK in prefill or END_THINK in prefill:
             return text
         # If the prompt or the lead has opened thoughts, close them, so that the prefill starts the answer.
-        if opened := opened_by(prompt + text[: -len(prefill)]):
+        if opened := trailing_opening_tag(prompt + text[: -len(prefill)]):
             return f"{closing_of(opened)}\n{text}"
         return text
 
@@ -513,7 +517,7 @@ class ChatLayout(PlainChatLayout):
         if self.markup.thoughts is None:
             return text
         thoughts = self.protect(leading_thoughts(content)[0], "assistant")
-        if opens_thoughts(text):  # some templates write thoughts only before calls
+        if starts_with_thoughts(text):  # some templates write thoughts only before calls
             return text
         return self.markup.thoughts.before_calls(thoughts, prompt) + text
 
@@ -568,7 +572,8 @@ class ChatLayout(PlainChatLayout):
         """Put the lead before a content. Thoughts in the content replace the empty thoughts of a lead."""
         lead = find_lead(render, prompt) or self._usual_lead(render, prompt)
         has_thoughts = END_OF_THOUGHTS.search(content) or content.lstrip().startswith(THINK)
-        if not lead.strip() or (has_thoughts and END_OF_THOUGHTS.search(lead)):
+        replaces_lead = has_thoughts and END_OF_THOUGHTS.search(lead)  # such as the lead "<think></think>"
+        if replaces_lead or not lead.strip():
             return self.response_text(self._after_prompt(prompt, content), end="")
         return lead + self._after_lead(content)
 
@@ -607,13 +612,16 @@ def add_missing_think_tag(
     Args:
         render: gives the prompt of the messages ``before`` the answer.
     """
-    if not before or before[-1].get(PREFILL) or not (split := unopened_thoughts(answer["content"])):
+    if not before or before[-1].get(PREFILL):  # a prefill may have opened the thoughts
+        return answer
+    split = split_at_lone_closing_tag(answer["content"])
+    if not split:
         return answer
     prompt, question = render(before), before[-1]["content"]
-    if prompt.endswith(question) and open_thoughts(question):  # a raw prompt that opens the thoughts itself
+    if prompt.endswith(question) and unclosed_thoughts_in(question):  # a raw prompt that opens the thoughts itself
         return answer
     # The template's prompt ends with <think>. Other markup is converted to <think> tags below, and layouts restore it.
     _, closing_tag = split.tags
-    if opened_by(prompt) == THINK and closing_tag == END_THINK:
+    if trailing_opening_tag(prompt) == THINK and closing_tag == END_THINK:
         return answer
     return answer | {"content": with_thoughts(split.thoughts, (split.rest or "").lstrip())}

@@ -10,9 +10,8 @@ answer is the *lead*. Here it is empty thoughts, and for gpt-oss it is ``<|chann
 
 This module caches nothing. Read its results from ``raft.data.chat.markup.Markup``, which runs each probe once.
 
-*Thoughts* are the reasoning before an answer, which the toolkit keeps in ``<think>`` tags. ``opened_by(prompt)``
-returns the tag that opens thoughts at the end of a prompt, if any. Names such as Solar, Command and Muse are model
-families.
+*Thoughts* are the reasoning before an answer, which the toolkit keeps in ``<think>`` tags. Names such as Solar,
+Command and Muse are model families.
 """
 
 import json
@@ -30,8 +29,8 @@ from raft.data.chat.thoughts import (
     THINK,
     closing_of,
     leading_thoughts,
-    opened_by,
     split_thoughts,
+    trailing_opening_tag,
 )
 from raft.data.chat.tool_calls import Call, with_calls, with_tools
 from raft.data.messages import Message, assistant, user
@@ -275,7 +274,7 @@ class ThoughtFormat:
             after_prompt = before_answer[len(prompt) :]
             if before_answer.startswith(prompt) and thoughts.strip() in after_prompt:
                 return after_prompt
-            if opened := opened_by(prompt):
+            if opened := trailing_opening_tag(prompt):
                 space = prompt[len(prompt.rstrip()) :]
                 return f"{thoughts}{space}{closing_of(opened)}{space}"
         if _is_thinking_off(prompt):  # the thoughts are dropped
@@ -294,7 +293,7 @@ class ThoughtFormat:
         """Return the thoughts of a turn with calls in the model's markup, unless the template writes them."""
         if not thoughts or not self.opening or self.has_field or _is_thinking_off(prompt):
             return ""
-        return self._in_markup(thoughts).removeprefix(opened_by(prompt))
+        return self._in_markup(thoughts).removeprefix(trailing_opening_tag(prompt))
 
     def _in_markup(self, thoughts: str) -> str:
         space = "\n" if self.opening.endswith("thought") else ""  # Gemma's opening ends with a word

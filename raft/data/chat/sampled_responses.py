@@ -31,8 +31,8 @@ from raft.data.chat.thoughts import (
     THINK,
     Split,
     may_have_markup,
-    open_thoughts,
     split_thoughts,
+    unclosed_thoughts_in,
     without_header,
 )
 from raft.data.chat.tokenizing import any_of
@@ -71,12 +71,12 @@ def sampled_texts(
     """
     markup = markup_of(tokenizer)
     plain = _answer_text(markup, tokens, is_cut=is_cut)
-    if not (may_have_markup(plain) or open_thoughts(tail) or _may_hide_markup(markup, tokens)):
+    if not (may_have_markup(plain) or unclosed_thoughts_in(tail) or _may_hide_markup(markup, tokens)):
         return plain, plain
 
     # Look for thoughts in a markup that the toolkit knows.
     raw = tokenizer.decode([*tokens])
-    split = split_thoughts(raw, open_thoughts(tail))
+    split = split_thoughts(raw, unclosed_thoughts_in(tail))
     if split is not None:
         has_special_tags = any(markup.without_special(tag) != tag for tag in split.tags)
         return _in_think_tags(markup, split, is_cut=is_cut) if has_special_tags else (plain, plain)
@@ -253,12 +253,12 @@ class ToolTurns:
         """Split a sampled turn into thoughts, words and calls. The result has no calls if the model made none."""
         schemas = schemas_of(messages)
         raw = self._tokenizer.decode([*tokens])
-        if prefill and not open_thoughts(tail):  # the prefill may have started a call
+        if prefill and not unclosed_thoughts_in(tail):  # the prefill may have started a call
             raw, tail = prefill + raw, tail and tail.removesuffix(prefill)
 
         # Separate the thoughts.
         thoughts, after_thoughts = "", raw
-        if split := split_thoughts(raw, open_thoughts(tail)):
+        if split := split_thoughts(raw, unclosed_thoughts_in(tail)):
             split = end_thoughts_at_calls(split, schemas)
             after_thoughts = split.rest or ""
             if split.thoughts.strip():

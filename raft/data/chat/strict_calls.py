@@ -137,28 +137,17 @@ class CallForm:
         """Raise ``_Mismatch`` unless the text has these calls in this form, and no other markup of calls."""
         # Match one frame per call, or one for all calls if the template writes them as a list.
         groups = [[call] for call in calls] if self._calls_stand_alone else [calls]
-        position, frame = 0, ""
+        position, previous_frame = 0, ""
         for group in groups:
-            previous_frame, frame = frame, self._frame(tuple(map(self._shape, group)))
+            frame = self._frame(tuple(map(self._shape, group)))
             cursor = _Cursor(text, position, group)
-            # A parser can skip words only where markup separates them from the calls.
-            if not _starts_with_markup(frame):
-                cursor.skip(_FILLER)
-            elif previous_frame and not _ends_with_markup(previous_frame):
-                cursor.skip(_SPACE)
-            else:
-                cursor.skip_words(frame)
+            _move_to_frame(cursor, frame, previous_frame)
             if self._has_json:
                 self._match_json_frame(cursor, frame)
             else:
                 self._match_frame(cursor, frame)
-            position = cursor.position
-
-        # Closing markup may be followed by words, but not by another call. Bare JSON may be followed by nothing.
-        rest = text[_skip_past(_FILLER, text, position) :]
-        has_forbidden_rest = CALL_OPENER.search(rest) if _ends_with_markup(frame) else rest
-        if has_forbidden_rest:
-            raise _Mismatch(position, f"found {brief(text[position:].strip(), 30)} after the last call")
+            position, previous_frame = cursor.position, frame
+        _check_text_after_calls(text, position, last_frame=previous_frame)
 
     def _match_json_frame(self, cursor: _Cursor, frame: str) -> None:
         """Match a frame that alternates between markup and JSON objects."""
@@ -310,6 +299,26 @@ class _Cursor:
         """Compile the regular expression for a part of a frame that has no value."""
         lexemes = (_filled(_with_variants(lexeme), self.calls, re.escape) for lexeme in _LEXEME.findall(markup))
         return re.compile(r"\s*".join(lexemes))
+
+
+def _move_to_frame(cursor: _Cursor, frame: str, previous_frame: str) -> None:
+    """Skip the text that may precede a call. A parser can skip words only where markup separates them from calls."""
+    if not _starts_with_markup(frame):  # {"name": ...}
+        cursor.skip(_FILLER)
+    elif previous_frame and not _ends_with_markup(previous_frame):  # [TOOL_CALLS]a[ARGS]{} [TOOL_CALLS]b[ARGS]{}
+        cursor.skip(_SPACE)
+    else:  # Let me check. <tool_call>...
+        cursor.skip_words(frame)
+
+
+def _check_text_after_calls(text: str, position: int, last_frame: str) -> None:
+    """Raise ``_Mismatch`` if a parser would not accept the text after the last call, which ends at ``position``."""
+    rest = text[_skip_past(_FILLER, text, position) :]
+    if not rest:
+        return
+    if _ends_with_markup(last_frame) and not CALL_OPENER.search(rest):  # ...</tool_call> Done.
+        return
+    raise _Mismatch(position, f"found {brief(text[position:].strip(), 30)} after the last call")
 
 
 def _arguments(call: Call) -> dict[str, Any]:

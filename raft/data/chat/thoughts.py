@@ -4,14 +4,16 @@
 the same with ``[THINK]`` or with channels. Within the toolkit, thoughts that a model marks with special tokens, or that
 data has in a field of their own, always stand between ``<think>`` and ``</think>``.
 
-Some prompts end with the opening tag, so the response has only the closing tag. Pass :func:`open_thoughts` of the
-prompt as ``opened`` to read such a response.
+Some prompts end with the opening tag, so the response has only the closing tag. To read such a response, pass
+``unclosed_thoughts_in(prompt)`` as ``opened``.
 
-A *mark* is a match of any tag that opens or closes thoughts or a tool call. A *header* and a *footer* are the markup
-that some models put around the answer itself. Names such as Apriel, Muse and Solar are model families.
+A *tag* is any text that opens or closes thoughts. A *lone* closing tag has no opening tag before it: ``a</think>b``.
+A *header* and a *footer* are the markup that some models put around the answer itself. Names such as Apriel, Muse and
+Solar are model families.
 """
 
 import re
+from collections.abc import Iterator
 from dataclasses import dataclass
 
 from raft.data.chat.tool_calls import CALL_OPENER
@@ -31,22 +33,26 @@ MARKUPS = {
     "<|open|>think<|sep|>": "<|close|>think<|sep|>",  # Kimi K3
     "Here are my reasoning steps:": "[BEGIN FINAL RESPONSE]",  # Apriel
 }
-"""Opening -> closing markup, in addition to tags such as ``<think>``, ``<seed:think>`` and ``<thinking>``."""
+"""Opening tag -> closing tag, in addition to ``<think>`` and its variants. Each tag must match ``_QUICK_TEST``."""
 _APRIEL_CLOSING = "[BEGIN FINAL RESPONSE]"
+_MESSAGE_ENDS = ("<|end|>", "<|eom|>", "<|end_message|>")  # they end any message, so a lone one closes no thoughts
 
-_TAG_NAME = r"(?:\w+:)?think(?:ing)?(?::\w+)?"
-_OPENING = re.compile("|".join([f"<{_TAG_NAME}>", *map(re.escape, MARKUPS)]))
-# <|end...|> and <|eom|> are excluded, because they end any message.
-_CLOSINGS = [closing for closing in MARKUPS.values() if not closing.startswith(("<|end", "<|eom"))]
-_CLOSING = "|".join([f"</{_TAG_NAME}>", *map(re.escape, _CLOSINGS)])
-# The end of a call: a closing tag with "call" in its name, an end token, or the last brace before the thoughts close.
-_CALL_END = rf"</[^<>]{{0,20}}call[^<>]{{0,20}}>|call\|>|end[|\uff5c]>|\}}\]?(?=\s*(?:{_CLOSING}))"
-# How every match of _MARK starts. Testing this first makes the search of a long text four times as fast.
-_OTHER_STARTS = [re.escape(mark) for mark in (*MARKUPS, *_CLOSINGS) if mark[0] not in "<["]
-_START = "|".join([r"[<\[}]|[tT][oO]=|call\||end[|\uff5c]", *_OTHER_STARTS])
-_MARK = re.compile(
-    rf"(?={_START})(?:(?P<opening>{_OPENING.pattern})|(?P<closing>{_CLOSING})"
-    rf"|(?P<call>(?i:{CALL_OPENER.pattern}))|(?P<call_end>{_CALL_END}))"
+_THINK_NAME = r"(?:\w+:)?think(?:ing)?(?::\w+)?"  # think, thinking, seed:think, think:opensource
+_OPENING = re.compile("|".join([f"<{_THINK_NAME}>", *map(re.escape, MARKUPS)]))
+_CLOSING = "|".join([f"</{_THINK_NAME}>", *(re.escape(tag) for tag in MARKUPS.values() if tag not in _MESSAGE_ENDS)])
+
+# The first characters of anything that _TAG_OR_CALL matches. This lookahead only makes the search four times as fast.
+_QUICK_TEST = r"(?=[<\[}\u25c1]|[tT][oO]=|call\||end[|\uff5c]|Here are)"
+_TAG_OR_CALL = re.compile(
+    rf"{_QUICK_TEST}(?:"
+    rf"(?P<opening>{_OPENING.pattern})"  # <think>
+    rf"|(?P<closing>{_CLOSING})"  # </think>
+    rf"|(?P<call_start>(?i:{CALL_OPENER.pattern}))"  # <tool_call>
+    r"|(?P<call_end>"
+    r"</[^<>]{0,20}call[^<>]{0,20}>"  # </tool_call>
+    r"|call\|>|end[|\uff5c]>"  # the last characters of <|call|> or <|tool_call_end|>
+    rf"|\}}\]?(?=\s*(?:{_CLOSING}))"  # a call's last brace, directly before </think>
+    r"))"
 )
 
 # The markup that some models write before and after their answer.
@@ -93,8 +99,25 @@ class Split:
     tags: tuple[str, str]
 
 
+@dataclass(frozen=True)
+class _Block:
+    """One ``<think>content</think>`` in a text. A lone closing tag is a block without an opening tag or content.
+
+    Attributes:
+        start, end: the block's place in the text, including its tags.
+        is_closed: False if the text ends before the closing tag.
+    """
+
+    opening: str
+    content: str
+    closing: str
+    start: int
+    end: int
+    is_closed: bool = True
+
+
 def read(text: str, opened: str = "") -> Reading:
-    """Split a response into thoughts and answer. ``opened`` is the result of :func:`open_thoughts` for its prompt."""
+    """Split a response into thoughts and answer. ``opened`` is :func:`unclosed_thoughts_in` of its prompt."""
     split = split_thoughts(text, opened)
     if split is None:
         return Reading("", without_header(text).strip())
@@ -105,71 +128,124 @@ def read(text: str, opened: str = "") -> Reading:
 
 
 def split_thoughts(text: str, opened: str = "") -> Split | None:
-    """Split a text after its last thoughts; None if it has none. A closing tag without an opening tag also counts.
-
-    Tags that are only quoted, or that stand in the arguments of a call, are ordinary text.
+    """Split a text after its last thoughts; None if it has none. Several blocks of thoughts are joined by line breaks.
 
     Args:
-        opened: the unclosed thoughts at the end of the prompt, from :func:`open_thoughts`.
+        opened: the thoughts that the prompt has started, from :func:`unclosed_thoughts_in`.
     """
     if not opened and not may_have_markup(text):
         return None
     text = opened + text
-    has_apriel_closing = _APRIEL_CLOSING in text
-    thoughts: list[str] = []
-    tags = None
-    rest_start = position = 0  # where the text after the last thoughts starts, and where the search continues
-    is_in_call = False
-    quoted_closing = ""  # after a quoted opening tag, its closing tag is part of the same quotation
-    while mark := _MARK.search(text, position):
-        position = mark.end()
-        is_from_prompt = bool(opened) and mark.start() == 0
-        if mark.lastgroup == "call":
-            is_in_call = is_in_call or not is_mention(mark)
-        elif mark.lastgroup == "call_end":
-            is_in_call = False
-        elif is_in_call:  # a tag in the arguments of a call
-            continue
-        elif mark.lastgroup == "closing":  # without an opening tag, all text since the last thoughts is thoughts
-            if mark[0] != quoted_closing and not _is_quoted(mark):
-                thoughts.append(text[rest_start : mark.start()])
-                tags, rest_start = ("", mark[0]), position
-            quoted_closing = ""
-        elif not is_from_prompt and _is_ordinary_text(mark, has_apriel_closing):
-            quoted_closing = closing_of(mark[0])
-        else:  # a real opening tag: the thoughts run up to its closing tag
-            tags = mark[0], closing_of(mark[0])
-            # Text before <think> counts as thoughts. Text before the other markups is a header.
-            before = "" if mark[0] in MARKUPS else text[rest_start : mark.start()].lstrip()
-            end = text.find(tags[1], position)
-            if end < 0:
-                return Split("\n".join([*thoughts, before + text[position:]]), None, tags)
-            thoughts.append(before + text[position:end])
-            rest_start = position = end + len(tags[1])
-    return Split("\n".join(thoughts), text[rest_start:], tags) if tags else None
+    blocks = list(_find_blocks(text, starts_in_prompt=bool(opened)))
+    if not blocks:
+        return None
+
+    thoughts = []
+    previous_end = 0
+    for block in blocks:
+        thoughts.append(_thoughts_of(block, text_before=text[previous_end : block.start]))
+        previous_end = block.end
+    last = blocks[-1]
+    rest = text[last.end :] if last.is_closed else None
+    return Split("\n".join(thoughts), rest, (last.opening, last.closing))
 
 
-def unopened_thoughts(text: str, *, is_opened: bool = False) -> Split | None:
-    """Split a text such as ``a</think>b``, which has one closing tag and no opening tag; None for any other text.
+def _thoughts_of(block: _Block, text_before: str) -> str:
+    """Return the thoughts of a block. They may include the text between the previous block and this one."""
+    if not block.opening:  # "a</think>" gives "a"
+        return text_before
+    if block.opening in MARKUPS:  # "<|start|>assistant<|think|>a<|end|>" gives "a": the text before is a header
+        return block.content
+    return text_before.lstrip() + block.content  # "a<think>b</think>" gives "ab"
 
-    A tag in a code block, or in the middle of a sentence, is only quoted and gives None.
+
+def _find_blocks(text: str, *, starts_in_prompt: bool) -> Iterator[_Block]:
+    """Yield the blocks of thoughts in a text, and skip the tags that the text only talks about.
 
     Args:
-        is_opened: whether the prompt opens thoughts, so that any tag closes them unless it is a word of a sentence.
+        starts_in_prompt: whether the text starts with the prompt's opening tag, which always counts.
+    """
+    has_apriel_closing = _APRIEL_CLOSING in text
+    position = 0
+    closing_to_skip = ""  # in "use <think> and </think> tags", skipping the first tag also skips the second
+    while tag := _next_tag_outside_calls(text, position):
+        position = tag.end()
+        if tag.lastgroup == "closing":
+            if tag[0] != closing_to_skip and not _is_in_quotes(tag):
+                yield _Block(opening="", content="", closing=tag[0], start=tag.start(), end=tag.end())
+            closing_to_skip = ""
+            continue
+
+        is_from_prompt = starts_in_prompt and tag.start() == 0
+        if is_from_prompt or _is_real_opening(tag, has_apriel_closing):
+            block = _block_from(tag)
+            yield block
+            position = block.end
+        else:
+            closing_to_skip = closing_of(tag[0])
+
+
+def _next_tag_outside_calls(text: str, start: int) -> re.Match[str] | None:
+    """Find the next opening or closing tag. A tag in the arguments of a tool call is ordinary text."""
+    is_in_call = False
+    for match in _TAG_OR_CALL.finditer(text, start):
+        if match.lastgroup == "call_start":
+            if not is_mention(match):
+                is_in_call = True
+        elif match.lastgroup == "call_end":
+            is_in_call = False
+        elif not is_in_call:
+            return match
+    return None
+
+
+def _is_real_opening(tag: re.Match[str], has_apriel_closing: bool) -> bool:
+    """Whether an opening tag starts thoughts."""
+    if closing_of(tag[0]) == _APRIEL_CLOSING:  # any model may write "Here are my reasoning steps:" in an answer
+        return has_apriel_closing
+    if tag.string.endswith(('"', "'"), 0, tag.start()):  # a quotation starts with the tag: print("<think>a</think>")
+        return False
+    return not is_mention(tag)
+
+
+def _block_from(opening: re.Match[str]) -> _Block:
+    """Read from an opening tag up to its closing tag, or else to the end of the text."""
+    text, closing = opening.string, closing_of(opening[0])
+    content_end = text.find(closing, opening.end())
+    if content_end < 0:
+        return _Block(opening[0], text[opening.end() :], closing, opening.start(), len(text), is_closed=False)
+    return _Block(opening[0], text[opening.end() : content_end], closing, opening.start(), content_end + len(closing))
+
+
+def split_at_lone_closing_tag(text: str, *, expects_tag: bool = False) -> Split | None:
+    """Split a text such as ``a</think>b``, whose only tag is a closing tag that ends thoughts; None for any other text.
+
+    Args:
+        expects_tag: whether the prompt has opened thoughts. The tag then needs less evidence that it ends them.
     """
     split = split_thoughts(text)
-    if split is None or split.rest is None or text != split.thoughts + split.tags[1] + split.rest:
+    if split is None or split.rest is None:
         return None
-    before, after = split.thoughts, split.rest
-    # An odd number of backticks on both sides means that the tag stands in code.
-    in_code_block = before.count("```") % 2 and after.count("```") % 2
-    in_inline_code = before.rpartition("\n")[2].count("`") % 2 and after.partition("\n")[0].count("`") % 2
-    if in_code_block or in_inline_code or split.tags[1] in before:
+    before, tag, after = split.thoughts, split.tags[1], split.rest
+    has_other_tags = text != before + tag + after or tag in before
+    if has_other_tags or _is_in_code(before, after):
         return None
-    is_word_of_sentence = before.endswith(" ") and after.startswith(" ")
-    if is_opened and not is_word_of_sentence:
+
+    if _ENDS_LIKE_THOUGHTS.search(before[-4:]):  # "So it is 6.</think>Six"
         return split
-    return split if _ENDS_LIKE_THOUGHTS.search(before[-4:]) or _STARTS_LIKE_ANSWER.match(after) else None
+    if _STARTS_LIKE_ANSWER.match(after):  # "so 6 </think>\nSix"
+        return split
+    if before.endswith(" ") and after.startswith(" "):  # a word of a sentence: "the </think> tag"
+        return None
+    return split if expects_tag else None  # unclear: "(2 * 3)</think>Six"
+
+
+def _is_in_code(before: str, after: str) -> bool:
+    """Whether the place between two texts is in Markdown code: each side then has an odd number of delimiters."""
+    if before.count("```") % 2 and after.count("```") % 2:
+        return True
+    line_before, line_after = before.rpartition("\n")[2], after.partition("\n")[0]
+    return line_before.count("`") % 2 == 1 and line_after.count("`") % 2 == 1
 
 
 def may_have_markup(text: str) -> bool:
@@ -186,22 +262,19 @@ def closing_of(opening: str) -> str:
 
 
 def is_mention(mark: re.Match[str]) -> bool:
-    """Whether markup stands in quotation marks, or as a word within a sentence: "use <think> tags"."""
+    """Whether a text only talks about a piece of markup: in quotes, or as a word of a sentence ("use <think> tags")."""
     before = mark.string[max(0, mark.start() - 2) : mark.start()]
     after = mark.string[mark.end() : mark.end() + 2]
-    return _is_quoted(mark) or bool(re.fullmatch(r"\w ", before) and re.match(r" \w|[.,]", after))
+    is_word_of_sentence = bool(re.fullmatch(r"\w ", before) and re.match(r" \w|[.,]", after))
+    return is_word_of_sentence or _is_in_quotes(mark)
 
 
-def _is_quoted(mark: re.Match[str]) -> bool:
+def _is_in_quotes(mark: re.Match[str]) -> bool:
+    """Whether markup follows a backtick, or stands between two quotation marks: "</think>"."""
     before = mark.string[max(0, mark.start() - 1) : mark.start()]
-    return before == "`" or (before in ('"', "'") and mark.string.startswith(before, mark.end()))
-
-
-def _is_ordinary_text(opening: re.Match[str], has_apriel_closing: bool) -> bool:
-    """Whether an opening mark is ordinary text, such as a quotation, and so starts no thoughts."""
-    if MARKUPS.get(opening[0]) == _APRIEL_CLOSING:  # any model may write Apriel's opening, which is a plain sentence
-        return not has_apriel_closing
-    return is_mention(opening) or opening.string.endswith(('"', "'"), 0, opening.start())
+    if before == "`":
+        return True
+    return before in ('"', "'") and mark.string.startswith(before, mark.end())
 
 
 def without_header(text: str) -> str:
@@ -214,8 +287,8 @@ def without_header(text: str) -> str:
     return answer
 
 
-def open_thoughts(tail: str | None) -> str:
-    """Return the end of a prompt, starting at its unclosed opening tag such as ``<think>``; "" if there is none."""
+def unclosed_thoughts_in(tail: str | None) -> str:
+    """Return the thoughts that a prompt's end leaves open: "Hi<think>Let me" gives "<think>Let me"; "" if none."""
     tail = tail or ""
     openings = [match for match in _OPENING.finditer(tail) if not is_mention(match)]
     if not openings:
@@ -224,13 +297,13 @@ def open_thoughts(tail: str | None) -> str:
     return "" if closing_of(last[0]) in tail[last.end() :] else tail[last.start() :]
 
 
-def opened_by(prompt: str) -> str:
-    """Return the opening tag with which a prompt ends, or "". An earlier tag, as in Gemma's system turn, is ignored."""
-    opened = open_thoughts(prompt[-80:]).strip()
-    return opened if _OPENING.fullmatch(opened) else ""
+def trailing_opening_tag(prompt: str) -> str:
+    """Return the opening tag with which a prompt ends: "Hi<think>" gives "<think>", and "Hi<think>Let me" gives ""."""
+    unclosed = unclosed_thoughts_in(prompt[-80:]).strip()
+    return unclosed if _OPENING.fullmatch(unclosed) else ""
 
 
-def opens_thoughts(text: str) -> bool:
+def starts_with_thoughts(text: str) -> bool:
     """Whether a text starts with a tag that opens thoughts."""
     return bool(_OPENING.match(text.lstrip()))
 

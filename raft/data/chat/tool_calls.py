@@ -92,12 +92,17 @@ def split_calls(content: str) -> tuple[str, list[Call]]:
 def _end_of_thoughts(content: str) -> int:
     """Return the index after a content's leading thoughts; 0 if it has none."""
     before, closing, _ = content.partition("</think>")
-    is_opened = content.lstrip().startswith("<think>")
-    if not closing:  # unclosed thoughts run to the end, unless a call ends the content
-        return len(content) if is_opened and not content.rstrip().endswith("</tool_call>") else 0
-    # The prompt may have opened the thoughts. But a </think> in the arguments of a call closes nothing.
-    is_within_call = not is_opened and before.count("<tool_call>") > before.count("</tool_call>")
-    return 0 if is_within_call else len(before + closing)
+    if content.lstrip().startswith("<think>"):
+        if closing:  # <think>a</think>b
+            return len(before + closing)
+        if content.rstrip().endswith("</tool_call>"):  # <think>a<tool_call>...</tool_call>: the final call counts
+            return 0
+        return len(content)  # <think>a
+    if not closing:
+        return 0
+    if before.count("<tool_call>") > before.count("</tool_call>"):  # this </think> is in the arguments of a call
+        return 0
+    return len(before + closing)  # a</think>b: the prompt has opened the thoughts
 
 
 def uses_tools(messages: Messages) -> bool:

@@ -40,9 +40,9 @@ from raft.data.chat.thoughts import (
     THINK,
     closing_of,
     may_have_markup,
-    opened_by,
+    split_at_lone_closing_tag,
     split_thoughts,
-    unopened_thoughts,
+    trailing_opening_tag,
 )
 from raft.data.chat.tool_calls import UNREADABLE, calls_in, schemas_of, split_calls, uses_tools, with_calls
 from raft.data.messages import PREFILL, Message, assistant
@@ -198,7 +198,9 @@ def _segments_of(row: Row, template: ConversationTemplate, *, keeps_answers: boo
 
 def _loses_calls(row: Row, template: ConversationTemplate) -> bool:
     """Whether an answer with a loss has several calls, of which the chat template would write only the first."""
-    if not (uses_tools(row.messages) and template.layout.call_syntax) or template.layout.markup.writes_several_calls:
+    if not uses_tools(row.messages) or not template.layout.call_syntax:  # the calls are plain text
+        return False
+    if template.layout.markup.writes_several_calls:
         return False
     answers = (turn for i, turn in enumerate(row.messages) if turn["role"] == "assistant" and i not in row.no_loss)
     return any(len(split_calls(answer["content"])[1]) > 1 for answer in answers)
@@ -206,8 +208,13 @@ def _loses_calls(row: Row, template: ConversationTemplate) -> bool:
 
 def _leaves_thoughts_open(segments: Sequence[Segment]) -> bool:
     """Whether a response would be trained as unfinished thoughts, because its prompt opens them."""
-    opened = ((opened_by(before.text), after.text) for before, after in pairwise(segments) if after.is_response)
-    return any(opening in (THINK, *MARKUPS) and closing_of(opening) not in text for opening, text in opened)
+    for context, segment in pairwise(segments):
+        if not segment.is_response:
+            continue
+        opening = trailing_opening_tag(context.text)
+        if opening in (THINK, *MARKUPS) and closing_of(opening) not in segment.text:
+            return True
+    return False
 
 
 def _encode_messages(
@@ -336,7 +343,7 @@ def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
         return False
     if _episode_mask(row):  # the callers have checked an episode with _has_reusable_episode_tokens
         return True
-    if not _opens_thoughts_as_sampled(row, template):
+    if not _agrees_on_think_tag(row, template):
         return False
     response = row.messages[-1]["content"].strip()
     full_text = template.tokenizer.decode([*row.response_tokens], skip_special_tokens=True)
@@ -345,7 +352,7 @@ def _has_reusable_tokens(row: Row, template: ConversationTemplate) -> bool:
     return full_text.strip().startswith(response) or answer.strip().startswith(response)
 
 
-def _opens_thoughts_as_sampled(row: Row, template: ConversationTemplate) -> bool:
+def _agrees_on_think_tag(row: Row, template: ConversationTemplate) -> bool:
     """Whether this template and the sampling model's agree on whether the prompt opens thoughts (``<think>``).
 
     Two models may share a tokenizer and still differ in this.
@@ -355,12 +362,12 @@ def _opens_thoughts_as_sampled(row: Row, template: ConversationTemplate) -> bool
         return True
     # Find the tag that this template opens after the last message, whose text is replaced by a unique word.
     rendered = template.render_prompt([*before[:-1], before[-1] | {"content": PROBE}])
-    opened = opened_by(rendered.rpartition(PROBE)[2])
+    template_tag = trailing_opening_tag(rendered.rpartition(PROBE)[2])
     if isinstance(tail, str) and tail:
-        return opened_by(tail) == opened
+        return trailing_opening_tag(tail) == template_tag
 
     # There is no tail to compare. A sample would have recorded one that opens thoughts, but a pair records none.
-    if opened or "sample_id" in row.extra:
+    if template_tag or "sample_id" in row.extra:
         return True
     # This template opens no thoughts, so the sampled text must not close any that it has not opened.
     sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
@@ -524,7 +531,9 @@ def _was_sampled_thinking(row: Row) -> bool:
     """Whether a row's token IDs were sampled with thinking on, even if its thoughts are empty or cut off."""
     if row.response_tokens is None:
         return False
-    return END_THINK in row.messages[-1]["content"] or bool(opened_by(str(row.extra.get("prompt_tail") or "")))
+    return END_THINK in row.messages[-1]["content"] or bool(
+        trailing_opening_tag(str(row.extra.get("prompt_tail") or ""))
+    )
 
 
 def _thinking_answers(row: Row, template: ConversationTemplate) -> list[int]:
@@ -541,5 +550,5 @@ def _has_thoughts(content: str, template: ConversationTemplate) -> bool:
     if opening_tag:
         return opening_tag == THINK or (own_format is not None and opening_tag == own_format.opening)
     # The text has only a closing tag.
-    prompt_opens_thoughts = bool(opened_by(template.render_prompt(QUESTION)))
-    return bool(unopened_thoughts(content, is_opened=prompt_opens_thoughts))
+    prompt_opens_thoughts = bool(trailing_opening_tag(template.render_prompt(QUESTION)))
+    return bool(split_at_lone_closing_tag(content, expects_tag=prompt_opens_thoughts))

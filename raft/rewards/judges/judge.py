@@ -21,10 +21,10 @@ from raft.core.text_files import decode
 from raft.data.chat.thoughts import (
     END_THINK,
     THINK,
-    opens_thoughts,
     read,
+    split_at_lone_closing_tag,
     split_thoughts,
-    unopened_thoughts,
+    starts_with_thoughts,
     with_escaped_marks,
     without_header,
 )
@@ -284,7 +284,7 @@ def _without_other_markup(reply: str) -> str:
         return reply
 
     # The reply starts with another model's opening tag, or has only a closing tag because the prompt had the opening.
-    split = split_thoughts(reply) if opens_thoughts(reply) else unopened_thoughts(reply)
+    split = split_thoughts(reply) if starts_with_thoughts(reply) else split_at_lone_closing_tag(reply)
     if not split:
         return reply
     opening_tag, after_closing_tag = split.tags[0], split.rest or ""
