@@ -65,7 +65,7 @@ class SamplingConfig(Group):
         "System message of all conversations that have none: prompts, held-out prompts and replayed rows. none: that "
         "of the template.",
     )
-    temperature: float = argument(1.0, "Sampling temperature (lambda in the paper).", ge=0)
+    temperature: float = argument(1.0, "Sampling temperature (lambda in the paper).")
     top_p: float = argument(
         1.0, "Nucleus sampling: keep the smallest token set with this probability mass; 1 disables top-p.", gt=0, le=1
     )
