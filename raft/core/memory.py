@@ -107,7 +107,7 @@ def device_memory(device: torch.device, num_processes: int) -> int:
 
 
 def free_memory(device: torch.device, num_processes: int) -> int:
-    """Bytes of :func:`device_memory` that neither this process nor another program uses now."""
+    """Return the bytes of :func:`device_memory` that neither this process nor another program uses now."""
     if device.type == "cuda":
         import torch
 
@@ -196,6 +196,9 @@ def _used_in_cgroup(folder: Path, files: _CgroupFiles) -> int:
 
 
 def _number_in(path: Path, name: str = "") -> int:
-    """Read the number after ``name`` at the start of a line; 0 if there is none."""
+    """Read the number after ``name`` at the start of a line, as in ``active_file 4096``; 0 if there is none.
+
+    Without a name, the line must start with the number. A limit file that says ``max``, for no limit, thus gives 0.
+    """
     match = re.search(rf"^{name}\s*(\d+)", path.read_text(), re.MULTILINE) if path.is_file() else None
     return int(match[1]) if match else 0

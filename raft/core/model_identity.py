@@ -101,7 +101,7 @@ class Reference:
         The search tries the stored path, the same path under the holder's parents, and the runs next to the holder.
 
         Args:
-            restores: merge a deleted copy again, next to the run.
+            restores: if the model is a merged copy that was deleted, merge it again, next to the holder's run.
         """
         runs_folder, name = _runs_folder_of(holder), Path(self.path).name
         if location := next(filter(self.is_at, places_of(self.path, holder)), None):
@@ -109,6 +109,7 @@ class Reference:
         if location := next(filter(self.is_at, _models_in(runs_folder)), None):
             _note_once(f"{self.path} has moved or changed: using the original model in {location}")
             return str(location)
+        # The model is nowhere on disk. Only a merged copy, whose reference has an adapter, can be made again.
         if not (restores and self.adapter and _COPY_NAME.fullmatch(name)):
             return None
         return self._restore(self.adapter, runs_folder / name, holder)
@@ -162,8 +163,10 @@ def is_output(name: str) -> bool:
 def places_of(path: str, holder: Path, *, shortened: bool = True) -> Iterator[Path]:
     """Yield candidate locations of a stored path: the path itself, then the path under each parent of ``holder``.
 
+    For the path ``old/sft/final`` and the holder ``/runs/dpo``, the second candidate is ``/runs/old/sft/final``.
+
     Args:
-        shortened: also try the path without its leading folders, which may have been renamed.
+        shortened: also try the path without its leading folders, which may have been renamed: ``/runs/sft/final``.
     """
     parts, parents = Path(path).parts, Path(os.path.abspath(holder)).parents
     yield Path(path)
@@ -183,7 +186,10 @@ def warn_of_change(path: str, holder: Path) -> None:
 
 
 def _runs_folder_of(holder: Path) -> Path:
-    """Return the folder that contains a model's run, or the model itself if it has no run."""
+    """Return the parent of the run that ``holder`` is part of: ``/runs`` for ``/runs/sft/final``.
+
+    For a holder outside any run, return the holder's own parent.
+    """
     holder = Path(os.path.abspath(holder))
     folders = (holder, *holder.parents[:3])  # a run directory is recognised by its environment.json
     return next((folder for folder in folders if os.path.isfile(folder / "environment.json")), holder).parent
@@ -303,7 +309,10 @@ def _merge_again(adapter: str, base: str | None, dtype: str, folder: Path) -> No
 
 
 def digest_of_origin(folder: Path) -> str:
-    """Digest a model's weights. A merged model gets its adapter's digest, and a folder without weights gets ""."""
+    """Digest a model's weights. A merged model gets its adapter's digest, and a folder without weights gets "".
+
+    The adapter's digest comes from the record of a merged copy, or from the file that :func:`record_origin` writes.
+    """
     weights, copy = _digest_of_model(folder), _record_of_copy(folder)
     if copy and copy.adapter and copy.weights == weights:
         return copy.adapter.weights
@@ -313,7 +322,7 @@ def digest_of_origin(folder: Path) -> str:
 
 
 def record_origin(adapter: Path, merged: Path) -> None:
-    """Let :func:`digest_of_origin` know the adapter of a merged model. The record names no path."""
+    """Store the adapter's digest in a merged model's folder, for :func:`digest_of_origin`. The file names no path."""
     record = {_digest_of_model(merged): _digest_of_model(adapter)}
     (merged / _ORIGIN_FILE).write_text(json.dumps(record) + "\n", encoding="utf-8")
 
@@ -333,7 +342,10 @@ def digest_of_weights(*files: Path) -> str:
 
 @lru_cache(maxsize=1024)
 def _tensor_digests(path: Path, version: tuple[int, int], num_bytes: int) -> list[bytes]:
-    """Digest three pieces of each tensor, since a full read takes minutes. ``version`` invalidates the cache."""
+    """Digest three pieces of each tensor, since a full read takes minutes.
+
+    ``version`` is the file's inode and time of change. It is only a key of the cache, so a changed file is read again.
+    """
     digests = []
     with path.open("rb") as file:
         # A safetensors file has the header's length in 8 bytes, then the header as JSON, and then the tensors.

@@ -72,12 +72,16 @@ def extra(name: str, *, is_joint: bool = False, is_asked: bool = False) -> Abstr
 
 
 def run_job(job: Callable[..., object], *arguments: Any) -> None:
-    """Run a background job. If an extra has added the job, a failure cancels only the later jobs of that extra."""
+    """Run a background job, such as the writing of a file.
+
+    If the job was queued within an extra, its failure is a warning, and the later jobs of that extra are skipped. The
+    failure of any other job ends the run.
+    """
     owner = _current_extra.get()
     try:
         if owner is None:
             job(*arguments)
-        elif not owner.cause:
+        elif not owner.cause:  # nothing in this extra has failed yet
             with owner.attempt(is_job=True):
                 job(*arguments)
     except Exception as error:
@@ -134,6 +138,7 @@ def cause_of(error: Exception) -> str:
 
 
 def _picklable(error: Exception) -> Exception:
+    """Copy an error as one of three simple types, which can be sent to the other ranks."""
     if isinstance(error, OSError):
         return OSError(error.errno, cause_of(error), error.filename)
     return UserError(str(error)) if isinstance(error, UserError) else RuntimeError(cause_of(error))

@@ -29,7 +29,7 @@ def install_command(extra: str) -> str:
 
 
 def install_libraries(*names: str) -> str:
-    """Format the command that installs some libraries, with the toolkit's bounds."""
+    """Format the command that installs some libraries with the toolkit's bounds: ``pip install 'torch>=2.13'``."""
     requirements = {text for extra, texts in read_requirements().items() if extra != TESTED for text in texts}
     by_name = {_package_name(text): text for text in sorted(requirements)}
     return f"{installer()} {shlex.join(by_name.get(name, name) for name in names)}"
@@ -53,7 +53,7 @@ def installer(*, for_torch: bool = False) -> str:
 
 def unmet_requirements(requirements: list[str]) -> list[str]:
     """Return the requirements that are missing or have the wrong version, as in ``torch>=2.13 (found 2.7)``."""
-    if not find_spec("packaging"):  # a new environment, in which only the names can be checked
+    if not find_spec("packaging"):  # a new environment: check only the names, and skip requirements with a "; marker"
         return [text for text in requirements if ";" not in text and not _version(_package_name(text))]
     from packaging.requirements import Requirement
 

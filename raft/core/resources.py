@@ -89,7 +89,8 @@ def held_out_of(path: str) -> str | None:
 
     For example, ``raft:sums`` gives ``raft:held_out_sums``. Several names may be separated by commas.
     """
-    # Generated prompts are a list of "reasoning-gym:TASK", each followed by its options "NAME=VALUE".
+    # Generated prompts are a list of "reasoning-gym:TASK", each followed by its options "NAME=VALUE". Each task gets
+    # one more option: "reasoning-gym:maze,size=9" becomes "reasoning-gym:maze,size=9,split=test".
     is_generated = all(part.strip().startswith(GYM) or "=" in part for part in path.split(","))
     if path.startswith(GYM) and is_generated:
         return ",".join(f"{GYM}{task.strip(', ')},split=test" for task in path.split(GYM)[1:])

@@ -6,10 +6,13 @@ it from the command line, files or keywords, and ``raft.core.default_rules`` fil
 Every value has an *origin*, which says who set it:
 
 * It is a *choice* if the user set it: by a flag ("user"), in a file ("file"), or for a stored run ("run").
-* It is *inherited* if it comes from the config.yaml of a stored run that derived it.
-* It is of the *default run* if it comes from raft:default, the bundled config file that applies if the user names no
-  data and no reward.
-* Otherwise it is a default. A value with any other origin is *given*.
+* It is "inherited" if a stored run derived it as a default, and it comes from that run's config.yaml.
+* It is "default_run" if it comes from raft:default, the bundled config file that applies if the user names no data
+  and no reward.
+* Otherwise it is "default".
+
+A value with any origin but "default" is *given*. A flag is *open*, so that a run may choose its value, if it is not
+given or holds a *placeholder*: "auto", None or [].
 
 A config holds a bundled file as its path, and stored settings hold it as ``raft:NAME``. ``located`` converts such a
 name to the path, and ``named`` converts back.
@@ -45,7 +48,7 @@ class Given(dict[str, Any]):
             self._origins[name] = values.origin(name) if isinstance(values, Given) else origin
 
     def rewrite(self, values: Mapping[str, Any], origin: Origin = "default") -> None:
-        """Set values, and keep the origins of existing flags. New flags get their origin as in :meth:`add`."""
+        """Set values like :meth:`add`, except that a flag which is already present keeps its origin."""
         self.add(Given(values, origin).only(lambda name: name not in self))
         self.update(values)
 
@@ -68,9 +71,9 @@ class Given(dict[str, Any]):
     def without_default_run(self, task_flags: Sequence[str]) -> Given:
         """Remove the values that came from raft:default, before a command parses these settings again.
 
-        * If no other source names data or a reward, all of them go, because the command reads that file again.
-        * If one does, and these are the settings of a stored run, only the default's data and reward stay. The user can
-          thus replace one of the two and keep the other.
+        * If the user has named no data and no reward, remove all such values: the command reads raft:default again.
+        * If the user has named either, and these are the settings of a stored run, remove all such values except the
+          data and the reward. The user can thus replace one of the two and keep the other.
         * Otherwise nothing is removed.
 
         Args:
@@ -160,7 +163,7 @@ class CommandConfig:
 
     @classmethod
     def ignored_in_files(cls, given: Given) -> set[str]:
-        """Name the settings of config files that other flags overrule."""
+        """Name the flags whose values in config files are dropped, because other flags overrule them."""
         return set()
 
     @classmethod
@@ -240,7 +243,7 @@ def given_settings(config: Any) -> Given:
             continue
         for name, value in vars(group).items():
             default = getattr(defaults.get(group_name, group), name, None)
-            if name not in group.model_fields_set and value != default:
+            if name not in group.model_fields_set and value != default:  # a default of the user's own class
                 given.add({name: named(value)}, "user")
             elif group.origin(name) != "default":
                 given.add({name: named(value)}, group.origin(name))
@@ -282,8 +285,8 @@ def with_flags[C](config: C, flags: Mapping[str, Any]) -> C:
 def with_derived[C](config: C, **flags: Any) -> C:
     """Return a copy of a config with values that the toolkit has derived.
 
-    The flags keep their origins. If the user only passed a placeholder, as in ``--dtype auto``, the origin becomes
-    "default".
+    The flags keep their origins, unless the new value fills a placeholder. After ``--dtype auto``, a derived dtype has
+    the origin "default", because the user has not chosen it.
     """
     values = Given()
     for group_name, flag, value in flags_in(config):

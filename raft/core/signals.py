@@ -48,6 +48,7 @@ def listen(run: str = "") -> None:
     global _run_directory
     forget()
     _run_directory = run
+    # Handle SIGHUP only if it still has its default action, which nohup or the caller may have replaced.
     hangup = [signal.SIGHUP] if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL else []
     for signal_number in (signal.SIGTERM, signal.SIGINT, *hangup):
         try:
@@ -57,7 +58,7 @@ def listen(run: str = "") -> None:
 
 
 def forget() -> None:
-    """Restore the signal handlers from before :func:`listen`."""
+    """Forget a received signal, and restore the signal handlers from before :func:`listen`."""
     global _first_signal
     _first_signal = 0
     while _old_handlers:

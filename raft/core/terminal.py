@@ -19,12 +19,15 @@ _is_trial = ContextVar("is_trial", default=False)
 
 
 def once_per_command[F: Callable[..., Any]](function: F) -> F:
-    """Cache a function that prints something, until the next command starts. A notebook runs many commands."""
+    """Cache a function that prints, so that it runs only once per command for the same arguments."""
     return cast(F, until_next_command(cache(function)))
 
 
 def until_next_command[F: Callable[..., Any]](cached: F) -> F:
-    """Clear a function's cache when a command starts, because the user's files and folder may have changed."""
+    """Register an already cached function, so that :func:`start_command` clears its cache.
+
+    The user's files and working directory may change between two commands in a notebook.
+    """
     _caches.append(cached)
     return cached
 
@@ -139,7 +142,7 @@ def note(text: str) -> None:
 
 
 def escape_unprintable() -> None:
-    """Print characters that the terminal's encoding lacks as JSON escapes, instead of ending the command."""
+    r"""Make stdout write a character that its encoding lacks as a JSON escape, such as ``\u00e9``, and not raise."""
 
     def escaped(error: Any) -> tuple[str, int]:
         return json.dumps(error.object[error.start : error.end])[1:-1], error.end

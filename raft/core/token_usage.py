@@ -90,7 +90,7 @@ def _format_usage(amounts: Counter[str]) -> str:
         text += f", {amounts['prompt_tokens']:,} prompt tokens, {amounts['completion_tokens']:,} completion tokens"
     elif amounts["requests"]:
         text += ", for which it reported no tokens"
-    remarks = {
+    remarks = {  # each is appended if its amount is not 0
         "reasoning_tokens": " ({:,} of them for reasoning)",
         "cost": ", cost {:.4g} by its own count",
         "timed_out": "; {:,} timed out, and their tokens are unknown",

@@ -64,9 +64,9 @@ class Readers:
     """A description of the columns that a task's rewards and samplers read.
 
     Attributes:
-        reads: whether anything reads the column. Such a column is not reported as unused.
-        names: whether a reward asks for the column by name, perhaps as the answer.
-        is_own: whether code that the user wrote, such as a reward function, reads the column.
+        reads: tests whether anything may read a column. Such a column is not reported as unused.
+        names: tests whether a reward asks for a column by its name, perhaps as the answer.
+        is_own: tests whether code that the user wrote, such as a reward function, may read a column.
         roles: the role of each column that built-in rules and samplers read.
         has_rewards: False if only a later command can score the responses.
     """
@@ -130,7 +130,7 @@ class Cells:
 
     Attributes:
         suffix: the file's suffix, such as ``.csv``.
-        shown: the normalised names of the columns that a template or ``--columns`` puts into the prompt.
+        shown: the columns that a template or ``--columns`` puts into the prompt, normalised by ``plain_name``.
         trains: whether the caller trains on the responses.
         named: the normalised names of the standard columns, and of the columns and fields that flags name.
         holds_json: whether flags declare a column to be JSON.
@@ -188,7 +188,8 @@ class Cells:
         before_renaming = raw | {name: self._decode_for_prompt(name, name, raw[name], source) for name in in_prompt}
         row = dict(rename(before_renaming))
 
-        # Decode the remaining cells. Renaming a row whose values are its own column names maps new names to old ones.
+        # Decode the remaining cells. To find each column's name in the file, rename a row whose values are its column
+        # names: {"gold": "gold"} becomes {"answer": "gold"}.
         name_in_file = rename({name: name for name in raw})
         for name, column in name_in_file.items():
             if column not in raw:  # the name joins several columns
@@ -202,13 +203,16 @@ class Cells:
     def for_rewards(self, row: Row, undecoded: Columns, decoded: Columns) -> Row:
         """Put the undecoded cells back into ``row.extra``, where rewards read them.
 
-        The user's code always gets the undecoded cell. Any other cell stays decoded if built-in code needs that, or if
-        decoding has only respelt a list.
+        A column that the user's code reads is always put back. Any other column is put back too, unless built-in code
+        needs it decoded, or decoding has only respelt a list.
+
+        Args:
+            undecoded, decoded: the row's cells before and after decoding, by their names after ``--columns``.
         """
         originals: Columns = {}
         for name, value in decoded.items():
             if name not in undecoded or value is undecoded[name] or _is_same(value, undecoded[name]):
-                continue
+                continue  # decoding has not changed this cell
             role = self._role(str(name), undecoded)
             builtin_needs_decoded = self._declared_role(str(name)) or role is Role.STORED
             only_spelling_changed = self.stores_strings and role in (Role.STRUCTURE, None)  # [12 30] -> [12, 30]
@@ -258,9 +262,9 @@ class Cells:
         return self.readers.is_own(name) or self.readers.is_own(plain_name(name))
 
     def _decode_text(self, name: str, column: str, row: Columns, source: str) -> Any:
-        """Decode a string cell. ``column`` is the column's name in the file, ``name`` its name after ``--columns``."""
+        """Decode the string cell ``row[name]`` according to the role of its column."""
         text, role = row[name], self._role(name, row)
-        if role is Role.NUMBER:
+        if role is Role.NUMBER:  # the column "margin", which is a number only next to a pair of responses
             is_pair = any(plain_name(other).startswith(_ANY_PAIR_COLUMNS) for other in row)
             return _with_decimal_point(text, name, source) if is_pair else text
         is_dolly_context = plain_name(name) == "context" and "instruction" in row  # always plain text in that data set
@@ -268,7 +272,7 @@ class Cells:
             return self._decode_for_prompt(name, column, text, source)
 
         # Reference answers and recorded responses.
-        if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):
+        if role in (Role.ANSWERS, Role.INDEX) and _WHOLE_FLOAT.fullmatch(text):  # such as "4.0"
             if role is Role.INDEX:
                 return text.removesuffix(".0")
             return text if self._is_read_by_user_code(name) else WholeFloat(text)
@@ -314,11 +318,15 @@ class Cells:
         return value
 
     def _decode_answers(self, name: str, column: str, text: str, role: Role, source: str) -> Any:
-        """Decode a reference answer or recorded responses as a list of alternatives, if the whole column has such."""
+        """Decode a reference answer or recorded responses as a list of alternatives, or else leave the text.
+
+        ``['Ulm', 'Bonn']`` becomes a list only if the other cells of its column are lists or blank. One cell such as
+        ``Paris`` makes the whole column text.
+        """
         if not isinstance(value := parse_printed(text), list):
             return text
         if role is Role.RESPONSES and _is_list_of(value, list) and all(map(messages_in, value)):
-            return value
+            return value  # each recorded response is a list of messages
         if not self._holds_alternatives(column, role):
             if role is not Role.ANSWERS and _is_list_of(value, str):  # rule:exact prints a warning itself
                 self._warn(name, f"is read as text. If its cells are meant as lists, save {_AS_JSONL}")
@@ -343,11 +351,12 @@ class Cells:
     def _decode_typed(self, name: str, value: Any, column_type: Any, rename: Callable[[Columns], Any]) -> Any:
         """Decode a cell of a typed table such as Arrow: dates and class indices become text, and float32 is rounded.
 
-        ``column_type`` is "float16", "float32", a list of class names, a dict of such types by field, or None.
+        ``column_type`` is "float16", "float32", a list of class names, a dict of such types by field, or None. With
+        the class names ``["no", "yes"]``, the cell 1 becomes "yes".
         """
         if isinstance(value, list | dict) and not self._is_used(name):  # skip large cells such as embeddings
             return value
-        if isinstance(value, datetime) and value.time() == time():
+        if isinstance(value, datetime) and value.time() == time():  # midnight
             self._warn_undecoded_in_samples(name, "dates with the time 00:00:00")
         if isinstance(column_type, list) and self._keeps_class_numbers(name, rename({name: value})):
             return value
@@ -418,10 +427,10 @@ class Cells:
 
 
 def _form_of(text: str) -> _Form:
-    """Classify a string cell. ``is_printed``: pandas or NumPy would print a list or an object exactly like this."""
+    """Classify a string cell: see the examples in :class:`_Form`."""
     if not text.strip():
         return _Form.BLANK
-    if not is_printed(text):
+    if not is_printed(text):  # not exactly as pandas or NumPy would print a whole list or object
         with suppress(ValueError, RecursionError):
             if _is_list_of(json.loads(text), str):
                 return _Form.JSON_STRINGS

@@ -78,6 +78,8 @@ class _Placeholder:
 def loading_only_data(files: Iterable[Path], classes: Iterable[type] = ()) -> Iterator[None]:
     """Make every ``torch.load`` inside the ``with`` block create only tensors, plain values and these ``classes``.
 
+    An object of any other class of DeepSpeed that occurs in the ``files`` is loaded as an empty ``_Placeholder``.
+
     Raises:
         UserError: if one of the ``files`` has an object that DeepSpeed does not write.
     """
@@ -139,6 +141,7 @@ def resharded_load(engine: Any) -> Iterator[None]:
 
 def _model_files_of_rank_0(engine: Any, directory: str, tag: str) -> list[str]:
     """List the model files that rank 0 saved. Under stage 3, the files of other ranks have the same contents."""
+    # The last arguments fill in the file name: any model-parallel rank ("*"), and the data-parallel rank 0.
     return glob(engine._get_ckpt_name(escape(str(directory)), tag, "*", "0"))
 
 
@@ -252,7 +255,8 @@ def _pieces_of_this_rank(
 def copy_flat_range(flats: Sequence[torch.Tensor], *, start: int, length: int, end: int) -> torch.Tensor:
     """Copy ``torch.cat(flats)[start : start + length]``, without building the concatenation.
 
-    The result always has ``length`` values. Positions from ``end`` on are padding, and become zeros.
+    The result always has ``length`` values. Positions from ``end`` on are padding, and become zeros. For example, the
+    flats [1, 2] and [3, 4] with ``start=1, length=3, end=3`` give [2, 3, 0].
     """
     copied = torch.zeros(length, dtype=flats[0].dtype)
     offset = 0  # where the current tensor starts in the concatenation
@@ -332,7 +336,7 @@ class SavedState:
 
     def full(self, name: str, kind: str) -> torch.Tensor:
         """Assemble an fp32 tensor in the shape of the weight ``name``. ``kind`` is ``MASTER`` or one of ``MOMENTS``."""
-        if not self.shapes:
+        if not self.shapes:  # saved without ZeRO
             return self._unsharded(name, kind)
         pieces = []
         for rank, shard in enumerate(self.shards):
@@ -382,16 +386,16 @@ def has_other_stage(directory: Path, stage: int) -> bool:
     """Whether a checkpoint has another layout than ZeRO ``stage`` needs. Only stages 1 and 2 share a layout."""
     if not directory.is_dir():
         return False
-    if entries(directory, "*zero_pp*model_states.pt"):
+    if entries(directory, "*zero_pp*model_states.pt"):  # saved at stage 3, where each rank has a model file
         return stage != 3
-    if entries(directory, "*zero_pp*optim_states.pt"):
+    if entries(directory, "*zero_pp*optim_states.pt"):  # saved at stage 1 or 2
         return stage not in (1, 2)
-    return stage != 0
+    return stage != 0  # saved without ZeRO
 
 
 @torch.no_grad()
 def load_other_stage(engine: Any, trained: Sequence[nn.Parameter], directory: Path) -> Mapping[str, Any]:
-    """Restore the weights, Adam's moments, the schedule and the counters of DeepSpeed's engine.
+    """Restore an engine's weights, Adam's moments, schedule and counters from a checkpoint of another ZeRO stage.
 
     Returns:
         The contents of the checkpoint's model file, which include the ``client_state`` that was saved with it.
@@ -422,7 +426,8 @@ def _load_moments(optimizer: Any, trained: Sequence[nn.Parameter], saved: SavedS
     step_counts = [state["step"] for state in saved.adam[0]["state"].values()]
     if not step_counts:  # the checkpoint is from before the first step
         return
-    adam = getattr(optimizer, "optimizer", optimizer)
+    adam = getattr(optimizer, "optimizer", optimizer)  # torch's optimizer, with or without a wrapper of DeepSpeed
+    # ZeRO 3 keeps the master weights in an attribute. Otherwise they are the parameters of torch's optimizer.
     masters = getattr(optimizer, "fp32_partitioned_groups_flat", None) or adam.param_groups[0]["params"]
     for moment in MOMENTS:
         _load_into_weights(optimizer, trained, saved, moment)

@@ -63,14 +63,16 @@ def _word_encoder(backend: Any, num_texts: int) -> _WordEncoder | None:
 
 
 class _WordEncoder:
-    """An encoder of texts word by word. A text's first word has no space before it, and so has a separate cache.
+    """An encoder of texts word by word: "How are you?" gets the IDs of "How", " are" and " you?".
+
+    A text's first word has no space before it, and so has a separate cache.
 
     ``backend``, here and below, is the ``tokenizers.Tokenizer`` inside a tokenizer of transformers.
     """
 
     def __init__(self, backend: Any) -> None:
         self.boundary = _word_boundary(backend)
-        self.first_words, self.later_words = _Encodings(backend, ""), _Encodings(backend, " ")
+        self.first_words, self.later_words = _Encodings(backend, ""), _Encodings(backend, " ")  # the words' prefixes
 
     def encode(self, texts: Sequence[str]) -> list[list[int]] | None:
         """Return the token IDs of each text; None if splitting at spaces could change this tokenizer's tokens."""
@@ -104,9 +106,11 @@ def _word_boundary(backend: Any) -> re.Pattern[str] | None:
     safe_ends = _safe_word_ends(backend)
     if not safe_ends:
         return None
-    for token in added_tokens:  # an added token may contain a space, or swallow the next space
+    # A cut must not split an added token. The token "<a b>" makes a space after "a" unsafe. The token "<mask>" with
+    # rstrip swallows the next space, and so makes a space after ">" unsafe.
+    for token in added_tokens:
         content = token.content + " " if token.rstrip else token.content
-        safe_ends -= set(re.findall(f".(?=[ {_SPACE}])", content))  # its characters before a space
+        safe_ends -= set(re.findall(f".(?=[ {_SPACE}])", content))  # the characters before a space
     if not safe_ends:
         return None
     return re.compile(f" (?<=[{re.escape(''.join(sorted(safe_ends)))}] )")  # a space after one of these characters
@@ -160,7 +164,7 @@ def _only_marks_spaces(normalizers: Sequence[dict[str, Any]], steps: Sequence[di
 
 @lru_cache(maxsize=4)
 def _unmerged_ends(backend: Any) -> set[str]:
-    """Find the characters that are tokens, and that no token joins with a following space."""
+    """Find the characters that are tokens, and that no token joins with a following space, as "of the" does "f"."""
     vocabulary = backend.get_vocab(with_added_tokens=False)
     merged = set(re.findall(f".(?={_SPACE})", "\n".join(vocabulary)))
     characters = {token for token in vocabulary if len(token) == 1}
@@ -182,7 +186,10 @@ def rendering_many() -> Iterator[None]:
 
 
 def rendered(tokenizer: Any, messages: Sequence[dict[str, Any]], add_generation_prompt: bool) -> str | None:
-    """Render messages that have only a role and a text. On None, the caller must use ``apply_chat_template``."""
+    """Render messages that have only a role and a text, within :func:`rendering_many`.
+
+    Return None if this fast path does not apply. The caller must then use ``apply_chat_template``.
+    """
     templates, source = _templates.get(), tokenizer.chat_template
     if templates is None or not isinstance(source, str) or not messages:
         return None

@@ -68,7 +68,7 @@ def add_adapters_before_rounding(model: nn.Module) -> None:
     layers: list[Any] = [layer for layer in model.modules() if type(layer) is Linear]
     for layer in layers:
         base = layer.base_layer
-        is_lora_or_dora = all(layer.use_dora.get(name) for name in layer.lora_variant)
+        is_lora_or_dora = all(layer.use_dora.get(name) for name in layer.lora_variant)  # plain LoRA lists no variant
         if is_lora_or_dora and type(base).__name__ in _PLAIN_LAYERS:
             layer.forward = MethodType(_adapted_forward, layer)
             base.forward = MethodType(_base_forward, base)
@@ -171,14 +171,14 @@ def _merged_weight(layer: Any) -> torch.Tensor:
 
 
 def adapted_layers(model: nn.Module) -> dict[str, Any]:
-    """Return the layers that peft has wrapped, by name. Not all are LoRA layers: see ``lora_layers``."""
+    """Return all layers that peft has wrapped, by name: the :func:`lora_layers`, and those for trainable tokens."""
     from peft.tuners.tuners_utils import BaseTunerLayer
 
     return {name: layer for name, layer in model.named_modules() if isinstance(layer, BaseTunerLayer)}
 
 
 def lora_matrices(adapted: Any) -> dict[str, tuple[Any, Any, float]]:
-    """Return A, B and the scaling of the active adapter, by the name of the linear layer in the base model."""
+    """Return ``(A, B, scaling)`` of the active adapter, by the name of the linear layer in the base model."""
     active = adapted.active_adapter
     return {
         name: (layer.lora_A[active].weight, layer.lora_B[active].weight, layer.scaling[active])
@@ -224,7 +224,7 @@ def splits_tied(adapted: Any) -> bool:
 
 
 def innermost(layer: Any) -> Any:
-    """Return the base model's layer inside a wrapper of peft, or None if the layer is wrapped twice."""
+    """Return the base model's layer inside a wrapper of peft; None for LoRA around another wrapper of peft."""
     from peft.tuners.lora import LoraLayer
     from peft.utils.other import AuxiliaryTrainingWrapper
 
@@ -342,7 +342,7 @@ def merged_expert_bytes(model: nn.Module) -> int:
 
 
 def experts_fit_on_cpu(num_bytes: int, memory: int) -> bool:
-    """Whether a process has the memory for a merged copy of the experts. Each training step makes such a copy too."""
+    """Whether a merged copy of the experts, of ``num_bytes``, takes at most a third of a process's ``memory``."""
     return 3 * num_bytes <= memory
 
 
@@ -385,7 +385,7 @@ def patch_trainable_tokens(adapted: Any) -> None:
     for wrapper in wrappers:
         weight = wrapper.original_module.weight
         tokens = torch.tensor(wrapper.token_adapter.token_indices[name])
-        # For each token ID, its index among the trained rows, or -1.
+        # For each token ID, its index among the trained rows, or -1. Training IDs 1 and 3 of 4 gives [-1, 0, -1, 1].
         row_of_token = torch.full(full_shape(weight)[:1], -1).index_copy(0, tokens, torch.arange(len(tokens)))
         wrapper.register_buffer("raft_tokens", tokens.to(weight.device), persistent=False)
         wrapper.register_buffer("raft_row_of_token", row_of_token.to(weight.device), persistent=False)
@@ -399,7 +399,10 @@ def patch_trainable_tokens(adapted: Any) -> None:
 
 
 def has_patched_tokens(module: nn.Module) -> bool:
-    """Whether :func:`patch_trainable_tokens` has made this layer read its submodules' weights directly."""
+    """Whether :func:`patch_trainable_tokens` has patched this layer.
+
+    Such a layer reads the weights of its submodules without calling them, so their hooks of ZeRO-3 do not run.
+    """
     return "raft_tokens" in module._buffers
 
 

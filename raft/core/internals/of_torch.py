@@ -9,7 +9,8 @@
 * The CPU kernel of ``scaled_dot_product_attention`` also returns the normaliser of its softmax.
 * The settings of the GPU's allocator can be read and written.
 * cuDNN's attention kernel has a bug in its backward pass.
-* Tensor wrapper subclasses let a weight compute its values on demand, from a function that is called its *source*.
+* Tensor wrapper subclasses let a weight compute its values on demand (:class:`OnDemand`). The function that computes
+  them is the weight's *source*.
 * torchrun's ``SubprocessHandler`` gives access to the process of each rank.
 """
 
@@ -77,6 +78,7 @@ def pack(weight: torch.Tensor) -> Any:
 
 def packed_linear(inputs: torch.Tensor, packed: Any, bias: torch.Tensor | None = None) -> torch.Tensor:
     """Compute ``linear`` with the result of :func:`pack`, without gradients."""
+    # The last three arguments ask for no activation function after the product.
     outputs: torch.Tensor = torch.ops.mkldnn._linear_pointwise(inputs, packed, bias, "none", [], "")
     return outputs
 
@@ -110,7 +112,10 @@ def gains_from_packing(weight: torch.Tensor) -> bool:
 
 
 class _PackedForward:
-    """The forward pass of a linear layer. It packs the weights at the first batch that is large enough."""
+    """The forward pass of a linear layer, which makes a faster copy of its weights when inference first needs one.
+
+    It prefers the fp16 copy, then the packed copy for at least ``MIN_ROWS`` rows, and otherwise calls ``linear``.
+    """
 
     def __init__(self, layer: nn.Linear, fp16_cache: Fp16Cache | None) -> None:
         self.layer, self.fp16_cache = layer, fp16_cache
@@ -259,13 +264,13 @@ class OnDemand(torch.Tensor):
         """Run an operator on the computed values. Aliasing and writing to the weight need special handling."""
         weight = args[0] if args else None
         if isinstance(weight, OnDemand):
-            if function is torch.ops.aten.detach.default:
+            if function is torch.ops.aten.detach.default:  # weight.detach(): an alias, which computes nothing
                 return weight.data
-            if function is torch.ops.aten.set_.source_Tensor:
+            if function is torch.ops.aten.set_.source_Tensor:  # weight.set_(values)
                 weight.data = args[1]
                 return weight
             if (alias := function._schema.arguments[0].alias_info) and alias.is_write:
-                # An in-place operator: store the values in memory, and let it change them there.
+                # An in-place operator, as in weight.add_(1): keep the values in memory, and change them there.
                 result = weight.shared.source().clone()
                 weight.data = result
                 function(result, *_materialised(args[1:]), **_materialised(kwargs or {}))
@@ -298,6 +303,7 @@ class OnDemand(torch.Tensor):
 
 
 def _materialised(arguments: Any) -> Any:
+    """Replace each ``OnDemand`` weight in nested arguments by its computed values."""
     return tree_map_only(OnDemand, lambda weight: weight.shared.source(), arguments)
 
 
@@ -320,7 +326,10 @@ def set_values(weight: torch.Tensor, values: torch.Tensor) -> None:
 
 
 def postpone(change: Callable[[], object], weights: Iterable[nn.Parameter]) -> None:
-    """Defer ``change``, an in-place update of ``weights``: redo it at every use, so that no result stays in memory."""
+    """Make ``weights`` behave as if the in-place update ``change`` had run, without keeping its result in memory.
+
+    ``change`` is not called now. It runs on the original values each time that one of the weights is read.
+    """
     original_sources = {weight: source_of(weight) for weight in weights}
 
     def compute_changed(weight: nn.Parameter) -> torch.Tensor:

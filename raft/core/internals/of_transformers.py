@@ -116,7 +116,7 @@ def cache_of(output: Any) -> Any:
 
 
 def cache_argument(model: Any, value: Any) -> dict[str, Any]:
-    """Return the keyword argument that passes a cache to a model's forward pass.
+    """Return the keyword argument that passes a cache to a model's forward pass, such as ``{"cache": value}``.
 
     transformers calls it ``cache`` from 5.27 on, but a model with remote code may keep an older name.
     """
@@ -185,6 +185,7 @@ def _join_layers(layers: Sequence[Any]) -> None:
             continue
         parts = [getattr(layer, name) for layer in layers]
         num_tokens = parts[0].shape[-2]
+        # The padding is (0, 0) for the head size, and (missing tokens, 0) before and after the tokens.
         padded = [torch.nn.functional.pad(part, (0, 0, num_tokens - part.shape[-2], 0)) for part in parts]
         setattr(first, name, torch.cat(padded))
     for name in ("conv_states", "recurrent_states"):
@@ -195,7 +196,10 @@ def _join_layers(layers: Sequence[Any]) -> None:
 
 
 def from_config(kind: Any, config: Any, *, trust_remote_code: bool = False, **options: Any) -> Any:
-    """Build a model of the class ``kind`` with random weights. Only auto classes have a public ``from_config``."""
+    """Build a model of the class ``kind`` with random weights.
+
+    This stands in for the ``from_config`` that only auto classes have. It ignores their ``trust_remote_code``.
+    """
     return kind._from_config(config, **options)
 
 
@@ -208,7 +212,7 @@ def kv_layer_types() -> tuple[type, ...]:
 
 
 def has_recurrent_layers(config: Any) -> bool:
-    """Whether a configuration lists layers with other state than a KV cache."""
+    """Whether the ``layer_types`` of a configuration include one with other state than a KV cache."""
     from transformers import cache_utils
 
     layer_classes: dict[str, type] = getattr(cache_utils, "DYNAMIC_LAYER_TYPE_MAPPING", {})
@@ -217,7 +221,7 @@ def has_recurrent_layers(config: Any) -> bool:
 
 
 def is_stateful(config: Any) -> bool:
-    """Whether transformers marks the model of a configuration as recurrent."""
+    """Whether transformers marks a configuration's model class as recurrent. This needs no ``layer_types``."""
     from transformers import MODEL_FOR_CAUSAL_LM_MAPPING
 
     # The mark applies to a whole family, but some models of a hybrid family have only attention layers.
@@ -306,7 +310,9 @@ def forget_conversions(model: Any) -> None:
 def saved_weights(model: Any) -> dict[str, Any]:
     """Return the parameters and buffers that ``save_pretrained`` writes, by name, without tied copies."""
     state, ignored = model.state_dict(keep_vars=True), model._keys_to_ignore_on_save or ()
-    saved_name: dict[int, str] = {}  # a tensor with several names is saved under the first that is not a tied copy
+    # A tensor with several names is saved under only one. Tied copies such as lm_head.weight sort last, so the name of
+    # the input embeddings wins.
+    saved_name: dict[int, str] = {}
     for name in sorted(state, key=lambda name: name in model.all_tied_weights_keys):
         saved_name.setdefault(id(state[name]), name)
     return {name: weight for name, weight in state.items() if saved_name[id(weight)] == name and name not in ignored}
@@ -354,14 +360,14 @@ def _is_plain_tokenizer(tokenizer_class: Any) -> bool:
 
 
 def layer_in_files(model: Any, weights: dict[str, Any]) -> dict[str, Any]:
-    """Give the weights of a layer the names and the layout that they have in a model's files."""
+    """Convert the weights of a layer, all in one call, to the names and the layout of a model's files."""
     from transformers.core_model_loading import revert_weight_conversion
 
     return {name: tensor.contiguous() for name, tensor in revert_weight_conversion(model, weights).items()}
 
 
 def as_in_files(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """Convert weights one by one to the names and the layout of a model's files, where experts may be separate."""
+    """Apply :func:`layer_in_files` lazily to each single weight. Stacked experts may yield one tensor per expert."""
     for name, weight in weights:
         yield from layer_in_files(model, {name: weight}).items()
 

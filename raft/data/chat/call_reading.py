@@ -61,7 +61,7 @@ Apply the pattern to a rendered probe call, whose tool name ends with ``name``.
 """
 
 _NAME = r"([\w.-]+)(?![\w.-])"  # a tool's name
-# A call's closing tag followed by more text, or its last brace followed by a word.
+# A call's closing tag followed by more text, as in "</tool_call> No", or its last brace followed by a word: "} or".
 _AFTER_CALL = re.compile(
     r"(?i)(?:</[^<>]{0,40}(?:call|function)[^<>]{0,40}>|call\|>|call_end\|>|\}\]?(?=\s+[a-z]))\s*[^\s<\]]"
 )
@@ -93,7 +93,7 @@ def read_calls(text: str, schemas: Sequence[Schema], syntax: CallSyntax | None) 
     readings = [[*reader(text, tools)] for reader in _READERS]
     located = min(filter(None, readings), key=lambda reading: reading[0].start, default=[])
 
-    # The reader for the template's own syntax competes in the same way.
+    # The reader for the template's own syntax wins if its first call starts before any that the other readers found.
     words, calls = syntax.read(text, schemas) if syntax else (text, [])
     if calls:
         first_name_index = text.find(calls[0].name, len(words))
@@ -165,7 +165,10 @@ def end_thoughts_at_calls(split: Split, schemas: Sequence[Schema]) -> Split:
 
 
 def repaired(call: Call, schemas: Sequence[Schema]) -> Call:
-    """Unwrap arguments from an undeclared key such as ``input``, and cast strings to their declared types."""
+    """Unwrap arguments from an undeclared key such as ``input``, and cast strings to their declared types.
+
+    For a tool that takes the integer ``x``, the arguments ``{"input": {"x": "1"}}`` become ``{"x": 1}``.
+    """
     declared, arguments = properties_of(schemas, call.name), call.arguments
     if isinstance(arguments, str):
         return call
@@ -180,7 +183,10 @@ def repaired(call: Call, schemas: Sequence[Schema]) -> Call:
 
 
 def _unparsed_parts(text: str, located: Sequence[_Located]) -> list[str]:
-    """List the parts that start with the same markup as the first call, but in which no call was found."""
+    """List the parts that start with the same opener as the first call, but in which no call was found.
+
+    An example is ``<tool_call>oops`` after a valid call in ``<tool_call>`` tags.
+    """
     openers = [match[0] for match in CALL_OPENER.finditer(text) if match.start() <= located[0].start]
     if not openers:
         return []
@@ -202,7 +208,7 @@ def _first_opener(text: str, pattern: re.Pattern[str] = CALL_OPENER) -> re.Match
 
 
 def _first_template_opener(text: str, syntax: CallSyntax | None) -> re.Match[str] | None:
-    """Find the tag with which this template announces a call, such as ``<tool_use>``."""
+    """Search a text for the tag with which the model's own template announces a call, such as ``<tool_use>``."""
     if syntax is None:
         return None
     for tag in re.findall(r"<[^<>/]+>|\[\w+\]", syntax.opening.rpartition("<|message_sep|>")[2]):
@@ -212,19 +218,20 @@ def _first_template_opener(text: str, syntax: CallSyntax | None) -> re.Match[str
 
 
 def _without_trailing_markup(words: str) -> str:
-    """Remove the markup that introduces the calls from the words before them. Only their end is searched."""
+    """Cut the words before the calls at any opener, and strip other markup from their end, such as a code fence."""
     if opener := _first_opener(words):
         words = words[: opener.start()]
     words = words.rstrip()
     words = words[:-120] + _CHANNEL.sub("", words[-120:])  # a window at the end keeps the search fast
     end = len(words)
+    # Strip one piece of markup at a time. A closing tag such as </b> belongs to the words, and ends the loop.
     while (markup := _TRAILING_MARKUP.search(words, max(0, end - 60), end)) and not markup[0].startswith("</"):
         end = markup.start()
     return words[:end]
 
 
 def _with_bodies(heads: Iterable[re.Match[str]], text: str) -> Iterator[tuple[re.Match[str], str]]:
-    """Pair each match with the text between it and the next."""
+    """Yield each head with its body: the text up to the next head, or to the end."""
     for head, following in pairwise([*heads, None]):
         if head:
             yield head, text[head.end() : following.start() if following else None]
@@ -306,16 +313,17 @@ _NAME_BEFORE_JSON = re.compile(rf"(?:{'|'.join(_BEFORE_NAME)}){_NAME}([^{{]{{0,1
 
 
 def _read_named_json(text: str, tools: _Tools) -> Iterator[_Located]:
-    """Read a name in markup, then an ID or a channel, then JSON arguments."""
-    consumed = 0
+    """Read calls such as ``[TOOL_CALLS]calc[ARGS]{"x": 1}``. An ID or a channel may stand between name and JSON."""
+    previous_json_end = 0
     for head, body in _with_bodies(_NAME_BEFORE_JSON.finditer(text), text):
         name, before_json = head.groups()
-        # Kimi's <|tool_call_argument_begin|> only looks like the opener of another call.
+        # After an XML parameter or another opener, the JSON is not this call's arguments. Kimi's
+        # <|tool_call_argument_begin|> only looks like an opener, so the replacement keeps it from matching.
         is_other_json = "<param" in before_json or CALL_OPENER.search(before_json.replace("_argument_", " "))
-        if head.start() < consumed or is_other_json:
+        if head.start() < previous_json_end or is_other_json:
             continue
         try:
-            arguments, consumed = _DECODER.raw_decode(text, head.end())
+            arguments, previous_json_end = _DECODER.raw_decode(text, head.end())
         except PARSE_ERRORS:  # keep the invalid JSON as text, up to the next markup
             arguments = re.split(r"<[|\uff5c/]|\[TOOL_CALLS\]", body)[0]
         yield _Located(head.start(), Call(name, arguments))
@@ -337,7 +345,7 @@ _FUNCTION_END = re.compile(rf"</{_PREFIX}(?:function|invoke|tool_call(?::\w+)?)>
 
 
 def _read_xml(text: str, tools: _Tools) -> Iterator[_Located]:
-    """Read calls that have one tag for the function, and one for each argument."""
+    """Read calls such as ``<function=calc><parameter=x>1</parameter></function>``, with a tag for each argument."""
     for head, raw_body in _with_bodies(_find_tags(_FUNCTION, text), text):
         name = head[head.lastindex or 0]  # the group of the family that has matched
         body = raw_body.replace("]<]minimax[>[", "")  # MiniMax M3 writes this token before every tag
@@ -347,7 +355,7 @@ def _read_xml(text: str, tools: _Tools) -> Iterator[_Located]:
         parameters = _with_bodies(_find_tags(_PARAMETER, body), body)
         arguments: dict[str, Any] | str = dict(_xml_argument(tag, value, declared) for tag, value in parameters)
         inner = _FUNCTION_END.split(body)[0].strip()
-        if not arguments and inner and not inner.startswith("<tool_sep"):  # elements named after the arguments
+        if not arguments and inner and not inner.startswith("<tool_sep"):  # tags named after the arguments: <x>1</x>
             arguments = as_arguments(parse_argument(inner, {"type": "object", "properties": declared}))
         yield _Located(head.start(), Call(name, arguments))
 
@@ -355,19 +363,21 @@ def _read_xml(text: str, tools: _Tools) -> Iterator[_Located]:
 def _xml_argument(tag: re.Match[str], text: str, declared: Mapping[str, ResolvedSchema]) -> tuple[str, Any]:
     """Parse one key and value, from a match of ``_PARAMETER`` and the text between that tag and the next."""
     key = tag["qwen_key"] or tag["named_key"] or tag["glm_key"].strip()
+    # The value ends at its last closing tag, such as </parameter>. If that is missing, it ends with the function.
     closings = [*_VALUE_END.finditer(text)][-1:] or _find_tags(_FUNCTION_END, text)[:1]
     if closings:
         text = text[: closings[0].start()]
     if tag["qwen_key"]:  # only this family puts the value on a line of its own
         text = text.removeprefix("\n").removesuffix("\n")
     if text == "None" and READS_PYTHON.search(tag[0]) and key in declared and "null" in declared[key].types:
-        text = "null"
+        text = "null"  # MiniCPM's format may spell null as Python does
     is_string = 'string="true"' in (tag["attributes"] or "")
     return key, parse_argument(text, {"type": "string"} if is_string else declared.get(key, {}))
 
 
 def _find_tags(pattern: re.Pattern[str], text: str) -> list[re.Match[str]]:
     """Find the tags of the same family as the first one. Other tags, and those within CDATA, are part of a value."""
+    # Blank out each closed <![CDATA[...]]>, keeping all positions. A match's lastindex then identifies its family.
     masked = re.sub(r"(?s)<!\[CDATA\[.*?(\]\]>|\Z)", lambda part: " " * len(part[0]) if part[1] else part[0], text)
     tags = [*pattern.finditer(masked)]
     return [tag for tag in tags if tag.lastindex == tags[0].lastindex]
@@ -383,13 +393,14 @@ _GEMMA_PART = re.compile(
 
 
 def _read_gemma(text: str, tools: _Tools) -> Iterator[_Located]:
-    """Read Gemma's ``call:name{key:value}``, in which keys are bare, and a special token is the quotation mark."""
+    """Read Gemma's ``call:plan{city:<|"|>Ulm<|"|>,days:3}``, with bare keys and a token as the quotation mark."""
     for head, body in _with_bodies(_GEMMA_CALL.finditer(text), text):
         name, raw_arguments = head[1], re.split(r"<tool_call\|>|<end_function_call>", body)[0]
         arguments = as_arguments(_GEMMA_PART.sub(_gemma_part_as_json, raw_arguments))
-        if isinstance(arguments, str):
+        if isinstance(arguments, str):  # the rewritten text is no JSON object, so keep what the model wrote
             yield _Located(head.start(), Call(name, raw_arguments))
             continue
+        # A bare 3 for an argument that must be a string means "3".
         for key, schema in properties_of(tools.values(), name).items():
             if schema.types - {"null"} == {"string"} and isinstance(arguments.get(key), int | float):
                 arguments[key] = json.dumps(arguments[key])
@@ -449,7 +460,11 @@ def _python_call(node: ast.Call, tools: _Tools) -> Call:
 
 
 def _unescaped_calls(call_list: str, tools: _Tools) -> list[Call]:
-    """Split invalid Python at the names of tools and arguments. LFM2.5 does not escape quotes and line breaks."""
+    """Split invalid Python, such as ``[say(text='it's')]``, at the names of tools and arguments; [] if that fails.
+
+    LFM2.5 writes such calls, because it does not escape quotes and line breaks.
+    """
+    # Both splits give any text before the first name, and then each name followed by its text.
     before, *parts = re.split(rf"(?:\A\[|\),)\s*({any_of(tools)})\(", call_list.rpartition(")")[0])
     calls = []
     for name, raw_arguments in batched(parts, 2, strict=True):
@@ -533,6 +548,10 @@ def learn_syntax(write: Callable[[list[Call]], str]) -> CallSyntax | None:
     Args:
         write: renders calls as the template does; raises ValueError if the template rejects them.
     """
+    # The examples here and below are for a made-up template that writes a probe call as
+    #     <call=zq_name><arg=qa_first>ZQ one</arg><arg=zb_second>ZQ two</arg></call>
+    # Its opening is "<call=", and its name_to_key is "><arg=".
+
     # Render one call with strings and one with numbers, and find the text before and after the tool's name.
     text_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_TEXTS, strict=True)))
     number_call = Call(PROBE_NAME, dict(zip(PROBE_KEYS, _PROBE_NUMBERS, strict=True)))
@@ -571,21 +590,26 @@ def _argument_pattern(with_texts: str, with_numbers: str) -> str:
     value_patterns = []
     for call, values in ((with_texts, _PROBE_TEXTS), (with_numbers, _PROBE_NUMBERS)):
         first_value, last_value = map(str, values)
-        key_to_value = call.partition(PROBE_KEYS[0])[2].partition(first_value)[0]
-        value_to_key = call.partition(first_value)[2].partition(PROBE_KEYS[1])[0]
+        key_to_value = call.partition(PROBE_KEYS[0])[2].partition(first_value)[0]  # ">"
+        value_to_key = call.partition(first_value)[2].partition(PROBE_KEYS[1])[0]  # "</arg><arg="
         value_start = re.escape(key_to_value)
         if values is _PROBE_NUMBERS:  # some templates name the value's type
             value_start = re.sub("number|integer", r"\\w+", value_start)
         next_key = rf"{re.escape(value_to_key)}[\w-]+{re.escape(key_to_value[:1])}"
         last_value_end = _value_end_pattern(value_to_key, call.partition(last_value)[2])
         value_patterns.append(rf"{value_start}(.*?)(?={next_key}|{last_value_end}|\Z)")
+    # A key starts after the text that precedes both probe keys: "><arg=".
     before_keys = [with_texts.partition(key)[0].rpartition(PROBE_NAME)[2] for key in PROBE_KEYS]
     key_start = _loose_pattern(common_end(*before_keys).lstrip()[-10:])
     return rf"{key_start}([\w-]{{1,128}})(?:{'|'.join(value_patterns)})"
 
 
 def _value_end_pattern(separator: str, ending: str) -> str:
-    """Build a regex for the end of a value, from the text between two arguments and the text after the last."""
+    """Build a regex for the end of a value, from the text between two arguments and the text after the last.
+
+    ``</arg><arg=`` and ``</arg></call>`` give the closing tag ``</arg>``. The texts ``", `` and ``")]`` share only a
+    quotation mark, so the regex takes one more character of the ending, and matches ``")``.
+    """
     shared = common_start([separator, ending])
     is_closing_tag = len(shared) > 4  # a shorter text, such as a quotation mark, could be part of a value
     return re.escape(shared.rstrip("<\n ") if is_closing_tag else ending[: len(shared) + 1]) or r"\Z"

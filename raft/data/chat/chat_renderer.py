@@ -160,7 +160,7 @@ class CallWriter:
     Attributes:
         answer: the template's format of an answer.
         end: the text that ends an answer, without white space around it.
-        end_may_close_thoughts: whether ``end`` can also close the thoughts before a turn's calls.
+        end_may_close_thoughts: whether ``end`` can also close the thoughts before a turn's calls, within the turn.
         end_of_calls: the text that takes the place of ``end`` after calls; None: ``end`` itself.
         has_json_values: whether to write JSON, such as ``null``, where the template would print Python's spelling.
     """
@@ -181,10 +181,10 @@ class CallWriter:
             return text[: text.rindex(self.end)] + ending
         if self.answer.end is not None and text.endswith(tuple(self.renderer.texts.control_tokens)):
             return text  # a turn with calls has an end token of its own
-        return text + ending
+        return text + ending  # the template has not closed the calls
 
     def _has_calls_after_end(self, text: str, content: str) -> bool:
-        """Whether the last end token in a rendered turn only ends its thoughts."""
+        """Whether calls follow the last end token in a rendered turn, so that this token only ends the thoughts."""
         after_end = text.rpartition(self.end)[2] if self.end and self.end_may_close_thoughts else ""
         _, calls = split_calls(content)
         return any(call.name in after_end for call in calls)
@@ -192,7 +192,8 @@ class CallWriter:
     def _render_with_json_values(self, messages: Sequence[Message], content: str) -> str:
         """Render an answer with JSON for the values that the template would print as Python, such as ``None``.
 
-        The template gets a unique number in place of each such value, and the JSON then replaces that number.
+        The template gets a unique number in place of each such value, and the JSON then replaces that number. So the
+        argument None is rendered as 70707808080000000000, which then becomes ``null``.
         """
         json_by_placeholder: dict[int, str] = {}
         words, calls = split_calls(content)
@@ -231,7 +232,7 @@ class CallWriter:
         return set()
 
     def _render_turn(self, messages: Sequence[Message], content: str) -> str:
-        """Render all that follows the generation prompt."""
+        """Render the answer ``content`` after ``messages``, and return all that follows the generation prompt."""
 
         def render(answer: Message) -> str:
             return self.renderer.render([*messages, answer])
@@ -305,14 +306,14 @@ class CallWriter:
 
     def find_end_of_calls(self, stops: Sequence[str]) -> str:
         """Find the text that the model writes after its calls, up to the first token at which sampling stops."""
-        if self.answer.end is not None and self.end in stops:
+        if self.answer.end is not None and self.end in stops:  # the usual case: calls end like any answer
             return self.end
         rest_of_call, before_result = self._between_argument_and_result()
-        if rest_of_call.endswith(tuple(stops)):
+        if rest_of_call.endswith(tuple(stops)):  # the call's own last token stops sampling
             return ""
         if stop_ends := [before_result.index(stop) + len(stop) for stop in stops if stop in before_result]:
-            return before_result[: min(stop_ends)]
-        if self.answer.end is None:
+            return before_result[: min(stop_ends)]  # the model writes on to a stop token in the header of the result
+        if self.answer.end is None:  # the template has no end token, so ``end`` is EOS
             return self.end
         # The template's end token also occurs within turns, so only EOS can stop the model.
         eos: str = self.renderer.tokenizer.eos_token or ""
@@ -329,7 +330,10 @@ class CallWriter:
         return {token for token in self.renderer.texts.control_tokens if token in turn and token not in other_markup}
 
     def _between_argument_and_result(self) -> tuple[str, str]:
-        """Split the text between a call's last argument and its result into the rest of the call, and what follows."""
+        r"""Split the text between a call's last argument and its result into the rest of the call, and what follows.
+
+        With Qwen's template, these are ``"}}\n</tool_call>`` and ``<|im_end|>\n<|im_start|>user\n<tool_response>\n``.
+        """
         rest_of_call = self.write(QUESTION_WITH_TOOLS, _PROBE_CALL).rpartition(MARKER)[2].removesuffix(self.end)
         text = self._render_call_and_result().rpartition(MARKER)[2].partition(PROBE)[0]
         return rest_of_call, text[len(rest_of_call) :] if text.startswith(rest_of_call) else ""

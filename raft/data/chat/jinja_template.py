@@ -103,7 +103,10 @@ def settings_of(messages: Sequence[Mapping[str, str]]) -> dict[str, Any]:
 
 
 def with_defaults(template: str, settings: Mapping[str, Any]) -> str:
-    """Prepend a Jinja default to a template for each setting that the template uses."""
+    """Prepend a Jinja default to a template for each setting that the template uses.
+
+    ``{"x": False}`` prepends ``{% if x is not defined or x is none %}{% set x = false %}{% endif %}``.
+    """
     defaults = "".join(
         f"{{% if {key} is not defined or {key} is none %}}{{% set {key} = {_jinja_literal(value)} %}}{{% endif %}}"
         for key, value in settings.items()

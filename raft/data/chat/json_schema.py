@@ -67,7 +67,11 @@ class ResolvedSchema(dict[str, Any]):
 
     @cached_property
     def types(self) -> set[str]:
-        """The JSON types that a value may have. Empty or ``{"null"}`` if the schema, or a union member, has no type."""
+        """The JSON types that a value may have, such as ``{"integer", "null"}``.
+
+        If any type is allowed, as for ``{}`` or a union with ``{}``, the set is empty, or ``{"null"}`` if the schema
+        mentions null.
+        """
         types = {name for part in self._parts for name in _types_of(part)}
         if types and self._allows_any_type:  # the listed types restrict nothing, so report only whether null is listed
             types &= {"null"}
@@ -117,7 +121,10 @@ class ResolvedSchema(dict[str, Any]):
         return self._first_items[index] if index < len(self._first_items) else self._other_items
 
     def narrowed(self, value: Any) -> ResolvedSchema:
-        """Reduce each union to the member that best fits ``value``, judged by the value's outermost level."""
+        """Reduce each union to the member that best fits ``value``, judged by the value's outermost level.
+
+        For example, the schema of ``int | list[int]`` is narrowed to that of ``list[int]`` by the value ``[1]``.
+        """
         if not any(map(_union_members, self._parts)):
             return self
 
@@ -171,6 +178,7 @@ class ResolvedSchema(dict[str, Any]):
             if id(part) not in results:
                 results[id(part)] = False  # ends the recursion of a schema that refers to itself
                 members = _union_members(part)
+                # One untyped member opens a real union to any type. In _Declarations, all members must be untyped.
                 combine = all if isinstance(part.get("anyOf"), _Declarations) else any
                 results[id(part)] = (
                     not _types_of(part)
@@ -207,7 +215,11 @@ class ResolvedSchema(dict[str, Any]):
         return schema if isinstance(schema, ResolvedSchema) else ResolvedSchema(schema, self._root)
 
     def _fit(self, value: Any) -> tuple[bool, ...]:
-        """Rank this union member for a value: by its type, then by tags such as ``"op": "and"``, then by its keys."""
+        """Return a sort key for how well this union member fits a value. The greatest key is the best fit.
+
+        The type counts most, then the *tags*, and then the keys. A tag is a key whose allowed values the schema lists,
+        such as ``"op": "and"``.
+        """
         has_type = self._allows_any_type or _has_type(value, self.types)
         if not isinstance(value, dict):
             return has_type, not self.constants or value in self.constants
@@ -223,7 +235,10 @@ def resolved(schema: Any) -> ResolvedSchema:
 
 
 def properties_of(tools: Iterable[Mapping[str, Any]], name: str) -> dict[str, ResolvedSchema]:
-    """Return the schema of each argument of the tool ``name``. Its parameters may list them directly, as in xLAM."""
+    """Return the schema of each argument of the tool ``name``.
+
+    The tool's ``parameters`` are usually ``{"properties": {"x": {...}}}``, but only ``{"x": {...}}`` in xLAM's data.
+    """
     schema = parameters_of(tools, name)
     if schema.properties or schema.keyword("properties") is not None:
         return schema.properties
@@ -405,7 +420,7 @@ def _memoized(follow: _Keyword) -> _Keyword:
     def check(validator: Any, reference: Any, value: Any, schema: Any) -> list[Any]:
         faults, key = _reference_faults.get(), (id(schema), reference, id(value))
         if key not in faults:
-            faults[key] = None
+            faults[key] = None  # in progress: meeting this None again means a cycle
             errors = [*follow(validator, reference, value, schema)]
             faults[key] = best_match(errors).message if errors else ""
         if (fault := faults[key]) is None:
@@ -428,9 +443,11 @@ def _is_harmless(name: str, setting: Any, value: Any, schema: Any) -> bool:
     """Whether a keyword could fail only from rounding, or from the way in which OpenAPI 3.0 writes schemas."""
     if value is None:  # OpenAPI allows null by "nullable": true
         return bool(schema.get("nullable"))
+    # 0.3 is a multiple of 0.1, although 0.3 / 0.1 gives 2.9999999999999996.
     if name == "multipleOf" and isinstance(setting, float) and isinstance(value, int | float) and abs(value) < 1e100:
         return math.isclose(value / setting, round(value / setting), rel_tol=1e-14)
-    if name in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(setting, bool):  # a flag on minimum or maximum
+    # OpenAPI writes "above 0" as {"minimum": 0, "exclusiveMinimum": true}. This keyword then rejects only 0 itself.
+    if name in ("exclusiveMinimum", "exclusiveMaximum") and isinstance(setting, bool):
         return not setting or value != schema.get(name.removeprefix("exclusive").lower())
     return False
 

@@ -55,6 +55,7 @@ GLUED = r"[^\s>\]][0-9A-Za-z\u00c0-\u0dff]"
 """Matches the last character of a raw prompt plus the first of its response, if they need a space between them.
 
 That is so if the prompt does not end with white space or markup, and the response's script separates words by spaces.
+It matches for "Answer:" and "Yes", but not for "<answer>" and "Yes", nor for a response in Chinese.
 """
 _NEAR_CHARS = 60  # the markup that ends a turn lies within this many characters after its content
 
@@ -109,7 +110,7 @@ class Layout(ABC):
 
     @property
     def end(self) -> str:
-        """The text that ends a response."""
+        """The text that ends a response: the template's end token, such as ``<|im_end|>``, or else EOS."""
         return self.eos
 
     @property
@@ -172,11 +173,11 @@ class Layout(ABC):
         return space + self.protect(content, "assistant") + end
 
     def _after_prompt(self, prompt: str, content: str) -> str:
-        """Return the part of an answer that the model writes after ``prompt``."""
+        """Return an answer without a start that ``prompt`` has already, such as ``<think>``. By default, all of it."""
         return content
 
     def _plain_answer(self, messages: Sequence[Message], prompt: str) -> str:
-        """Format the last message as an answer that directly follows ``prompt``, with its end."""
+        """Format the last message as an answer that directly follows ``prompt``, without a lead but with its end."""
         content = self.with_plain_tools(messages)[-1]["content"]
         return self.response_text(self._after_prompt(prompt, content), end=self.end)
 
@@ -250,7 +251,10 @@ class Layout(ABC):
         return bool(self.eos) and content.rstrip().endswith(self.eos)
 
     def between_turns(self, messages: Sequence[Message], replies: Sequence[Message], turn: str) -> str:
-        """Render the text between a turn of the model and its next turn, even if the template rewrites history.
+        r"""Render the text between a turn of the model and its next turn, even if the template rewrites history.
+
+        After the turn ``Hello<|im_end|>``, the reply "Why?" gives
+        ``\n<|im_start|>user\nWhy?<|im_end|>\n<|im_start|>assistant\n``.
 
         Args:
             messages: the conversation up to and including the turn.
@@ -396,7 +400,11 @@ class ChatLayout(PlainChatLayout):
     def _split(
         self, messages: Sequence[Message], indices: Sequence[int], no_loss: Collection[int], *, keeps_answers: bool
     ) -> list[Segment]:
-        """Split the text of the last prompt. If the template rewrites answers that are needed, use a fallback."""
+        """Make segments by finding each answer in the last prompt.
+
+        An answer that the template has rewritten is not found there. If it must have a loss, the conversation is
+        instead built turn by turn, as in sampling.
+        """
         prompts = {i: self.render_prompt(messages[:i]) for i in indices}
         answers = [
             _Answer(i, prompt, self._turn(messages[: i + 1], prompt), has_loss=i not in no_loss)
@@ -414,9 +422,11 @@ class ChatLayout(PlainChatLayout):
             from_first_trained = answers[indices.index(min(trained)) :]
             segments = self._split_as_sampled(messages, from_first_trained)
         elif len(answers) > 1 and not any(segment.is_response for segment in segments):
+            # Every answer with a loss was rewritten. End the conversation at the last of them, which then stays intact.
             segments = self.segments(messages, last_only=True, no_loss=no_loss)
 
-        # Some end tokens also occur within turns, so more text must follow the last one to stop the model.
+        # An end token that also occurs within turns does not stop sampling. For such a template, after_end is the text
+        # up to EOS, which the model must learn to write too. For other templates it is "".
         *earlier, last = segments
         if last.text.endswith(self.end):
             last = replace(last, text=last.text + self.markup.after_end)
@@ -454,7 +464,7 @@ class ChatLayout(PlainChatLayout):
             without_lead = self._plain_answer(messages, answer.prompt)
             after_thoughts = END_OF_THOUGHTS.split(answer.text)[-1].lstrip()
             forms += [without_lead, after_thoughts]
-        if _ends_with_calls(messages):  # the model must learn to stop there
+        if _ends_with_calls(messages):  # these forms must keep their end, so that the model learns to stop after calls
             return forms
         return forms + [form.removesuffix(self.end) for form in forms]
 
@@ -523,7 +533,7 @@ class ChatLayout(PlainChatLayout):
 
     def _answer_text(self, messages: Sequence[Message], content: str, prompt: str) -> str:
         """Format all that the model writes after ``prompt``, the rendered ``messages``, except for the end token."""
-        cache: dict[str, str] = {}  # the methods below may render the same probe answer
+        cache: dict[str, str] = {}  # the three methods below may render the same probe answer
 
         def render(answer: Message) -> str:
             key = repr(answer)
@@ -543,7 +553,10 @@ class ChatLayout(PlainChatLayout):
         return text
 
     def _convert_thoughts(self, render: RenderAnswer, content: str, prompt: str) -> str | None:
-        """Format an answer with its leading thoughts in the model's markup; None if it has none that need rewriting."""
+        """Format an answer whose leading ``<think>`` tags become the model's own markup, such as ``[THINK]``.
+
+        Return None if the answer has no thoughts, or if they need no conversion.
+        """
         thoughts, answer = leading_thoughts(content)
         if not thoughts or self.markup.thoughts is None:
             return None
@@ -553,7 +566,10 @@ class ChatLayout(PlainChatLayout):
         return None if lead is None else lead + self._after_lead(answer)
 
     def _take_thoughts_from_template(self, render: RenderAnswer, content: str, prompt: str) -> str | None:
-        """Let the template lay out the thoughts in a content; None if it drops them or repeats one of their tags."""
+        """Format an answer whose thoughts stay in tags, with the white space that the template puts around them.
+
+        Return None if the answer has no closed thoughts, or if the template drops them or repeats one of their tags.
+        """
         closing = END_OF_THOUGHTS.search(content)
         if not closing:
             return None
@@ -578,7 +594,10 @@ class ChatLayout(PlainChatLayout):
         return lead + self._after_lead(content)
 
     def _usual_lead(self, render: RenderAnswer, prompt: str) -> str:
-        """Return the lead of a first answer if ``find_lead`` fails, because the template rewrites an earlier turn."""
+        """Guess the lead where ``find_lead`` cannot see it, because the template has rewritten an earlier turn.
+
+        The guess is the lead of a conversation's first answer. Return "" if the template has rewritten nothing.
+        """
         if self.markup.thoughts is None or render(assistant(PROBE)).startswith(prompt):
             return ""
         lead = self.markup.answer_marker
@@ -620,7 +639,8 @@ def add_missing_think_tag(
     prompt, question = render(before), before[-1]["content"]
     if prompt.endswith(question) and unclosed_thoughts_in(question):  # a raw prompt that opens the thoughts itself
         return answer
-    # The template's prompt ends with <think>. Other markup is converted to <think> tags below, and layouts restore it.
+    # If the template's prompt ends with <think>, the answer only has to close it. Thoughts in other markup get <think>
+    # tags even if the prompt opens them, because the layouts convert these tags back to the model's markup.
     _, closing_tag = split.tags
     if trailing_opening_tag(prompt) == THINK and closing_tag == END_THINK:
         return answer
