@@ -92,7 +92,7 @@ def standardized(
             row[name] = [message for turn in row[name] for message in _messages_of(turn)]
     if not _has_prompt(row) and isinstance(turns := parse_nested(row.get("turns")), list) and turns:
         row["prompt"] = turns[0]  # MT-bench: later questions need answers that the file does not have
-    if _prompt_includes_output(row):  # it would give the answer away, so the column instruction becomes the prompt
+    if _prompt_includes_output(row):  # hide that column, so that the parser takes `instruction` as the prompt
         rename("prompt", "full_text")
 
     # Move the reply to a column where the parser finds it.
@@ -109,16 +109,21 @@ def standardized(
 
 def _standardize_names(row: Columns, rename: Callable[[str, str], None], source: str) -> None:
     """Rename other spellings of known columns, the columns of OpenAI's preference pairs, and synonyms."""
+    # Other spellings: "System prompt" -> system_prompt.
     for key in [*row]:
         name = plain_name(str(key))
         if name != key and name in KNOWN_COLUMNS and is_missing(row.get(name)):
             rename(key, name)
+
+    # OpenAI's pairs: input, preferred_output and non_preferred_output -> prompt, chosen and rejected.
     openai_sides = {_OPENAI_SIDES[plain_name(str(key))]: key for key in row if plain_name(str(key)) in _OPENAI_SIDES}
     if len(openai_sides) == 2 and "input" in row and not format_of(row):
         rename("input", "prompt")
         row |= _openai_input(row["prompt"], source)
         for new, old in openai_sides.items():
             rename(old, new)
+
+    # Synonyms: chosen_response -> chosen. A name such as `problem` is renamed only in a row without another prompt.
     for old, new in _SYNONYMS.items():
         if row.get(old) is not None and row.get(new) is None and (new in PAIR_REPLY_COLUMNS or not _has_prompt(row)):
             rename(old, new)
@@ -179,7 +184,8 @@ def _parse_text_columns(row: Columns, source: str, user_code_test: Callable[[str
     for name in NEVER_TEXT_COLUMNS:
         if isinstance(text := row.get(name), str):
             row[name] = parse_nested(text) if text.strip() else None
-    for name in ("tools", "functions"):  # only in Python's syntax; JSON stays text for rewards that parse it
+    # Tools are parsed only in Python's syntax, "[{'name': ...". JSON stays text, for rewards that parse it themselves.
+    for name in ("tools", "functions"):
         if isinstance(text := row.get(name), str) and re.match(r"\s*\[\s*\{?'", text):
             row[name] = parse_nested(text)
     if isinstance(row.get("margin"), str):
@@ -189,7 +195,7 @@ def _parse_text_columns(row: Columns, source: str, user_code_test: Callable[[str
         if not isinstance(text := row.get(name), str):
             continue
         if "\r\n" in text and parse_markup(unix_text := text.replace("\r\n", "\n")):
-            row[name] = unix_text
+            row[name] = unix_text  # a dialogue such as "Human: ... Assistant: ..." with the line breaks of Windows
         elif name not in ("text", "input") and text.lstrip().startswith(("[", "{")) and ROLE_KEY.search(text):
             row[name] = _text_or_messages(name, row, source, is_read_by_user_code=user_code_test(name))
 
@@ -273,6 +279,7 @@ def _stringify_replies(row: Columns, source: str) -> None:
             row[name] = str(value).removesuffix(".0")
         if not isinstance(choices, list):
             continue
+        # With the choices ["2", "4", "8"], the string "2" is a choice's text, but "1" and the integer 2 are indices.
         may_be_index = row[name] in [*map(str, range(len(choices) + 1))]
         is_text_of_choice = type(value) is not int and row[name] in map(str, choices)
         if may_be_index and not is_text_of_choice:
@@ -476,6 +483,7 @@ def _as_one_turn(first: Columns, second: Columns) -> Columns | None:
         return None
     first_calls, second_calls = first.get("tool_calls") or [], second.get("tool_calls")
     content = second.get(content_key_of(second))
+    # A message with only calls adds them to the turn before it.
     if isinstance(first_calls, list) and isinstance(second_calls, list) and second_calls and not content:
         return first | {"tool_calls": [*first_calls, *second_calls]}
     # In gpt-oss's format, the channel "analysis" holds the thoughts for the next message.
@@ -535,6 +543,7 @@ def _sort_tool_results(messages: list[Columns]) -> list[Columns]:
         calls = message.get("tool_calls")
         if not (isinstance(calls, list) and all(isinstance(call, dict) for call in calls)):
             continue
+        # The results of this turn are messages[i + 1 : end].
         end = next((j for j in range(i + 1, len(messages)) if speaker(messages[j]) not in _RESULT_ROLES), len(messages))
         results = {str(result.get("tool_call_id")): result for result in messages[i + 1 : end]}
         ids = [str(call.get("id")) for call in calls]

@@ -112,12 +112,14 @@ def as_cell(expected: Iterable[Expected]) -> str:
 def _parse_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] | None:
     """Parse ``{"name": ..., "arguments": ...}`` or BFCL's ``{name: arguments}`` as a list of one; else return None."""
     item = {key: value for key, value in item.items() if value is not None}  # Arrow adds missing keys as null
+
+    # OpenAI's form. A call without arguments, {"name": "now"}, counts only if the row offers that tool.
     name, key = item.get("name"), next((key for key in ARGUMENT_KEYS if key in item), None)
     if isinstance(name, str) and (key or (name in tools and item.keys() <= _CALL_KEYS)):
         arguments = parse_nested(item[key] or {}) if key else {}
         return [Expected(name, arguments if isinstance(arguments, dict) else str(arguments))]
 
-    # BFCL's form.
+    # The tool's name is the only key.
     if len(item) != 1:
         return None
     [(name, arguments)] = item.items()
@@ -125,7 +127,8 @@ def _parse_call(item: dict[str, Any], tools: Collection[str]) -> list[Expected] 
         return None
     accepted = {key: values for key, values in arguments.items() if values is not None}
     if accepted and all(isinstance(values, list) for values in accepted.values()):
-        return [Expected(name, accepted, has_choices=True)]
+        return [Expected(name, accepted, has_choices=True)]  # {"tide": {"port": ["Ayr", "AYR"]}}
+    # {"tide": {"port": "Ayr"}} and {"tide": {}} count only if the row offers that tool.
     return [Expected(name, arguments, has_choices=not arguments)] if name in tools else None
 
 
@@ -135,7 +138,7 @@ def choices_in(values: Any) -> list[Any]:
 
 
 def _first_choice(value: Any) -> Any:
-    """Replace each of BFCL's lists of accepted values by its first value, and drop the optional arguments."""
+    """Pick BFCL's first accepted values: ``{"port": ["Ayr", "AYR"], "unit": ["", "m"]}`` -> ``{"port": "Ayr"}``."""
     if isinstance(value, list):
         return [*map(_first_choice, value)]
     if not isinstance(value, dict):
@@ -233,7 +236,11 @@ def as_json_schema(tool: Schema, source: str) -> Schema:
 
 
 def _converted(tool: Schema) -> Schema:
-    """Convert a tool's ``parameters`` to JSON Schema: translate the type names, and wrap xLAM's list of arguments."""
+    """Convert a tool's ``parameters`` to JSON Schema: translate the type names, and wrap xLAM's list of arguments.
+
+    For example, ``{"n": {"type": "int"}}`` becomes
+    ``{"type": "object", "properties": {"n": {"type": "integer"}}, "required": ["n"]}``.
+    """
     parameters = tool.get("parameters")
     if not (isinstance(parameters, dict) and parameters):
         return tool
@@ -279,7 +286,10 @@ def with_json_types(schema: Any) -> Any:
 
 
 def _annotation_to_schema(text: str, depth: int = 0) -> dict[str, Any]:
-    """Translate a Python or Java type to a schema. Types that JSON lacks, such as unions or ``any``, allow anything."""
+    """Translate a Python or Java type: "List[int]" gives ``{"type": "array", "items": {"type": "integer"}}``.
+
+    Types that JSON lacks, such as ``Union[int, str]`` or ``any``, give {}, which allows anything.
+    """
     if depth > MAX_DEPTH:
         raise _DeepTypeError
     match = _ANNOTATION.match(text)

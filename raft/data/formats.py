@@ -250,7 +250,7 @@ def _parse_reply_or_prompt(layout: ColumnFormat, columns: Columns, source: str) 
 
 
 def _prefill_of(messages: list[Message], prompt_cell: object) -> str:
-    """Return the start of the answer, if a prompt column is a list such as [user: "2+2?", assistant: "It is"]."""
+    """Return the start of an answer that ends a prompt column: [user: "2+2?", assistant: "It is"] gives "It is"."""
     last_roles = [message["role"] for message in messages[-2:]]
     return messages[-1]["content"] if isinstance(prompt_cell, list) and last_roles == ["user", "assistant"] else ""
 
@@ -273,7 +273,10 @@ def _is_reference(value: object) -> bool:
 def _conversation(
     messages: list[Message], source: str, extra: dict[str, Any], tokens: tuple[int, ...] | None = None
 ) -> Row:
-    """Build a conversation, or a prompt if the last assistant turn is missing or empty (unless it was sampled)."""
+    """Build a conversation, or a prompt if the last answer is missing or empty.
+
+    An empty answer is kept if it has sampled ``tokens``, such as only EOS.
+    """
     last = messages[-1] if messages else user("")
     if last["role"] == "assistant" and not last["content"].strip() and not tokens:
         messages = messages[:-1]
@@ -349,7 +352,7 @@ def _parse_prompt_column(layout: ColumnFormat, columns: Columns, source: str) ->
         return _parse_instruction(columns, source)
     if name == "context" and isinstance(value, list) and value and isinstance(value[0], str):
         texts = [require_string(text, source, f"context[{i}]") for i, text in enumerate(value)]
-        # Turns without roles alternate, and the replies answer the last one.
+        # Turns without roles alternate, and the last one is the user's: ["a", "b", "c"] is user, assistant, user.
         return [(assistant if (len(texts) - i) % 2 == 0 else user)(text) for i, text in enumerate(texts)]
     history = columns.get("history")
     has_history = isinstance(value, str) and isinstance(history, list) and all(map(_is_exchange, history))
@@ -378,8 +381,8 @@ def _parse_history(columns: Columns, source: str) -> list[Message]:
 def _parse_instruction(columns: Columns, source: str) -> list[Message]:
     """Parse Alpaca columns: turns from ``history``, then instruction and input (Dolly: context) on separate lines.
 
-    If the row has both, a context that is not a string becomes an extra column. A different string is an error,
-    because it would be lost.
+    If a row has both input and context, the prompt gets the input. A context with another text is then an error,
+    because it would be lost. A context that is not a string becomes an extra column.
     """
     messages = _parse_history(columns, source)
     text = require_string(columns.get("input", ""), source, "input")
@@ -467,7 +470,7 @@ def take_branches(dialogues: list[list[Message]]) -> tuple[tuple[Message, ...], 
     The dialogues are changed in place, so that they differ only in their last answer. For example, [question, call,
     result, answer] and [question, other answer] have the branches (call, result) and ().
     """
-    # From the first difference on, spell each side's roles by their initials, such as "aua".
+    # From the first difference on, spell each side's roles by their initials: "ata" and "a" in the example.
     start = next((i for i, (left, right) in enumerate(zip(*dialogues, strict=False)) if left != right), None)
     role_strings = ["".join(turn["role"][0] for turn in turns[start:]) for turns in dialogues]
 
@@ -484,7 +487,8 @@ def take_branches(dialogues: list[list[Message]]) -> tuple[tuple[Message, ...], 
 def split_common_words(chosen: str, rejected: str) -> tuple[list[Message], str, str]:
     """Split two plain texts into their common leading words, as the prompt, and the rest, as replies.
 
-    This is TRL's implicit prompt, but never split inside a word. Dialogues with markup are returned unchanged.
+    "The sky is blue" and "The sky is black" give the prompt "The sky is", and the replies " blue" and " black". This is
+    TRL's implicit prompt, but never split inside a word. Dialogues with markup are returned unchanged, with no prompt.
     """
     if parse_markup(chosen) is not None and parse_markup(rejected) is not None:
         return [], chosen, rejected
@@ -587,7 +591,7 @@ def vote_columns_in(columns: tuple[str, ...]) -> VoteColumns | None:
     by_stem = rival_response_columns(columns)
     for stem in sorted(by_stem, key=lambda stem: stem != "response"):  # "response" first: --columns gives that name
         sides = by_stem[stem]
-        if "".join(sorted(sides)) not in ("ab", "01", "12"):
+        if "".join(sorted(sides)) not in ("ab", "01", "12"):  # a vote needs exactly two sides, such as _a and _b
             continue
         first, second = sorted(sides)
         if not verdicts and first == "a" and names.keys() >= {*_WINNER_FLAGS}:

@@ -61,7 +61,8 @@ class Dataset:
     files: list[str]  # paths and hub names that were read
     skipped: Tally  # skipped rows, and remarks on the others
     held_out: list[Row] = field(default_factory=list)  # set only by load_split
-    # An error for a new run to raise: the rows were read as plain texts, but another column may hold their responses.
+    # An error message, if the rows were read as plain texts although another column may hold their responses.
+    # Loading does not raise it, since it applies only to a new run.
     ambiguity: str = ""
     held_out_percentage: float | None = None  # set if load_split has split the rows
     num_trained: int = 0  # held-out rows that were skipped, because the model is trained on them
@@ -208,7 +209,7 @@ def _parse_all(
 
 
 def _reason_of(error: UserError, source: str) -> str:
-    """Return why a row is invalid, without its location and contents, so that equal reasons are counted together."""
+    """Shorten an error to a reason such as "invalid messages[].role", by which similar rows are counted together."""
     text = str(error).removeprefix(f"{source}: ")
     if invalid_field := re.match(r'field "([^"]*)"', text):
         return "invalid " + re.sub(r"\[\d+\]", "[]", invalid_field[1])  # messages[3].role -> messages[].role
@@ -230,7 +231,7 @@ def _apply_file_fixes(
     fixed_rows = reader.with_checked_responses([original for original, _ in parsed], say)
     rows = []
     for (original, converted), row in zip(parsed, fixed_rows, strict=True):
-        usable = converted if row is original else _as_kind(row, kinds, Tally())
+        usable = converted if row is original else _as_kind(row, kinds, Tally())  # a spare tally: count no row twice
         if usable is None or (reader.trains and had_only_an_end_token(row)):
             reader.skipped.add("response with nothing but an end token", row.source)
         else:
@@ -329,7 +330,7 @@ def load_split(
 def _as_kind(row: Row, kinds: Collection[str], skipped: Tally) -> Row | None:
     """Convert a row to one of ``kinds``. If it has no response to train on, count it as skipped and return None."""
     kind = row.kind
-    if kind in kinds:
+    if kind in kinds:  # no conversion is needed
         is_trained_on = kind == "conversation" and "prompt" not in kinds
         if is_trained_on and (skip_reason := _reason_to_skip(row)):
             skipped.add(skip_reason, row.source)
@@ -342,6 +343,7 @@ def _as_kind(row: Row, kinds: Collection[str], skipped: Tally) -> Row | None:
         return _as_kind(row.as_chosen(), kinds, skipped)
     if row.reply_error:  # the reply is a reference answer, such as 42, and not a text to train on
         raise UserError(row.reply_error)
+    # A dialogue such as [user, assistant, user] becomes a conversation by losing its unanswered end.
     if kind == "prompt" and "conversation" in kinds and (answered := row.as_conversation()):
         usable = _as_kind(answered, kinds, skipped)
         if usable is not None:

@@ -108,7 +108,7 @@ def check_encodable(columns: dict[str, Any], source: str) -> dict[str, Any]:
 def check_text_only(columns: dict[str, Any], source: str, within: str = "") -> None:
     """Raise UserError for images and the like, which would be lost. ``within`` is the path of a nested object."""
     for name, content in UNSUPPORTED_COLUMNS.items():
-        is_supported = name in ("tools", "functions") and not within
+        is_supported = name in ("tools", "functions") and not within  # a row may have tools, but a nested object not
         if not (is_supported or is_blank(columns.get(name))):
             raise_field_error(source, f"{within}{name}", content, "none (not supported)")
 
@@ -163,7 +163,7 @@ def parse_markup(text: str) -> list[Message] | None:
             return None
     elif body.startswith(("Human:", "Assistant:")):
         marker = _HH_MARKER
-        # Without the leading blank line, "Human:" alone is too ambiguous: a reply may start with it.
+        # An ordinary reply may start with "Human:" too. So a dialogue needs a leading blank line, or both speakers.
         if not text.startswith("\n\n") and not (body.startswith("Human:") and "\n\nAssistant:" in body):
             return None
         body = "\n\n" + body
@@ -216,7 +216,8 @@ def parse_reply(
         return [*prompt, *turns]
 
     # The reply does not start with an answer, so it should repeat the prompt.
-    if is_pair_side:  # a side may repeat only the prompt's last turns, and then gets the turns before those
+    if is_pair_side:
+        # A side may repeat just the prompt's end: the prompt [A, B, C] and the side [C, D] give [A, B, C, D].
         start = next((i for i in range(len(prompt)) if _repeats(prompt[i:], turns)), 0)
         return [*prompt[:start], *turns]
     # Keep the prompt's system message, unless the reply has its own.
@@ -238,7 +239,7 @@ def _repeats(prompt: list[Message], turns: list[Message]) -> bool:
 
 
 def _continued(prompt: list[Message], turns: list[Message], is_marked_up: bool) -> list[Message] | None:
-    """Append the new turns of ``turns`` to ``prompt``; None if they do not continue it."""
+    """Append to ``prompt`` the ``turns`` that do not repeat it; None if ``turns`` are another dialogue."""
     if is_marked_up and turns[0]["role"] == "assistant":  # the prompt is "Human: Hi", and the reply "Assistant: Hello"
         return [*prompt, *turns]
     system = [message for message in prompt if message["role"] == "system"]

@@ -158,7 +158,8 @@ def field_at(value: Any, path: str) -> Any:
 def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]] | None:
     """Explain a missing field: describe its deepest existing parent, and list the valid paths in that parent.
 
-    Returns None if the row lacks even the column.
+    For ``{"meta": {"id": 1}}`` and the path ``meta.answer``, the result is ("meta has the fields id", ["meta.id"]).
+    It is None if the row lacks even the column.
     """
     for name in _prefixes(path):
         if (value := parse_nested(field_at(row, name))) is None:
@@ -173,7 +174,7 @@ def describe_missing(row: Mapping[str, Any], path: str) -> tuple[str, list[str]]
 
 
 def as_spelled_in(columns: Collection[str], path: str) -> str:
-    """Write a path as the data has it: with the capitals and separators of its column, and ``a.0`` for ``a[0]``."""
+    """Write a path as the data has it: with a column "Test Cases", ``test_cases[0]`` becomes ``Test Cases.0``."""
     if path in columns:
         return path
     path = re.sub(r"\[(\d+)\]", r".\1", path)
@@ -187,7 +188,10 @@ def as_spelled_in(columns: Collection[str], path: str) -> str:
 
 
 def is_null(row: Mapping[str, Any], path: str) -> bool:
-    """Whether :func:`field_at` returned None because the path has a null, rather than an unknown name."""
+    """Whether :func:`field_at` returned None because the path has a null, rather than an unknown name.
+
+    For the path ``a.b``: true for ``{"a": None}`` and ``{"a": {"b": None}}``, but false for ``{"a": {"c": 1}}``.
+    """
     if path in row:
         return True
     parent, _, name = path.rpartition(".")

@@ -133,7 +133,7 @@ class OtherColumns:
             would_be_added = [name for part in _prompt_parts(row, others) for name in part.columns]
             self.withheld |= dict.fromkeys(name_in_file(name) for name in would_be_added if name in withheld)
 
-        # Add the rest. If a reward reads one of them, it may be the answer, unless it holds the choices.
+        # Add the other columns. One that a reward reads may be the answer, so it gets a warning, except for choices.
         visible = {name: value for name, value in others.items() if name not in withheld}
         row, added, already_present = _with_parts(row, _prompt_parts(row, visible))
         exposed = [name for name in added if name in reward_columns and name not in CHOICE_COLUMNS]
@@ -155,12 +155,12 @@ class OtherColumns:
         """Add columns to ``unused``, except those that the model is not meant to see anyway."""
         if row.is_dialogue and row.kind == "conversation":
             self._has_dialogues = True
-        expected = {*_NEVER_REPORTED}
+        hidden_on_purpose = {*_NEVER_REPORTED}
         if not self._is_for_training:
-            expected.update(references)
+            hidden_on_purpose.update(references)
             if row.kind == "prompt":
-                expected.add("answer")
-        unused = {origins.get(name, name): name for name in others if name not in expected}
+                hidden_on_purpose.add("answer")
+        unused = {origins.get(name, name): name for name in others if name not in hidden_on_purpose}
         self.unused |= unused
         if row.kind == "text":
             self._columns_next_to_text |= dict.fromkeys(unused)
@@ -226,8 +226,9 @@ class OtherColumns:
         """Yield one note that lists the columns which neither the model nor a reward gets, if there are any."""
         unused = []
         for in_file, name in self.unused.items():
+            # A passage is listed even if a reward reads it, because the model may need it too.
             is_passage = name in (*PASSAGE_COLUMNS, "passage", "story", "text") and in_file not in self.withheld
-            if is_passage or not any(map(self._readers.reads, {in_file, name})):  # the model may need a passage, too
+            if is_passage or not any(map(self._readers.reads, {in_file, name})):
                 unused.append(in_file)
         if not unused:
             return
@@ -273,7 +274,7 @@ def _is_empty(value: Any) -> bool:
 
 
 def _choice_columns(columns: Collection[str]) -> dict[str, str]:
-    """Find the columns that have one choice each, such as ``A`` or ``option_a``, by their letters."""
+    """Map letters to the columns that have one choice each, as in ``{"A": "option_a", "B": "option_b"}``."""
     by_letter = {name: name for name in "ABCDEFGHIJ" if name in columns}
     for name in columns:
         if match := _CHOICE_COLUMN.fullmatch(plain_name(name)):
@@ -317,6 +318,7 @@ def _prompt_parts(row: Row, others: Mapping[str, Any]) -> Iterator[_PromptPart]:
         if name in others and (is_question or is_text(others[name]) or choices_by_letter(others[name])):
             yield _PromptPart([name], as_text(name, others[name]), is_before_question=False)
     letters = _choice_columns(others)
+    # Just two columns A and B count as choices only next to a bare question.
     if {"A", "B"} <= letters.keys() and (is_question or "C" in letters):
         choices = {letter: others[letters[letter]] for letter in sorted(letters)}
         yield _PromptPart([*letters.values()], as_text("choices", choices), is_before_question=False)
@@ -347,7 +349,7 @@ def _with_parts(row: Row, parts: Iterable[_PromptPart]) -> tuple[Row, list[str],
 
 
 def _normalised_words(text: str) -> str:
-    """Normalise a text so that ``in`` matches whole words only, and ignores white space and punctuation."""
+    """Normalise a text so that ``in`` matches whole words and ignores punctuation: "A. Mars" gives " A Mars "."""
     return " " + " ".join(re.findall(r"[A-Za-z0-9]+|[^\s.():,]", text)) + " "
 
 

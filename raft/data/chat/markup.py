@@ -9,7 +9,8 @@ that were added for a task (:func:`task_tokens`).
 * *Thoughts* are a model's reasoning before its answer, and *calls* are tool calls.
 * ``Rendering`` holds options for tokenising. Only a reward model that was trained with others changes the defaults.
 * The *preamble* is Jinja code that an export prepends to a template without tool support. It is ignored here.
-* The *probing* renderer and writer are incomplete versions, used to find the facts that the complete ones need.
+* The *renderer* turns messages into the template's text, and the *call writer* does so for a turn with calls. Their
+  *probing* versions are incomplete, and only find the facts that the complete ones need.
 """
 
 import re
@@ -121,7 +122,10 @@ class Markup:
 
     @cached_property
     def after_end(self) -> str:
-        """The text that must follow :attr:`end` to end a response, if that token alone does not."""
+        """The text from :attr:`end` up to and including EOS, if sampling does not stop at :attr:`end`; otherwise "".
+
+        For example, a last answer that ends with ``<|end|></s>`` gives ``</s>``, if ``<|end|>`` also ends thoughts.
+        """
         token = self.answer.end
         if token is None or token in (self.response_end, self.tokenizer.eos_token_id):
             return ""
@@ -141,15 +145,15 @@ class Markup:
 
     @cached_property
     def stops(self) -> list[str]:
-        """The tokens at which sampling stops with any generation config."""
+        """The texts of the tokens that always stop sampling: EOS, :attr:`response_end` and :attr:`call_ends`."""
         tokens = (self.tokenizer.eos_token_id, self.response_end, *self.call_ends)
         return [self.tokenizer.decode([token]) for token in tokens if token is not None]
 
     @cached_property
     def system_messages(self) -> SystemMessages:
-        """The template's handling of a system message. One that it rejects is merged into the first user message."""
+        """What happens to a system message: it is rendered, dropped, or merged into the first user message."""
         is_rendered = renders_first_message(self.tokenizer, "system")
-        if is_rendered is None:
+        if is_rendered is None:  # the template raises an error for a system message
             return "merged"
         return "rendered" if is_rendered else "dropped"
 
@@ -172,10 +176,10 @@ class Markup:
 
     @cached_property
     def renderer(self) -> ChatRenderer:
-        """The renderer, which adapts messages to the template and keeps the special tokens of calls (``call_tags``)."""
+        """The renderer. Its ``call_tags``, such as ``[TOOL_CALLS]``, stay special tokens if an answer spells them."""
         if not self.rendering.has_call_tokens:
             return self._probing_renderer
-        # A template may leave the calls to the data, so tags with a known name count too.
+        # Some templates write no calls, and expect the tags in the answer's text. So tags with a known name count too.
         tags = set(filter(is_known_call_tag, self.texts.control_tokens))
         if self._has_call_tokens:
             with suppress(UserError):  # the template rejects a chat of several turns
@@ -185,7 +189,8 @@ class Markup:
     @cached_property
     def _probing_renderer(self) -> ChatRenderer:
         """The renderer without ``call_tags``, for the probes that find those tags."""
-        asks_for_tags = "<tool_call>" in self._source and "tool_calls" not in self._source  # as SmolLM3's does
+        # SmolLM3's template tells the model to write <tool_call> tags, but ignores a message's field tool_calls.
+        asks_for_tags = "<tool_call>" in self._source and "tool_calls" not in self._source
         return ChatRenderer(
             self.tokenizer,
             self.texts,
@@ -335,7 +340,7 @@ def _written_by_template(tokenizer: Any) -> Iterator[str]:
 def tokens_used_in(rows: Iterable[Row], tokens: Collection[str], named: Collection[str] = ()) -> set[str]:
     """Find the ``tokens`` that occur in any response, or in at least 10% of the prompts.
 
-    Rarer tokens in prompts are taken to be quotations, unless they are ``named``.
+    Rarer tokens in prompts are taken to be quotations, unless they are ``named`` by ``--add_tokens``.
     """
     if not tokens:
         return set()

@@ -178,7 +178,8 @@ def find_call_end(tokenizer: Any, turn_end: int | None) -> int | None:
     if not _is_special(tokenizer, last):
         return None
 
-    # The last token is the candidate. Reject it if it has another job, or if the ordinary end token is there too.
+    # The last token does not end the turn if it is the header of the next turn, if it closes each single call (as
+    # </tool_call> does), or if the turn also has the ordinary end token.
     prompt = apply_template(tokenizer, QUESTION_WITH_TOOLS, add_generation_prompt=True)
     opens_next_turn = prompt.rstrip().endswith(tokenizer.added_tokens_decoder[last].content)
     ends_each_call = endings[-1].count(last) != 1
@@ -213,17 +214,20 @@ def find_lead(render: RenderAnswer, prompt: str) -> str:
     if after_thinking.startswith(prompt + PROBE):
         return after_thinking.removeprefix(prompt + PROBE)
 
-    # The prompt ends with <think>, so the lead must close the thoughts.
+    # If the prompt opens thoughts, the lead closes them: "<think>\n" is followed by "\n</think>\n\n".
     if opened := re.search(r"<([\w:]*think)>(\s*)\Z", prompt[-40:]):
         tag, space = opened.groups()
         return f"{space}</{tag}>{space}{space}"
 
-    # With thinking off, Solar's prompt ends with a second turn header, which the answer's channel follows.
+    # With thinking off, Solar's prompt ends with "<|begin|>assistant", and the lead is the channel "<|content|>".
     header_and_channel = re.search(r"(<\|\w+\|>assistant)(<\|\w+\|>)\Z", before[-60:])
     if header_and_channel and prompt.endswith(header_and_channel[1]):
         return header_and_channel[2]
 
-    # Command's prompt ends with <|START_THINKING|>, and its answer follows <|START_RESPONSE|>.
+    # Command's answer follows <|START_RESPONSE|>. The lead depends on the end of the prompt:
+    #   <|START_RESPONSE|> -> ""
+    #   <|START_THINKING|> -> <|END_THINKING|><|START_RESPONSE|>
+    #   any other end      -> <|START_RESPONSE|>
     answer_start = re.fullmatch(r"<\|START_\w+\|>", before[before.rfind("<") :])
     if not answer_start:
         return ""
@@ -258,7 +262,7 @@ class ThoughtFormat:
             return message
         has_text_and_calls = "<tool_call>" in answer and not answer.startswith("<tool_call>")
         if has_text_and_calls and "<|channel|>" in self.opening:
-            # gpt-oss's template refuses thoughts next to such a text, and writes the text as thoughts.
+            # gpt-oss's template refuses a call with both thoughts and text, but renders a text alone as thoughts.
             return message | {"content": f"{thoughts}\n{answer}"}
         return message | {"content": answer} | dict.fromkeys(REASONING_KEYS, thoughts)
 
@@ -282,8 +286,8 @@ class ThoughtFormat:
         if not self.opening:
             return None
 
-        # The text may not start with the prompt, because the template has rewritten an earlier turn. So take the last
-        # thoughts in it, or else write them in the model's markup.
+        # If the template has rewritten an earlier turn, before_answer does not start with the prompt. So copy it from
+        # its last opening tag on. If the template has dropped the thoughts, write them in the model's markup.
         after_opening = before_answer.rpartition(self.opening)[2]
         if self.has_field and thoughts.strip() in after_opening:
             return self.opening + after_opening
@@ -325,7 +329,7 @@ def _find_opening(tokenizer: Any) -> str:
 
 
 def _is_thinking_off(prompt: str) -> bool:
-    """Whether a prompt ends with thoughts that are already closed."""
+    """Whether a prompt ends with thoughts that are already closed, as in ``assistant<think></think>``."""
     closed = split_thoughts(prompt[-24:])
     return closed is not None and closed.rest is not None and not closed.rest.strip()
 
@@ -362,7 +366,8 @@ def find_thinking_switch(tokenizer: Any) -> ThinkingSwitch | None:
 
     source = str(tokenizer.chat_template)
     for name, on, off in _THINKING_SETTINGS:
-        # A value such as "none" must occur in the template. gpt-oss's would copy any reasoning_effort into the prompt.
+        # A string for off, such as "none", must occur in the template. A changed prompt is not proof enough, because
+        # gpt-oss's template copies any reasoning_effort into the prompt.
         knows_value = not isinstance(off, str) or re.search(f"['\"]{off}['\"]", source)
         if not (re.search(rf"\b{name}\b", source) and knows_value):
             continue

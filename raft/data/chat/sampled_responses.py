@@ -62,9 +62,9 @@ _EQUIVALENT_SPELLINGS = ("[\"']", "[Tt]rue", "[Ff]alse", "(?:None|null)")  # of 
 def sampled_texts(
     tokenizer: Any, tokens: Sequence[int], tail: str | None, *, is_cut: bool = False
 ) -> tuple[str, str | None]:
-    """Decode a response to (response text, full sampled text).
+    """Decode a response to (response text, full sampled text), usually the same text twice.
 
-    The two are equal, except for a model whose thoughts have a channel of their own: its response text omits them.
+    They differ for a model whose thoughts have a channel of their own, as gpt-oss: ("6", "<think>2 * 3</think>6").
 
     Args:
         is_cut: whether the response was truncated, and so may end inside a character.
@@ -78,6 +78,7 @@ def sampled_texts(
     raw = tokenizer.decode([*tokens])
     split = split_thoughts(raw, unclosed_thoughts_in(tail))
     if split is not None:
+        # Tags that are not special tokens have survived plain decoding, and need no rewriting.
         has_special_tags = any(markup.without_special(tag) != tag for tag in split.tags)
         return _in_think_tags(markup, split, is_cut=is_cut) if has_special_tags else (plain, plain)
 
@@ -124,7 +125,10 @@ def _in_think_tags(markup: Markup, split: Split, *, is_cut: bool) -> tuple[str, 
 
 
 def answer_start(tokenizer: Any, tokens: Sequence[int]) -> int | None:
-    """Count the sampled tokens up to the end of the answer's marker, such as its channel; None if they lack it."""
+    """Return the index of the first token after ``answer_marker``.
+
+    The result is 0 if the template has no marker, and None if it has one that the model did not sample.
+    """
     return _answer_start(markup_of(tokenizer), tokens)
 
 
@@ -133,7 +137,7 @@ def _answer_start(markup: Markup, tokens: Sequence[int]) -> int | None:
     if not marker:
         return 0
     text = decode([*tokens]).lstrip()
-    if re.search(r"[<\[]", marker):
+    if re.search(r"[<\[]", marker):  # a tag, such as <|channel|>, counts anywhere in the text
         has_marker = marker in text
     else:  # plain words could also be part of the answer
         has_marker = text.startswith(marker)
@@ -254,7 +258,7 @@ class ToolTurns:
         schemas = schemas_of(messages)
         raw = self._tokenizer.decode([*tokens])
         if prefill and not unclosed_thoughts_in(tail):  # the prefill may have started a call
-            raw, tail = prefill + raw, tail and tail.removesuffix(prefill)
+            raw, tail = prefill + raw, tail and tail.removesuffix(prefill)  # move the prefill from prompt to turn
 
         # Separate the thoughts.
         thoughts, after_thoughts = "", raw
@@ -293,6 +297,7 @@ class ToolTurns:
         calls = [repaired(call, schemas) for call in calls]
         if not calls:
             words, calls = read_calls(text, schemas, None)
+        # A tool's tag that is left in the words has no closing tag, as in "<calc>2 *".
         if unclosed := re.search(any_of(f"<{schema['name']}>" for schema in schemas), words):
             broken = Call(UNREADABLE, self._markup.without_special(words[unclosed.start() :]))
             return words[: unclosed.start()], [*calls, broken]
@@ -304,6 +309,7 @@ class ToolTurns:
             for stop in self._markup.stops:
                 text = text.removesuffix(stop)
             return accepted_calls(text, calls, schemas, [self._markup.call_form])
+        # No server parses tags such as <calc>, so calls in such tags have no stricter form to match.
         if calls and writes_tags(self._markup) and read_tagged_calls(text, schemas)[1]:
             return calls, ""
         return accepted_calls(text, calls, schemas, [HERMES_FORM])
@@ -373,6 +379,7 @@ def is_malformed(text: str, calls: Sequence[Call]) -> bool:
     """Whether a sampled turn has a call that could not be read, or a stray tag that would swallow its calls."""
     if any(call.name == UNREADABLE or isinstance(call.arguments, str) for call in calls) or _has_misparsed_name(calls):
         return True
+    # Store the calls in a message and read them again. An unclosed <think> or <tool_call> in the text can hide them.
     return bool(calls) and len(split_calls(with_calls(text, calls))[1]) != len(calls)
 
 
@@ -414,7 +421,10 @@ def with_sorted_turns(
 
 
 def _apply_edit(text: str, before: str, after: str) -> str:
-    """Apply the edit ``before`` -> ``after`` to ``text``, which may differ in spacing, quotes or number format."""
+    """Apply the edit ``before`` -> ``after`` to ``text``, which may differ in spacing, quotes or number format.
+
+    For example, the edit "f(b=2, a=1)" -> "f(a=1, b=2)" also turns "f(b = 2, a = 1)" into "f(a=1, b=2)".
+    """
     if before == after:
         return text
     # Find the part between the common start and the common end, and replace it wherever ``text`` has it.

@@ -41,9 +41,9 @@ _VALUE = re.compile(f"({_TEXT}|{_NON_TEXT})")
 _TAG = r"<[^<>]*>|\[[A-Z_]+\]"  # <tool_call> or [TOOL_CALLS]
 _VARIANTS = {
     r"\[CALL_ID\]call\d{5}": r"(?:\[CALL_ID\]\w+)?",  # Mistral's ID is optional
-    r"call\d{5}": r"[\w-]+",  # any ID
+    r"call\d{5}": r"[\w-]+",  # any ID in place of the toolkit's, such as call00100
     r"\b\d+\b": r"\d+",  # any index
-    r'type="number"': r'type="\w+"',
+    r'type="number"': r'type="\w+"',  # any type, since the number _NON_TEXT also stands for lists and the like
     r"\)": r"(?:,\s*)?\)",  # a trailing comma
     r"<\|channel\|>commentary[^{]*?<\|message\|>": (  # any channel and content type of gpt-oss
         r"(?:<\|channel\|>\w+ ?)?(?:<\|constrain\|> ?)?(?:\b\w+)?<\|message\|>"
@@ -95,9 +95,13 @@ def accepted_calls(
 
 
 def _looks_like_call(text: str, schemas: Sequence[Schema]) -> bool:
-    """Whether a text without a readable call has a tool's name and arguments in JSON, or is nothing but a call."""
+    """Whether a text without a readable call is an attempt at one.
+
+    True for ``{"name": "calc", "arguments": {"x":`` and for ``calc(x=1``. False for "calc(1) gives one".
+    """
     names = any_of(schema["name"] for schema in schemas)
     start = r"\A(?:\s*```\w+\n)?[\s`\[]*"  # the start of the text, also within a code block or a list
+    # "name": "calc" anywhere, or {"name": with any name at the start
     has_name_key = re.search(rf"""["']name["']\s*:\s*["'](?:{names})["']|{start}\{{\s*"name":""", text)
     if has_name_key and _ARGUMENTS_KEY.search(text):
         return True
@@ -158,7 +162,10 @@ class CallForm:
             cursor.match_markup(markup)
 
     def _match_frame(self, cursor: _Cursor, frame: str) -> None:
-        """Match a frame that alternates between markup and the placeholders of values."""
+        """Match a frame such as ``f(a=70707, b='ZQ text')``, value by value.
+
+        ``before`` and ``after`` are the markup around the current value: first ``f(a=`` and ``, b='``.
+        """
         before, *parts = _VALUE.split(frame)
         cursor.match_markup(before)
         needs_json = not READS_PYTHON.search(frame)  # otherwise this format's parser also accepts Python's None
@@ -179,13 +186,13 @@ class CallForm:
 
     @cached_property
     def _escapes_strings(self) -> bool:
-        """Whether the template escapes a text in quotes. LFM2.5's does not."""
+        """Whether the template escapes string arguments, as tested with a line break. LFM2.5's does not."""
         lines = f"{_TEXT}\n{_TEXT}"
         return lines not in self._write([Call(_NAME.format(0), {_KEY.format(0, 0): lines})])
 
     def _shape(self, call: Call) -> tuple[bool, ...]:
-        """Return for each argument of a call whether it is a string."""
-        if self._has_json:  # one placeholder stands for the whole object
+        """Return for each argument of a call whether it is a string: ``f(a=1, b="x")`` gives (False, True)."""
+        if self._has_json:  # the frame gets {"zq0key0000": 70707}, which stands for any object of arguments
             return (False,)
         return tuple(isinstance(value, str) for value in _arguments(call).values())
 
@@ -201,7 +208,7 @@ class CallForm:
 
     @cached_property
     def _calls_stand_alone(self) -> bool:
-        """Whether each call has its own markup, and does not stand in a list that all calls of the turn share."""
+        """Whether each call has its own markup, as in ``<c>A</c><c>B</c>``, unlike the list ``<c>[A, B]</c>``."""
         one_string = (True,)
         with suppress(ValueError):  # some templates write only one call
             single = re.sub(r"[\s\d]", "", self._frame((one_string,)))
@@ -339,9 +346,10 @@ def _skip_past(pattern: re.Pattern[str], text: str, position: int) -> int:
 
 
 def _filled(markup: str, calls: Sequence[Call], escape: Callable[[str], str] = str) -> str:
-    """Put the names and keys of calls in place of their placeholders."""
+    """Fill in the names and keys of calls: ``<function=zq0name>`` becomes ``<function=calc>``."""
 
     def replacement(placeholder: re.Match[str]) -> str:
+        # Group 1 is the index of the call. Group 2 is the index of the key, or None for the tool's name.
         call = calls[int(placeholder[1])]
         return escape([*_arguments(call)][int(placeholder[2])] if placeholder[2] else call.name)
 
@@ -370,7 +378,7 @@ def _end_of_value(text: str, start: int) -> int:
 
 
 def _split_at_json(frame: str) -> Iterator[Any]:
-    """Yield markup and JSON objects in turn, starting and ending with markup."""
+    """Yield markup and parsed JSON objects in turn: '<c>{"a": 1}</c>' gives "<c>", {"a": 1} and "</c>"."""
     position = 0
     for brace in re.finditer(r"\{", frame):
         with suppress(ValueError):  # a brace of the markup
@@ -386,7 +394,7 @@ def _json_fault(value: Any, expected: Any, calls: Sequence[Call]) -> str:
 
     Keys without a placeholder, such as an ID, may differ or be missing.
     """
-    if not isinstance(expected, dict):
+    if not isinstance(expected, dict):  # "zq0name"
         return "" if value == _filled(expected, calls) else f"found {brief(value)}, expected the name of the tool"
     if _NON_TEXT in expected.values():  # {"zq0key0000": 70707} stands for all arguments of call 0
         call_index, _ = _PLACEHOLDER.findall(next(iter(expected)))[0]

@@ -212,7 +212,7 @@ class ConversationTemplate:
         return without_system[start:end]
 
     def add_to_tokenizer(self) -> None:
-        """Make this the chat template of the trained model's exports.
+        """Store the Jinja version of ``human_assistant`` or ``raw`` in the tokenizer, for the model's exports.
 
         Until the export, a tokenizer keeps its own chat template, whose end-of-turn token still ends responses.
         """
@@ -255,7 +255,7 @@ class ConversationTemplate:
         return layout.render(messages)
 
     def space_before(self, messages: Sequence[Message], response: str) -> str:
-        """Return the space that separates a raw prompt from a response: sampled texts come without it."""
+        """Return the space to put between a raw prompt and a response, as between "The sky is" and "blue"."""
         return self.layout.space_before(messages, response)
 
     def scored_text(self, messages: Sequence[Message], response: str, prompt: str, *, end: str | None = None) -> str:
@@ -315,7 +315,7 @@ class ConversationTemplate:
         if not segments:
             return []
         first, *others = segments
-        pairs = []
+        pairs = []  # (all text before a segment, the segment's text)
         text_before = first.text
         for segment in others:
             pairs.append((text_before, segment.text))
@@ -366,7 +366,7 @@ class ConversationTemplate:
                 yield f"answer with {END_THINK} but without {THINK}: trained as it is"
             messages = trained_messages
 
-        # Check the tools or the messages against the rendered prompt, then the contents, then the trained text.
+        # Check that the rendered prompt has all of the tools, or all of the messages.
         has_tools = uses_tools(messages)
         contents = [split_calls(turn["content"]) if has_tools else (turn["content"], []) for turn in messages]
         if has_tools:
@@ -374,9 +374,13 @@ class ConversationTemplate:
             yield from _schema_warnings(layout, messages, rendered or _text_of(segments[:1]))
         elif isinstance(layout, PlainChatLayout):
             yield from _changed_message_warnings(layout, messages, rendered or _text_of(segments[:-1]))
+
+        # Check the contents themselves.
         yield from _content_warnings(layout, messages, contents)
         if messages[-1].get(PREFILL):
             yield "prompt ends with the start of an answer, which the model continues"
+
+        # Check that the trained text has the thoughts, and the words before calls.
         if segments and isinstance(layout, PlainChatLayout) and layout.markup.thoughts:
             checked = contents if has_tools else contents[-1:]  # in a plain chat, templates drop earlier thoughts
             yield from _lost_part_warnings(layout, checked, _text_of(segments))
@@ -426,7 +430,7 @@ def _content_warnings(layout: Layout, messages: Sequence[Message], contents: Seq
 
 def _is_inline_dialogue(text: str) -> bool:
     """Whether a text has ``Human:`` and ``Assistant:`` without blank lines before them, as in DeepSpeed-Chat."""
-    # After a leading blank line, the parser has removed the first marker.
+    # Either end may show the dialogue, because the row's parser removes a first "Human:" that follows a blank line.
     is_marked = text.lstrip().startswith("Human:") or text.rstrip().endswith("Assistant:")
     return is_marked and "Assistant:" in text and "\n\nAssistant:" not in text
 
@@ -453,7 +457,7 @@ def _schema_warnings(layout: Layout, messages: Sequence[Message], prompt: str) -
     names = {name for schema in schemas for name in resolved(schema).properties}
     contents = " ".join(message["content"] for message in messages)
     words_from_template = _word_counts(prompt) - _word_counts(contents)
-    if _lacks_any(words_from_template, names):  # confirm this by rendering the tools without the conversation
+    if _lacks_any(words_from_template, names):  # a name seems to be missing: check again without the conversation
         text = layout.render_prompt(with_tools([{"role": "user", "content": "?"}], schemas_of(messages)))
         if _lacks_any(_word_counts(text), names):
             yield "tool whose arguments the prompt lacks: list them under properties at the top of its schema"

@@ -66,6 +66,7 @@ _HEADERS = (
     r"<\|open\|>response<\|sep\|>",
 )
 _HEADER = re.compile(rf"(?=<\|| ?to=)(?:{'|'.join(_HEADERS)})")  # the lookahead speeds up the search
+# Such as <|return|>, <|eot|>, <|END_RESPONSE|> or <|close|>response<|sep|>, at the end of a text.
 _FOOTER = re.compile(
     r"(?:<\|(?:return|eo[tm]|\w*(?:end|END)\w*)\|>|<\|close\|>(?:\w+<\|sep\|>)?|\[END FINAL RESPONSE\])\s*\Z"
 )
@@ -79,7 +80,7 @@ _STARTS_LIKE_ANSWER = re.compile(r" ?(?:\r?\n|<\w)")
 
 @dataclass(frozen=True)
 class Reading:
-    """The parts of a response. ``answer`` is None if the response has only thoughts, as when they are cut off."""
+    """A response without its markup. ``answer`` is None if the response has only thoughts, as when they are cut off."""
 
     thoughts: str
     answer: str | None
@@ -87,7 +88,7 @@ class Reading:
 
 @dataclass(frozen=True)
 class Split:
-    """A text, split after its thoughts.
+    """A text, split after its thoughts. Unlike a ``Reading``, it keeps white space, header and footer.
 
     Attributes:
         rest: the text after the closing tag; None if the thoughts do not end.
@@ -278,7 +279,10 @@ def _is_in_quotes(mark: re.Match[str]) -> bool:
 
 
 def without_header(text: str) -> str:
-    """Remove the markup around an answer, such as its channel. Of several messages, the last is the answer."""
+    """Remove header and footer: ``<|channel|>final<|message|>Six<|return|>`` gives "Six".
+
+    If the text has several headers, the answer follows the last one.
+    """
     parts = _HEADER.split(text) if may_have_markup(text) else [text]
     answer = parts[-1]
     if len(parts) > 1 or "[END FINAL RESPONSE]" in answer[-40:]:
@@ -322,7 +326,7 @@ def leading_thoughts(content: str) -> tuple[str, str]:
 
 
 def with_escaped_marks(text: str) -> str:
-    """Escape the first character of each thought tag as an HTML entity, so that a quotation has no thoughts."""
+    """Escape the tags of thoughts in a quoted text, so that they are not parsed: ``<think>`` -> ``&#60;think>``."""
     return re.sub(f"(?={_OPENING.pattern}|{_CLOSING})\\W", lambda mark: f"&#{ord(mark[0])};", text)
 
 

@@ -7,7 +7,7 @@
 2. A conversation has the tokens of its full text, and each prompt in it is a prefix of them. Tokenising prompt and
    answer separately would give SentencePiece models a lone "▁" before every answer; tokenising the full text can merge
    the prompt's end with the answer, which never happens in sampling. :meth:`TextEncoder.continuations` uses the tokens
-   of the full text, and reports where only separate tokenisation preserves the prompt.
+   of the full text. Only where those would change the prompt's tokens does it tokenise the answer separately.
 """
 
 import json
@@ -147,8 +147,10 @@ class TextEncoder:
     def _encode_marked(self, text: str) -> list[int]:
         """Encode a text that has protected control tokens, so that those become ordinary tokens.
 
-        The two kinds of control tokens swap their forms. The template's tokens become marks, which the tokenizer's copy
-        reads as control tokens. The contents' marks get back their spelling, which that copy reads as text.
+        ``_marked_tokenizer`` knows control tokens only as marks. So the two kinds of control tokens swap their forms::
+
+            from the template:  <|im_end|>  ->  mark        ->  the control token
+            from a content:     mark        ->  <|im_end|>  ->  ordinary tokens
         """
         # A content must not forge one of the template's marks.
         text = self._mark_pattern(TEMPLATE_PLANE).sub("\N{REPLACEMENT CHARACTER}", text)
@@ -182,7 +184,7 @@ class TextEncoder:
         return Tokenizer.from_str(json.dumps(state | {"post_processor": None, "truncation": None, "padding": None}))
 
     def _encode_pieces(self, text: str) -> list[int]:
-        """Encode marks as control tokens, and the text between them separately."""
+        """Encode marks as control tokens, and each text between them separately, for a slow tokenizer."""
         tokens: list[int] = []
         for i, piece in enumerate(self._mark_pattern(TEMPLATE_PLANE).split(text)):
             if i % 2:  # split() alternates between text and the number of a mark
@@ -201,7 +203,8 @@ class TextEncoder:
             For each, the token IDs of ``text``, and whether they continue the tokens of ``before`` as in the full text.
             If not, the tokenizer would merge across the boundary, and ``text`` is tokenised separately.
         """
-        # Tokens before a control token do not depend on later text, so only the rest is tokenised again.
+        # Tokens before a control token do not depend on later text. So only the tail of `before` is tokenised: the
+        # part from its last control token on, such as "<|im_start|>assistant\n".
         tails = {before: before[self._last_control_token(before) :] for before, _ in texts}
         prefix_tokens = dict(zip(tails, self.encode_all(list(tails.values())), strict=True))
         encoded = self.encode_all([tails[before] + text for before, text in texts])

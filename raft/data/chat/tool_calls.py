@@ -95,9 +95,9 @@ def _end_of_thoughts(content: str) -> int:
     if content.lstrip().startswith("<think>"):
         if closing:  # <think>a</think>b
             return len(before + closing)
-        if content.rstrip().endswith("</tool_call>"):  # <think>a<tool_call>...</tool_call>: the final call counts
+        if content.rstrip().endswith("</tool_call>"):  # <think>a<tool_call>...</tool_call>: a real call, not a draft
             return 0
-        return len(content)  # <think>a
+        return len(content)  # <think>a: everything is thoughts
     if not closing:
         return 0
     if before.count("<tool_call>") > before.count("</tool_call>"):  # this </think> is in the arguments of a call
@@ -189,7 +189,7 @@ def calls_in(value: Any) -> list[Call]:
 
 
 def as_arguments(value: Any) -> dict[str, Any] | str:
-    """Return the JSON object that a value is or starts with, else its text."""
+    """Return a dict as it is, or parse the object that starts a text such as '{"x": 1} Done'; else ``str(value)``."""
     try:
         parsed = json.JSONDecoder().raw_decode(value.strip())[0] if isinstance(value, str) else value
     except ValueError, RecursionError:

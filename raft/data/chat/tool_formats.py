@@ -66,7 +66,8 @@ _CALLS_AND_RESULTS = r"""{%- macro plain_text(given) -%}
   {%- set plain.role = message.role -%}
 {%- endfor -%}
 """
-# The second part describes the tools. One of the next two pieces places that description, and _END closes the block.
+# The second part describes the tools. _IN_SYSTEM_MESSAGE or _IN_USER_MESSAGE then puts that description into the first
+# message, and _END closes the block.
 _TOOLS = r"""{%- if tools -%}
   {%- set plain.text = 'You can call these tools:' -%}
   {%- for entry in tools -%}
@@ -187,7 +188,10 @@ def _write_tagged_calls(content: str, schemas: Sequence[Schema]) -> str:
 
 
 def read_tagged_calls(text: str, schemas: Sequence[Schema]) -> tuple[str, list[Call]]:
-    """Split an answer in the format ``tags`` into its text and its calls. Unknown and unclosed tags stay text."""
+    """Split an answer in the format ``tags`` into its text and its calls. Unknown and unclosed tags stay text.
+
+    For example, ``Wait. <calc>2 * 3</calc>`` gives "Wait." and ``[Call("calc", {"expression": "2 * 3"})]``.
+    """
     names = "|".join(re.escape(schema["name"]) for schema in schemas)
     pattern = re.compile(rf"<({names})>(.*?)(?P<closing></\1>|\Z)", re.DOTALL)
     calls = []
@@ -199,7 +203,7 @@ def read_tagged_calls(text: str, schemas: Sequence[Schema]) -> tuple[str, list[C
 
 
 def _sole_string_argument(schemas: Sequence[Schema], name: str) -> str | None:
-    """Name the argument of a tool that takes one string."""
+    """Name the argument of a tool that takes exactly one string; None for any other tool."""
     properties = properties_of(schemas, name)
     return next((key for key in properties if len(properties) == 1 and properties[key].get("type") == "string"), None)
 

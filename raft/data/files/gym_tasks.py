@@ -72,7 +72,8 @@ def task_of(path: str) -> Any:
     name, options = _parse_task_path(path)
     task_class, config_class = registry()[name]
     del options["split"]
-    # The user's size is applied by gym_rows, which indexes the task directly. So the task is the same for every size.
+    # The task gets a fixed size, so that its questions do not depend on the user's size. gym_rows can still take any
+    # number of questions, because it reads task[index], also beyond that fixed size.
     options |= {"seed": 1 + options["seed"] * SEED_STRIDE, "size": NUM_HELD_OUT + DEFAULT_SIZE}
     try:
         return task_class(config=config_class(**options))
@@ -81,7 +82,7 @@ def task_of(path: str) -> Any:
 
 
 def gym_rows(path: str) -> list[dict[str, Any]]:
-    """Return the rows of a split. The first different questions are held out, and the next ones are for training."""
+    """Return a split's rows. The first ``NUM_HELD_OUT`` distinct questions are ``test``, and the next are ``train``."""
     name, options = _parse_task_path(path)
     if name in HASH_DEPENDENT_TASKS and not os.environ.get("PYTHONHASHSEED", "").isdecimal():
         warn_once(

@@ -86,7 +86,7 @@ def start_streams(path: str, num_rows: int | None, *, takes_num_rows: bool) -> N
 
 
 def rows_by_path(path: str) -> dict[str, _Rows]:
-    """Return the rows at a pseudo-path, or the rows of each of its splits; {} for a file."""
+    """Map a pseudo-path to its rows, or the path of each split, such as ``python:data/train``; {} for a file."""
     candidates = {name: in_memory.get(name) for name in splits_in_memory.get(path, [path])}
     return {name: rows for name, rows in candidates.items() if isinstance(rows, _Rows)}
 
@@ -98,7 +98,7 @@ def are_one_object(first: str, second: str) -> bool:
 
 
 def _has_splits(rows: Any) -> bool:
-    """Tell a dict of splits from a dict of columns, one of which may be named ``test``."""
+    """True for splits, ``{"train": [...], "test": [...]}``. False for columns, ``{"prompt": [...], "test": [...]}``."""
     if not (isinstance(rows, Mapping) and rows and all(map(is_collection, rows.values()))):
         return False
     are_tables = all(hasattr(part, "column_names") or hasattr(part, "columns") for part in rows.values())
@@ -188,7 +188,8 @@ class _Rows:
     def raw(self) -> Iterator[object]:
         """Iterate over the rows before their values are converted."""
         rows = self._unformatted()
-        if isinstance(rows, Sized) and not isinstance(rows, Iterable):  # its __getitem__ may never raise IndexError
+        # A map-style Dataset of torch is read by index, since iter() would never end if no index raises IndexError.
+        if isinstance(rows, Sized) and not isinstance(rows, Iterable):
             return map(self.source.__getitem__, range(len(rows)))
         return iter(rows)
 
@@ -215,6 +216,7 @@ class _Rows:
             return value
         if isinstance(value, dict):
             plain = {key: self._plain(item) for key, item in value.items()}
+            # A Counter or another subclass of dict keeps its class, unless one of its values was converted.
             is_unchanged_subclass = kind is not dict and all(plain[key] is value[key] for key in value)
             return value if is_unchanged_subclass else plain
         if kind in (list, tuple):
@@ -253,9 +255,9 @@ class _Stream(_Rows):
     def __init__(self, name: str, source: Any, *, has_one_schema: bool) -> None:
         super().__init__(source, has_one_schema=has_one_schema)
         self.name = name
-        self.num_rows: int | None = None
-        self.takes_num_rows = False
-        self._generated: list[object] = []
+        self.num_rows: int | None = None  # the command's limit on rows; None: it reads all
+        self.takes_num_rows = False  # whether the command has the flag num_rows
+        self._generated: list[object] = []  # the rows that a generator has yielded so far
 
     def generate_in_advance(self, limit: int | None) -> None:
         """Run the generator for up to ``limit`` rows, or to its end for None. :meth:`raw` stores the rows."""
@@ -273,7 +275,11 @@ class _Stream(_Rows):
             yield row
 
     def _monitored(self, rows: Iterator[object], num_before: int) -> Iterator[object]:
-        """Show the progress of a long stream, say how to limit it, and refuse it before it fills the memory."""
+        """Yield the rows. For a long stream, show progress, say how to limit it, and refuse to fill the memory.
+
+        Args:
+            num_before: the number of rows that were read before these, from which the count continues.
+        """
         from raft.core.progress import tqdm
 
         started, memory_at_start = time.monotonic(), memory.resident_memory()
@@ -323,11 +329,13 @@ def _library_of(value: Any) -> str:
 def misses_arrays(error: BaseException) -> bool:
     """Whether an error suggests that user code expected a tensor or an array, but got the converted plain value."""
     libraries, message = {*array_libraries.values()}, str(error)
+    # Such as "'int' object has no attribute 'item'", where a tensor or an array has that attribute.
     if missing := re.match(r"'(?:bool|int|float|list)' object has no attribute '(\w+)'", message):
         array_classes = (getattr(sys.modules[name], _ARRAY_CLASSES[name]) for name in libraries)
         return any(hasattr(array_class, missing[1]) for array_class in array_classes)
     if not (libraries and isinstance(error, TypeError)):
         return False
+    # Such as "unsupported operand type(s) for -: 'list' and 'int'", or "must be Tensor, not int".
     mentions_list = re.search(r"""['"]list['"]|^list indices|multiply sequence""", message) is not None
     return mentions_list or ("torch" in libraries and "Tensor" in message)
 

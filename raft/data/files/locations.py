@@ -113,6 +113,7 @@ def _is_metadata_file(path: str, reading: ReadingConfig) -> bool:
     is_whole_file = source == path  # the location of one row among several also has a line or an index
     if not is_whole_file or not isinstance(value, dict):
         return False
+    # A key with a number, as in {"prompt": 1200}, is a statistic and not a column.
     names = {plain_name(key) for key, item in value.items() if not isinstance(item, int | float)}
     return not names & {"instances", *reading.header_names}
 
@@ -124,9 +125,9 @@ def _select_named_split(files: list[str], directory: str, split: str, flag: str)
         match = _NAMED_SPLIT.fullmatch(Path(path).name)
         if (Path(path).parent.parent / "dataset_dict.json").is_file():  # save_to_disk writes a folder per split
             files_by_split[Path(path).parent.name].append(path)
-        elif match and split_of(name := match[1] or match[2]):
+        elif match and split_of(name := match[1] or match[2]):  # train_sft-00000-of-00003.parquet -> train_sft
             files_by_split[name].append(path)
-        else:
+        else:  # train.jsonl -> train, if a split is requested; otherwise None, so that it causes no ambiguity
             files_by_split[split_of(os.path.relpath(path, directory)) if split else None].append(path)
     split_names = sorted(filter(None, files_by_split))
     is_missing = split and split not in files_by_split
@@ -139,7 +140,7 @@ def _select_named_split(files: list[str], directory: str, split: str, flag: str)
 
 
 def _require_single_split(paths: list[str], name: str, flag: str) -> list[str]:
-    """Refuse several splits, as in a directory that ``save_to_disk`` has written."""
+    """Return the paths that remain of a dict of splits in memory; raise UserError if there are several."""
     splits = sorted(path.removeprefix(f"{name}/") for path in paths)
     if len(splits) > 1:
         raise UserError(f'{flag}: got the splits {", ".join(splits)}, expected one. Choose one: data["{splits[0]}"]')
@@ -242,7 +243,7 @@ def advice_on_unsplit_file(error: str, dataset_path: str, flag: str) -> str:
 
 
 def split_of(path: str) -> str | None:
-    """Return the split that a file or directory name contains; None if there is none, or several."""
+    """Return the split in a path: "data/dev-01.jsonl" gives "validation". None if it names no split, or several."""
     words = set(re.split(r"[-._ 0-9/\\]+", path.lower()))
     matches = [split for split, names in _SPLITS.items() if words.intersection(names)]
     return matches[0] if len(matches) == 1 else None

@@ -265,8 +265,9 @@ def _frame_rows(value: Any) -> list[Any] | None:
     if isinstance(data := value.get("data"), list) and value.keys() <= {"data", "columns", "index", "schema"}:
         names = value.get("columns")
         if isinstance(names, list) and all(isinstance(row, list) and len(row) == len(names) for row in data):
-            return [dict(zip(map(str, names), row, strict=True)) for row in data]  # orient="split"
-        return data  # orient="table"
+            # orient="split": {"columns": ["prompt"], "data": [["Hi"]]}
+            return [dict(zip(map(str, names), row, strict=True)) for row in data]
+        return data  # orient="table": {"schema": ..., "data": [{"prompt": "Hi"}]}
     if not all(isinstance(inner, dict) and inner for inner in value.values()):
         return None
     if all(map(str.isdecimal, value)):  # orient="index": {"0": {"prompt": ...}}
@@ -353,7 +354,7 @@ def _record_batches(path: str, kind: str, batch_size: int) -> Iterator[Any]:
     try:
         if kind == "parquet":
             yield from pyarrow.parquet.ParquetFile(source).iter_batches(batch_size=batch_size)
-        elif start.startswith(b"ARROW1"):
+        elif start.startswith(b"ARROW1"):  # the signature of Arrow's file format; its stream format has none
             file = pyarrow.ipc.open_file(source)
             yield from map(file.get_batch, range(file.num_record_batches))
         else:
@@ -387,12 +388,13 @@ def with_column_types(row: Any, types: ColumnTypes) -> Any:
 def column_types_of(table: Any) -> ColumnTypes:
     """Read the types of a Dataset, a data frame, or a table or batch of pyarrow; {} for other collections."""
     schema: Any = getattr(getattr(table, "features", None), "arrow_schema", None) or getattr(table, "schema", None)
-    if hasattr(schema, "field") and hasattr(schema, "metadata"):
+    if hasattr(schema, "field") and hasattr(schema, "metadata"):  # a schema of Arrow
         features = {}
         with suppress(LookupError, TypeError, ValueError):  # only Hugging Face datasets writes this metadata
             features = json.loads(schema.metadata[b"huggingface"])["info"]["features"]
         return _types_of_fields(schema, features)
-    if hasattr(table, "dtypes") and hasattr(table, "columns"):  # a dtype prints as "float32" or "List(Float32)"
+    # A data frame of pandas or polars, whose dtypes print as "float32" or "List(Float32)".
+    if hasattr(table, "dtypes") and hasattr(table, "columns"):
         floats = (re.fullmatch(r"(?:list\()*(float(?:16|32))\)*", str(dtype).lower()) for dtype in table.dtypes)
         return {name: match[1] for name, match in zip(table.columns, floats, strict=True) if match}
     return {}
@@ -408,7 +410,7 @@ def _types_of_fields(fields: Any, features: Any) -> ColumnTypes:
 def _type_entry(arrow_type: Any, feature: Any) -> Any:
     """Return one field's entry in ``ColumnTypes``; None if Python's values show its type anyway."""
     feature = feature if isinstance(feature, dict) else {}
-    if hasattr(arrow_type, "value_type"):
+    if hasattr(arrow_type, "value_type"):  # a list has the type of its items
         return _type_entry(arrow_type.value_type, feature.get("feature"))
     if feature.get("_type") == "ClassLabel" and isinstance(feature.get("names"), list):
         return feature["names"]

@@ -48,7 +48,9 @@ def find_header(records: Iterable[Sequence[str]], names: Collection[str]) -> Hea
         width = sum(bool(cell.strip()) for cell in cells)
         if best.num_known:  # a header with known names gives way only to a wider one with more of them
             is_better = width > best.width and num_known > best.num_known
-        else:  # one known name is weak evidence, because a row of data may have a cell such as "text"
+        else:
+            # A record wins if it is wider, or has two known names, or mostly known names. One known name among several
+            # cells is not enough, because a row of data may have a cell such as "text".
             is_better = width > best.width or num_known > 1 or 2 * num_known > width
         if is_better:
             best = Header(position, num_known, width)
@@ -83,7 +85,11 @@ def csv_rows(file: TextFile, names: Collection[str]) -> Iterator[tuple[str, obje
 
 
 def _regularity(table: list[list[str]], separator: str, file: TextFile) -> tuple[int, ...]:
-    """Rank a separator by the ``table`` that it gives: first by valid quotes, then by its rows of equal width."""
+    """Return a sort key for a separator, from the ``table`` that it gives; the best separator has the largest key.
+
+    The key is (whether it splits the first line and leaves valid quotes, rows of the most common width, that width).
+    It is (), the smallest key, if the separator splits no line.
+    """
     widths = Counter(len(cells) for cells in table if len(cells) > 1)
     if not widths:
         return ()
@@ -140,7 +146,7 @@ def _rows_below_header(records: Iterator[Record], header_position: int, path: st
         source = f"{path}:{line}"
         if cells == header or "".join(cells).strip() in ("", "```"):  # a repeated header, a blank, or a code fence
             continue
-        if len(cells) < width or "".join(cells[len(names) :]).strip():
+        if len(cells) < width or "".join(cells[len(names) :]).strip():  # too few cells, or text beyond the header
             remedy = "Quote cells that contain the separator or a line break"
             yield source, UserError(f"{source}: found {len(cells)} cells, expected the header's {width}. {remedy}")
         else:
@@ -208,7 +214,7 @@ def _read_sheets(path: str) -> dict[str, list[list[str]]]:
 
 
 def _cells(data: bytes, *, data_only: bool) -> Iterator[tuple[str, list[Any]]]:
-    """Yield title and rows of each visible sheet, with the stored values of its formulas or with their texts."""
+    """Yield each visible sheet's title and rows. A formula gives its stored value if ``data_only``, else its text."""
     from openpyxl import load_workbook
 
     for sheet in load_workbook(io.BytesIO(data), read_only=True, data_only=data_only).worksheets:
