@@ -121,6 +121,7 @@ class ReadingConfig(Group):
         """Whether ``--reference_columns NAME:json`` marks a column as JSON, under any of the column's names."""
         if not self.reference_columns:
             return False
+        # With --columns answer=gold, both answer:json and gold:json mark the column.
         old_by_new = dict(self.renames)
         in_file = old_by_new.get(name, name)
         aliases = {name, in_file, *(new for new, old in old_by_new.items() if old == in_file)}
@@ -128,7 +129,7 @@ class ReadingConfig(Group):
         return any(plain_name(alias + AS_JSON) in declared for alias in aliases)
 
     def references(self, row: Mapping[str, Any]) -> list[str]:
-        """List the reference columns of a row that could be mistaken for a part of its prompt."""
+        """List the reference columns of a row that the parser could add to the prompt, such as ``tests``."""
         paths = self.reference_paths
         names = (name for name in map(str, row) if any(_is_in_column(path, name) for path in paths))
         return [name for name in names if plain_name(name) not in (*REPLY_COLUMNS, *_WITH_RESPONSES)]
@@ -160,6 +161,7 @@ class ReadingConfig(Group):
         """The column names by which the header line of a table is recognised: the known ones, and those in flags."""
         parts = {part for _, text in self.renames for part in (text, *text.split("+"))}
         parts |= {*(self.template.paths if self.template else ()), *self.reference_paths}
+        # The paths tests.0 and tests[0] also contribute their column, tests.
         return KNOWN_COLUMNS | {plain_name(name) for part in parts for name in (part, re.split(r"[.\[]", part)[0])}
 
     @property
@@ -210,6 +212,7 @@ class ForEnvironments(ReadingConfig):
         if row.get("instances"):  # not a row, but LMFlow's container of rows
             return row
         prompt = row.get("prompt")
+        # A list of messages needs the placeholder after a final system message, or in an empty final user message.
         if isinstance(prompt, list) and prompt and isinstance(last := prompt[-1], dict):
             if last.get("role") == "system":
                 return row | {"prompt": [*prompt, user(PROMPT_PLACEHOLDER)]}
@@ -219,7 +222,7 @@ class ForEnvironments(ReadingConfig):
 
 
 def _split_at_plus(text: str, columns: Collection[str]) -> list[str]:
-    """Split ``a+b``, unless a column has this name, and spell the parts as the data does."""
+    """Split "context+question" into two names, spelled as in ``columns``, unless a column has the whole name."""
     if (column := as_spelled_in(columns, text)) in columns:
         return [column]
     return [as_spelled_in(columns, part) for part in text.split("+")]
@@ -263,13 +266,13 @@ class PromptTemplate:
             return []
         schema, _, rest = prompt.partition(start) if start else ("", "", prompt)  # --sql_schema prepends text
         rest = rest.removesuffix(end)
-        inner, values = f"{schema} {rest}", [schema]
+        without_ends, values = f"{schema} {rest}", [schema]
         for text in filter(None, between):
             value, separator, rest = rest.partition(text)
             if not separator:
                 return []
             values.append(value)
-        return [inner, " ".join([*values, rest])]
+        return [without_ends, " ".join([*values, rest])]
 
 
 @lru_cache(maxsize=16)

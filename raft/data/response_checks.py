@@ -54,12 +54,13 @@ _MIN_PROMPT_CHARS = 10  # characters; a response starts with a shorter prompt by
 
 def thumb_of(cell: object) -> bool | None:
     """Read a thumb up as True and a thumb down as False, as a word, an emoji or a number; None for other values."""
+    # "Thumbs_Up" becomes "up", "-1.0" becomes "-1", and an emoji loses its skin tone.
     text = re.sub(f"^thumbs?[-_ ]?|{_EMOJI_MODIFIERS}", "", str(cell).strip().lower()).removesuffix(".0")
     return _THUMBS.get(text, truth_of(cell))
 
 
 def _feedback_columns(row: Row) -> list[str]:
-    """List the columns that may hold a thumb. A checker's ``score`` is excluded, because its 0 can mean correct."""
+    """List the columns that may hold a thumb. A checker's ``score`` is excluded: its 0 can mean correct."""
     names = [name for name in row.extra if plain_name(str(name)) in _FEEDBACK_COLUMNS]
     return [name for name in names if name != "score" or not _has_checker_verdict(row)]
 
@@ -70,7 +71,7 @@ def _has_checker_verdict(row: Row) -> bool:
 
 
 def _is_labelled(row: Row) -> bool:
-    """Whether a column already decides if the response is trained on."""
+    """Whether a column such as ``desirable`` or ``label`` already says if the response is good or bad."""
     has_tag = any(thumb_of(row.extra[name]) is not None for name in QUALITY_COLUMNS if name in row.extra)
     return has_tag or truth_of(row.extra.get("label")) is not None
 
@@ -121,7 +122,7 @@ def advice_on_votes(row: Row) -> str:
 
 
 def with_faults(rows: Sequence[Row], *, as_pairs: bool) -> list[Row]:
-    """Give each wrong row its ``fault``. ``as_pairs``: training compares both responses of a pair."""
+    """Give each wrong row its ``fault``. ``as_pairs`` is true if training compares responses, as DPO does."""
     faults = [row.fault or _row_fault(row, as_pairs) for row in rows]
     if as_pairs:
         for i in _outvoted_pairs({i: row for i, row in enumerate(rows) if not faults[i]}):
@@ -165,7 +166,7 @@ def _marked_incorrect(rows: Sequence[Row]) -> Iterator[tuple[int, str]]:
         labelled_responses = {(label, rows[i].messages[-1]["content"]) for i, label in is_false.items()}
         has_both_labels = len({*is_false.values()}) == 2
         has_one_response_per_label = has_both_labels and len(labelled_responses) == 2
-        is_class = has_one_response_per_label and len(is_false) > 2  # two rows would always look like classes
+        is_class = has_one_response_per_label and len(is_false) > 2  # any two rows would look like classes
         if not is_class:
             yield from ((i, f"response whose {column} is false") for i in is_false if is_false[i])
 
@@ -191,7 +192,7 @@ def _fault_of_scores(pair: Row, rejects_ties: bool) -> str:
     if rejects_ties and str(pair.extra.get("status")).strip().lower() == "tie":
         return f"{SCORE_FAULT_PREFIX}status is tie"
     columns = score_columns(tuple(pair.extra))
-    if not columns:
+    if not columns:  # no score for each side, so try the margin, and then a list of ratings
         if (pair.margin or 0) < 0:  # a margin of 0 selects the plain loss, and does not mean a tie
             return "pair with a negative margin"
         return _fault_of_ratings(pair, rejects_ties)
@@ -225,7 +226,10 @@ def _number(cell: object) -> float:
 
 
 def _outvoted_pairs(pairs: dict[int, Row]) -> list[int]:
-    """List the pairs that occur at least as often with chosen and rejected swapped, as when annotators disagree."""
+    """List the pairs that occur at least as often with chosen and rejected swapped, as when annotators disagree.
+
+    If "A beats B" occurs twice and "B beats A" once, only the latter is listed. With one of each, both are listed.
+    """
     texts = {i: ((row.chosen or "").strip(), (row.rejected or "").strip()) for i, row in pairs.items()}
     orders = {*texts.values()}
     # A key is (chosen side, rejected side). It is slow to build, so only pairs whose replies occur swapped get one.
@@ -287,7 +291,7 @@ def _strip_if_most_have_end(rows: list[Row], report: Report) -> list[Row]:
 
 
 def _trailing_end_tokens(text: str) -> str:
-    """Return the end tokens that close a text, without white space around them."""
+    """Return the end tokens that close a text: "</s>" for "Yes. </s>", but "" for "Yes." and for "<s>old</s>"."""
     text = body = text.rstrip()
     while body.endswith(_END_TOKENS):
         if body.endswith("</s>") and len(_OPENING_TAG.findall(body)) >= body.count("</s>"):
@@ -301,7 +305,7 @@ def _end_tokens_of(row: Row) -> str:
     end = next(filter(None, map(_trailing_end_tokens, _responses(row))), "")
     if not end:
         return ""
-    token = end[: end.index(">") + 1]
+    token = end[: end.index(">") + 1]  # the first one, if there are several
     is_in_prompt = any(token in turn["content"] for turn in row.messages if turn["role"] != "assistant")
     return "" if is_in_prompt else end
 
@@ -375,7 +379,7 @@ def _warn_of_copies(rows: Sequence[Row], report: Report) -> None:
 
 
 def _repeats_prompt(row: Row) -> bool:
-    """Whether a response repeats the last question, and continues with words."""
+    """Whether a response starts with a copy of the last user message, and has letters or digits after that copy."""
     question = next((turn["content"] for turn in reversed(row.messages) if turn["role"] == "user"), "").strip()
     remainders = (text[len(question) :] for text in map(str.lstrip, _responses(row)) if text.startswith(question))
     return len(question) >= _MIN_PROMPT_CHARS and any(map(str.isalnum, "".join(remainders)))

@@ -15,6 +15,7 @@ Other terms:
   converted to ``chosen`` and ``rejected``.
 * *Expected calls* are the tool calls that a row has as its reference answer.
 * A *fault* is a reason to skip a well-formed row, such as an invalid tool call.
+* A *reply* is a response as the file stores it: a text to train on, one side of a pair, or a reference answer.
 * *Added nulls* come from Arrow (Parquet, the hub), which gives every object the keys of all others, as null.
 """
 
@@ -84,6 +85,7 @@ class RowReader:
     """The reader of one data set, for a caller that wants rows of the given ``kinds``.
 
     Args:
+        kinds: values of ``Row.kind``, such as {"prompt"} for sampling, or {"preference"} for DPO.
         readers: tells which columns the task's rewards and samplers read.
 
     Attributes:
@@ -146,7 +148,7 @@ class RowReader:
         if not self.takes_pairs:
             # Only prompts are wanted. The earlier answers in them still lose their leftovers, such as a literal "</s>",
             # so that they equal the answers that other stages train on.
-            return without_leftovers(rows, lambda line: None)
+            return without_leftovers(rows, lambda line: None)  # reports nothing
         if self._winner_columns:
             columns, num_ties = " and ".join(self._winner_columns), self.skipped[SKIPPED_NO_WINNER]
             report(f"the chosen response follows {columns}; rows skipped without a winner: {num_ties}")
@@ -179,18 +181,19 @@ class RowReader:
             return None
 
         def reread() -> Iterator[Columns]:
+            """Read the file a second time, so that the decoder can look at a whole column."""
             with suppress(UserError):  # the first pass reports the errors
                 for _, raw in self._file_values(path):
                     if isinstance(raw, dict) and sum(map(len, raw.values())) <= MAX_ROW:
                         yield raw
 
         in_template = {*map(plain_name, reading.template.paths)} - {"prompt"} if reading.template else set()
-        shown = {*map(plain_name, reading.joined), *in_template}
+        shown_in_prompt = {*map(plain_name, reading.joined), *in_template}
         return Cells(
             path,
             suffix,
             self._readers,
-            shown=shown,
+            shown=shown_in_prompt,
             trains=self.trains,
             named=reading.header_names,
             holds_json=reading.holds_json,
@@ -252,6 +255,7 @@ class RowReader:
         # Parse the row, and complete it with what the parser has not seen.
         is_unwanted = any(thumb_of(columns[name]) is False for name in QUALITY_COLUMNS if name in columns)
         may_skip = self.reading.invalid_rows == "skip"
+        # A JSON reply goes into Row.extra as JSON text for training, and otherwise as the value that the row has.
         unwrapped_json = json_texts if self.trains else {name: row[name] for name in json_texts}
         rows = []
         for parsed in self._parse(columns, source):
@@ -279,6 +283,7 @@ class RowReader:
         if "tools" not in row and "functions" not in row:
             return row, None
         find = partial(CallsCell.find, has_added_nulls=self._has_added_nulls)
+        # If only prompts are wanted, a column such as "response" may supply the expected calls too.
         expected_calls = find(row, (*EXPECTED_CALL_COLUMNS, *(RESPONSE_COLUMNS if self._only_prompts else ())))
         for name in (*PAIR_REPLY_COLUMNS, *(RESPONSE_COLUMNS if self.trains else ())):
             if reply_calls := find(row, [name]):
@@ -313,10 +318,14 @@ class RowReader:
         return row | {name: calls.reply()}
 
     def _with_checked_calls(self, row: Row, columns: Columns, *, replies_are_json: bool) -> Row:
-        """Repair the tool calls of a row, and set its ``fault`` if a call to train on or to expect is still invalid."""
+        """Repair the tool calls of a row, and set its ``fault`` if a call to train on or to expect is still invalid.
+
+        ``replies_are_json``: the user has declared the replies as plain JSON, so they contain no calls to check.
+        """
         tools = schemas_of(row.messages)
         if self._only_prompts:
             prompt = as_prompt_with_expected_calls(with_repaired_calls(row, tools), columns)
+            # Invalid expected calls matter only if a reward reads them, in this command or in a later one.
             may_be_checked = self._readers.reads(CALLS_COLUMN) or not self._readers.has_rewards
             return fast_replace(prompt, fault=fault_of_reference(prompt, tools)) if may_be_checked else prompt
         if not self.trains or replies_are_json:
@@ -347,7 +356,7 @@ class RowReader:
         if not (vote and vote.verdicts and self._needs_vote(with_winner, vote)):
             return row
         self._winner_columns |= dict.fromkeys(vote.verdicts)
-        # A caller that wants only prompts can use a tie too, so either side may stand in as the winner.
+        # The winner is the index of a side. A caller that wants only prompts can use a tie too, so it takes side 0.
         winner = vote.winner(with_winner, source) if self.takes_pairs else 0
         if winner is None:
             self.skipped.add(SKIPPED_NO_WINNER, source)
@@ -456,7 +465,10 @@ class RowReader:
             raise
 
     def _with_consumed_columns(self, parsed: Row, row: Columns, in_file: Columns) -> Row:
-        """Give back the columns that a reward reads by name, but that parsing removed because they are the prompt."""
+        """Give back the columns that a reward reads by name, but that parsing removed because they are the prompt.
+
+        For example, a reward function with the parameter ``question`` needs that column in ``Row.extra``.
+        """
         if self.trains:
             return parsed
         old_names = [as_spelled_in(in_file, old) for new, old in self.reading.renames if new in PROMPT_COLUMNS]
@@ -528,7 +540,11 @@ def _check_size(raw: object, source: str) -> None:
 
 
 def _has_bad_label(row: Row) -> bool:
-    """Whether a conversation's ``label`` is false, or is 0 next to a prompt column and a response column."""
+    """Whether a conversation's ``label`` marks its response as bad.
+
+    The label false does. The label 0 does only in a row parsed from two columns, such as ``prompt`` and ``completion``.
+    """
+    # Only single responses are judged, so exclude the chosen side of a pair.
     if row.kind != "conversation" or {"chosen", "positive"} & set(row.columns):
         return False
     return label_of(row) == "false" or (label_of(row) == "0" and len(row.columns) == 2)

@@ -24,7 +24,7 @@ class Row:
     """One example; ``kind`` tells which fields are set."""
 
     source: str  # "file.jsonl:12", "file.json[11]", "file.parquet[11]": lines count from 1, array items from 0
-    messages: tuple[Message, ...] = ()  # a conversation ends with an assistant turn, a prompt or preference with a user
+    messages: tuple[Message, ...] = ()  # kind "conversation" ends with an assistant turn; other kinds hold a prompt
     text: str | None = None  # kind "text": continued pretraining
     chosen: str | None = None  # kind "preference": the two replies
     rejected: str | None = None
@@ -103,7 +103,10 @@ class Row:
         )
 
     def as_conversation(self) -> Row | None:
-        """Return a dialogue without the turns after its last answer; None for other rows."""
+        """Cut a dialogue after its last answer: [user, assistant, user] becomes [user, assistant].
+
+        That answer and its question must not be blank. Return None without such an answer, or unless ``is_dialogue``.
+        """
         if not self.is_dialogue:
             return None
         for end in range(len(self.messages), 0, -1):
@@ -213,7 +216,7 @@ KNOWN_COLUMNS = frozenset({
 PROMPT_COLUMNS = frozenset(
     {layout.prompt or layout.replies[0] for layout in FORMATS} | {"problem", "conversation", "turns"}
 )
-"""Names of the columns that can give a row its prompt."""
+"""Names of the columns that can give a row its prompt. In a pair without a prompt column, ``chosen`` contains it."""
 
 
 @functools.lru_cache(maxsize=4096)

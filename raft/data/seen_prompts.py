@@ -8,6 +8,12 @@ digest ``UNRECORDED``, which later models inherit.
 A *matcher* (``SamePrompts``) computes several digests per prompt, such as with and without an instruction that many
 rows share. Any one of them in the record counts as a match. The record also has a digest of each trained answer.
 
+Three functions look rows up in a record:
+
+* :func:`were_seen` compares only the prompts.
+* :func:`were_trained` does the same, but excuses a preference pair whose prompt only had SFT on other responses.
+* :func:`are_new` is the opposite of :func:`were_trained`, and compares the responses if a few prompts repeat.
+
 A run also records its split, because the split goes by row numbers. Otherwise a run that resumes on shuffled or
 extended data would hold out prompts that it has trained on.
 """
@@ -56,13 +62,13 @@ def digests_of(conversations: Sequence[Sequence[Message]], matcher: SamePrompts)
     """
     all_digests, distinct = array("Q", matcher.instruction_digests() if conversations else ()), set[int]()
     for messages in conversations:
-        system, last_prompt = matcher.system_digest(messages), 0
+        system, last_digest = matcher.system_digest(messages), 0
         for digests in matcher.digests(messages):
             all_digests.extend(digests)
             if system:
                 all_digests.extend(prompt_digest ^ system for prompt_digest in digests)
-            last_prompt = digests[0]  # the digest without shared instructions
-        distinct.add(last_prompt ^ matcher.distinctive_system_digest(messages))
+            last_digest = digests[0]  # the digest without shared instructions
+        distinct.add(last_digest ^ matcher.distinctive_system_digest(messages))
     return union(np.asarray(all_digests, np.uint64)), len(distinct)
 
 
@@ -82,13 +88,13 @@ def digests_of_training(rows: Sequence[Row], template: PromptTemplate | None) ->
     digests = array("Q", matcher.instruction_digests())
     for row in rows:
         system = matcher.system_digest(row.messages)
-        for prompts, answer in chain.from_iterable(_exchanges(row, matcher)):
-            for prompt in {*prompts}:
-                digests.extend((prompt, prompt ^ system) if system else (prompt,))
+        for prompt_digests, answer in chain.from_iterable(_exchanges(row, matcher)):
+            for prompt_digest in {*prompt_digests}:
+                digests.extend((prompt_digest, prompt_digest ^ system) if system else (prompt_digest,))
                 if row.text is None:  # a plain text has no answer
-                    digests.append(_answer_digest(answer, prompt))
+                    digests.append(_answer_digest(answer, prompt_digest))
                 if row.text is None and row.chosen is None:  # an SFT conversation
-                    digests.append(_answer_digest("", prompt))
+                    digests.append(_answer_digest("", prompt_digest))
     return union(np.asarray(digests, np.uint64))
 
 
@@ -105,19 +111,23 @@ def _were_answers_seen(rows: Sequence[Row], template: PromptTemplate | None, see
         # Pair the last answer of each side with every digest of its prompt.
         last_question = sum(message["role"] == "user" for message in row.messages) - 1
         exchanges = [side[last_question] for matcher in matchers for side in _exchanges(row, matcher) if side]
-        answers = [(prompt, answer) for prompts, answer in exchanges for prompt in prompts]
-        if any(_contains(seen, _answer_digest(answer, prompt)) for prompt, answer in answers):
+        answers = [(prompt_digest, answer) for digests, answer in exchanges for prompt_digest in digests]
+        if any(_contains(seen, _answer_digest(answer, prompt_digest)) for prompt_digest, answer in answers):
             return True
-        has_sft_marker = any(_contains(seen, _answer_digest("", prompt)) for prompt, _ in answers)
+        has_sft_marker = any(_contains(seen, _answer_digest("", prompt_digest)) for prompt_digest, _ in answers)
         return False if has_sft_marker else None
 
     return [*map(was_seen, rows)]
 
 
 def were_trained(rows: Sequence[Row], template: PromptTemplate | None, seen: Digests, this_run: Digests) -> list[bool]:
-    """Return for each row whether its prompt is in ``seen``, which includes the digests of ``this_run``.
+    """Return for each row whether its prompt is in ``seen``, with one exception for preference pairs.
 
-    Earlier SFT on other responses to a pair's prompt does not count, because it does not give the label away.
+    Earlier SFT on other responses to a pair's prompt does not count, because it does not reveal the better side.
+
+    Args:
+        seen: the digests of all training, including ``this_run``.
+        this_run: the digests of the current run's training rows. A prompt among these always counts.
     """
     prompts = [*map(conversation_of, rows)]
     is_prompt_seen = were_seen(prompts, template, seen)
@@ -148,6 +158,7 @@ def are_new(
 
 
 def _answer_digest(text: str, prompt: int) -> int:
+    """Digest an answer together with ``prompt``, the digest of its prompt."""
     return digest(text, prompt ^ 1)  # ^ 1 distinguishes it from a next user message with that text
 
 
@@ -155,6 +166,7 @@ def _exchanges(row: Row, matcher: SamePrompts) -> Iterator[list[tuple[list[int],
     """Yield (prompt digests, answer) for each user message: one list per conversation, or per side of a pair."""
     sides = [(conversation_of(row), "")] if row.chosen is None else row.sides()
     for messages, reply in sides:
+        # The answer to a user message is the next text. A prompt without a reply has the answer "".
         texts = [*(message["content"] for message in messages), reply]
         answers = (matcher.fold(texts[i + 1]) for i, message in enumerate(messages) if message["role"] == "user")
         yield [*zip(matcher.digests(messages), answers, strict=True)]
@@ -276,7 +288,11 @@ def split_as_stored_run(run: Path, data: Dataset) -> Dataset:
 
 
 def split_again(data: Dataset, split: upgrade.Split | None) -> Dataset:
-    """Split the same percentage again by the method of a stored run or reward model, unless ``split`` is None."""
+    """Split the rows again as an earlier version of the toolkit did, with the same percentage.
+
+    ``split`` is that version's method. "end" holds out the last rows. "rows" spreads them over the file, but may
+    separate a prompt from the longer dialogues that start with it. None leaves the data unchanged.
+    """
     if not (split and data.held_out_percentage):
         return data
     all_rows, percentage = in_file_order([*data.rows, *data.held_out]), data.held_out_percentage
@@ -289,10 +305,11 @@ def _restore_split(data: Dataset, recorded: Digests) -> tuple[Dataset, Digests]:
     rows = [*data.rows, *data.held_out]
     digests = np.fromiter(map(_split_digest, rows), np.uint64, len(rows))
     is_held_out = np.arange(len(rows)) >= len(data.rows)
+    # The lowest bit of a recorded digest is its side: 0 for training, 1 for held out.
     was_training, was_held_out = (np.isin(digests | np.uint64(side), recorded) for side in (0, 1))
     # A prompt that was on both sides, or on neither, keeps its current side.
     held_out_mask = np.where(was_training == was_held_out, is_held_out, was_held_out)
-    # If a side would be empty, the new split applies, and the run skips the prompts that it has seen.
+    # Move rows only if both sides keep some. Otherwise the new split stays, and evaluation skips the seen prompts.
     if (held_out_mask != is_held_out).any() and 0 < held_out_mask.sum() < len(rows):
         note("the rows have moved, but each prompt that the run knows stays held out or in training")
         # A run finds its place in the data only if the rows are in the file's order.

@@ -34,6 +34,7 @@ _MIN_SHARED_FRACTION, _MIN_SHARED_ROWS = 0.1, 5  # a shared sentence must reach 
 _MAX_ALTERNATIVES = 3  # if more shared sentences compete for one position, they are content, such as passages
 _MAX_WORDS = 200  # only the first N words of a sentence are compared
 _SENTENCE_END = re.compile(r"(?<=[.?!:])\s|(?<=[。？！：])|\n")
+# Each punctuation mark as (mark, with a space before it, with a space after it), for ``folded``.
 _SIGNS = [(sign, f" {sign}", f"{sign} ") for sign in ".,?!:;+-*/=()。，？！："]
 _ONE_WORD = re.compile(r"\W*(?:[0-9a-z]+\W*)?")  # such as "7": too little to identify a prompt
 # A number, a Chinese character, a word, or any sign except the punctuation of a sentence.
@@ -113,7 +114,8 @@ def split_rows(
 def _group_leaders(rows: Sequence[Row], numbers: Sequence[int], max_size: int, *, whole_dialogues: bool) -> list[int]:
     """Return for each row the number of the first row in its group. Groups of over ``max_size`` rows are not formed.
 
-    A group is the rows with one prompt, and with ``whole_dialogues`` also the longer dialogues that start with it.
+    A group is the rows with one prompt, and with ``whole_dialogues`` also the longer dialogues that start with it. For
+    example, the rows 0, 1 and 2 with the prompts A, B and A give [0, 1, 0]. A row without a group gets its own number.
     """
     conversations = [*map(conversation_of, rows)]
     matcher = SamePrompts(conversations)
@@ -131,9 +133,9 @@ def _group_leaders(rows: Sequence[Row], numbers: Sequence[int], max_size: int, *
 def folded(text: str) -> str:
     """Write a text in lower case, with single spaces, and none next to punctuation. "1 23" differs from "12 3"."""
     text = " ".join(text.casefold().split())
-    for sign, after_space, before_space in _SIGNS:  # faster than a regular expression
+    for sign, space_then_sign, sign_then_space in _SIGNS:  # faster than a regular expression
         if sign in text:
-            text = text.replace(after_space, sign).replace(before_space, sign)
+            text = text.replace(space_then_sign, sign).replace(sign_then_space, sign)
     return text
 
 
@@ -170,15 +172,20 @@ class SamePrompts:
         self._shared_systems = {*systems} if len(systems) == 1 else _shared_texts(systems, len(surveyed))
 
     def keys(self, messages: Sequence[Message]) -> list[int]:
-        """Identify the prompt that ends at each user message. Within a data set, equal keys mean the same prompt."""
+        """Return one number for the prompt that ends at each user message, to compare prompts within one data set."""
         system = self.distinctive_system_digest(messages)
         return [without_instructions ^ system for without_instructions, *_ in self.digests(messages)]  # ^ combines them
 
     def digests(self, messages: Sequence[Message]) -> Iterator[list[int]]:
         """Yield the digests of the prompt that ends at each user message, without its system message.
 
-        Each list has the digest without shared instructions, the digest of the full text, and the digests without the
-        template's fixed text. Across data sets, any equal digest means the same prompt.
+        For "Add 2 and 3. Be brief.", where many rows end with "Be brief.", the list has the digests of:
+
+        1. "Add 2 and 3.", the text without shared instructions;
+        2. the full text;
+        3. the text without the fixed parts of the prompt template, in two forms, if that template has built it.
+
+        Prompts from two data sets are the same if their lists have a digest in common.
         """
         # Both digests are chained from turn to turn. The core of a prompt is its text without the instructions.
         full_digest = core_digest = 0
@@ -247,7 +254,10 @@ def _shared_openings(prompts: Collection[tuple[str, ...]], is_recorded: Callable
     """Find the leading sentences that many prompts share: first sentences, then those that follow them, and so on."""
 
     def replaces_recorded(text: str) -> bool:
-        """Whether a sentence is a one-word variant of an instruction that the model was trained on."""
+        """Whether a sentence is a one-word variant of an instruction that the model was trained on.
+
+        Such a sentence must count: training on "Translate into French:" has not covered "Translate into German:".
+        """
         return not is_recorded(_instruction_digest(text)) and any(map(is_recorded, _variant_digests(text)))
 
     total, openings = len(prompts), set[str]()
@@ -270,10 +280,10 @@ def _shared_texts(counts: Counter[str], total: int) -> set[str]:
     ]
     if len(common) > _MAX_ALTERNATIVES:
         return set()
-    by_words = {_instruction_digest(text): text for text in common}
+    distinct_wordings = {_instruction_digest(text): text for text in common}
     # Two texts with a common variant differ in only one word or in numbers.
-    num_texts = Counter(variant for text in by_words.values() for variant in _variant_digests(text))
-    return {text for text in common if all(num_texts[variant] == 1 for variant in _variant_digests(text))}
+    texts_per_variant = Counter(variant for text in distinct_wordings.values() for variant in _variant_digests(text))
+    return {text for text in common if all(texts_per_variant[variant] == 1 for variant in _variant_digests(text))}
 
 
 def _words(text: str) -> list[str]:
@@ -285,9 +295,9 @@ def _instruction_digest(text: str) -> int:
 
 
 def _variant_digests(text: str) -> set[int]:
-    """Digest a text without each of its words, and without its numbers.
+    """Digest the variants of a text: with one word left out, whole, and without its numbers.
 
-    Texts that differ in one word, or only in numbers, share such a digest.
+    "Into French" gives the digests of "french", "into" and "into french". It shares "into" with "Into German".
     """
     words = _words(text)
     variants = [[*words[:i], *words[i + 1 :]] for i in range(len(words) + 1)]
@@ -298,4 +308,5 @@ def _variant_digests(text: str) -> set[int]:
 def _leading_sentences_pattern(sentences: Collection[str]) -> re.Pattern[str]:
     """Match any number of these sentences at the start of a text, but no part of a word."""
     alternatives = "|".join(map(re.escape, sorted(sentences, key=lambda text: (-len(text), text))))
+    # A sentence must not end between two word characters, and a space may follow it.
     return re.compile(rf"\A(?:(?:{alternatives})(?:(?<!\w)|(?!\w)) ?)*" if sentences else r"\A")

@@ -103,7 +103,8 @@ def in_openai_layout(row: Columns, source: str) -> Columns:
         row = _from_bfcl(row, source)
     for name in (*DIALOGUE_COLUMNS, "prompt"):
         turns = row.get(name)
-        # A cheap search: without a column of tools, both layouts list them in the first message.
+        # Search the turns for signs of Hermes or OLMo. Without the column "tools", the first message must list the
+        # tools, so searching that message is enough.
         text = str(turns[:1] if isinstance(turns, list) and "tools" not in row else turns)
         if "<tool" in text:
             row = _from_hermes(row, name)
@@ -171,8 +172,9 @@ def _tools_in_system(text: str, *, has_calls: bool) -> list[Schema]:
 
 def _without_tools(system: str) -> str:
     """Remove the tools from a system message, and the sentences that name their tags. Other instructions stay."""
+    # Shrink the list of tools and each example call to a bare tag. Then drop every sentence that has a tag.
     marked = _CALL.sub(" <tool_call>", _TOOLS.sub("<tools>", system))
-    parts = _SENTENCE_END.split(marked)
+    parts = _SENTENCE_END.split(marked)  # sentence, white space, sentence, ...
     sentences = zip(parts[::2], [*parts[1::2], ""], strict=True)
     return "".join(text + space for text, space in sentences if not _TAG.search(text)).strip()
 
@@ -196,6 +198,7 @@ def _as_json(tagged: re.Match[str], tools: Sequence[str]) -> str:
 
 
 def _tagged_value(text: str) -> Any:
+    """Parse the text between two Hermes tags, without the white space and written line breaks around it."""
     text = _PADDING.sub("", text).rstrip()
     return parse_nested(text.removesuffix("\\n"))
 
@@ -223,7 +226,7 @@ def _calls_in_lines(text: str, tools: Sequence[Schema]) -> list[dict[str, Any]] 
     with suppress(*_PARSE_ERRORS):
         return [*map(_call_in, ast.parse(_as_python(text.strip())).body)]
     # The text is not valid Python, as in get-time(). Rewrite it as Llama's list of calls, whose parser is lenient.
-    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())
+    listed = re.sub(r"\)\s*\n\s*", "),", text.strip())  # two lines a() and b() become "a(),b()"
     _, calls = read_calls(f"<|python_tag|>[{listed}]", tools, None)
     return [*map(vars, calls)] if calls and all(call.name != UNREADABLE for call in calls) else None
 
@@ -240,7 +243,7 @@ def _call_in(line: ast.stmt) -> dict[str, Any]:
 
 
 def _as_python(text: str) -> str:
-    """Make calls valid Python: rename arguments such as ``from``, and constants such as ``true``."""
+    """Make calls valid Python: ``f(from=true)`` becomes ``f(from_is_a_keyword=True)``."""
     renamed = []
     for token, following in pairwise(tokenize.generate_tokens(io.StringIO(text).readline)):
         if following.string != "=":
@@ -410,7 +413,10 @@ def as_prompt_with_expected_calls(row: Row, columns: Columns) -> Row:
 
 
 def _unanswered_as_prompt(row: Row, tools: Sequence[Schema]) -> Row:
-    """Make a prompt of a row without a final answer. In [user, call, result, text, user], note the earlier calls."""
+    """Make a prompt of a row without a final answer.
+
+    The dialogue [user, call, result, text, user] also gets its decision turns, for :func:`prompts_per_turn`.
+    """
     ends_with_question = row.is_dialogue and row.messages[-1]["role"] == "user"
     if not ends_with_question or CALLS_COLUMN in row.extra:
         return row.as_prompt()
@@ -454,7 +460,8 @@ def _is_answer(message: Message) -> bool:
 def _decision_turns(messages: Sequence[Message], row: Row) -> tuple[int, ...]:
     """Find the answers in which the model decides whether to call a tool, as negative indices.
 
-    An answer that only describes a tool result is excluded, because no check of calls could score it.
+    An answer that only describes a tool result is excluded, because no check of calls could score it. For example,
+    [user, call, result, call, result, text] gives (-5, -3).
     """
     tools = schemas_of(row.messages)
 
@@ -532,11 +539,12 @@ def fault_of_responses(row: Row, tools: Sequence[Schema], *, as_pair: bool) -> s
 
     # Select the answers that training would teach.
     turns = _chosen_messages(row)
-    if row.response_tokens and (called := Called.from_stored_sample(row.extra)):
+    if row.response_tokens and (called := Called.from_stored_sample(row.extra)):  # a sample with recorded calls
         answers = [assistant(called.text)]
-    elif as_pair:
+    elif as_pair:  # the chosen side, after the shared prompt
         answers = _answers_with_loss(row, start=len(row.messages))
     else:
+        # Of a sample, only the last answer; of any other row, all answers.
         answers = _answers_with_loss(row, start=len(turns) - 1 if row.is_sample else 0)
 
     expects_calls = answers and not row.is_sample and _expected_examples(row, tools)
@@ -584,6 +592,7 @@ def _expected_examples(row: Row, tools: Sequence[Schema]) -> list[Call]:
 
 def _fault_of(call: Call, tools: Sequence[Schema]) -> str:
     """Say why a call is invalid, such as a missing argument; "" if it is valid."""
+    # _calls_of and _calls_in_cell give an unreadable call an empty name.
     if call.name in ("", UNREADABLE):
         return UNREADABLE_CALL
     if isinstance(call.arguments, str):

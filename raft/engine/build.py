@@ -140,7 +140,7 @@ def supports_prefix_sharing(engine: Engine) -> bool:
     """Whether the engine's model computes a prefix tree (packed rows with shared prefixes) correctly on all ranks."""
     model: Any = getattr(engine.module, "classifier", engine.module)
     is_classifier = model is not engine.module  # a reward model or a critic wraps its classifier
-    pools_over_text = is_classifier and not has_score_head(model)
+    pools_over_text = is_classifier and not has_score_head(model)  # as an encoder does
     if pools_over_text or not may_pack(model.config):  # decided by the config
         return False
     with engine.generating(by_layer=True):
@@ -149,6 +149,7 @@ def supports_prefix_sharing(engine: Engine) -> bool:
 
 
 def _holds_on_all_ranks(condition: bool) -> bool:
+    """Whether ``condition`` is true on every rank. All ranks must call this together."""
     return not distributed.all_reduce_max(0 if condition else 1)
 
 
@@ -184,6 +185,7 @@ def _packed_or_padded(engines: Sequence[Engine], tokenizer: Any) -> Batching:
 
 def preference_batching(engine: Engine, *, share_prompts: bool = True) -> Batching:
     """Batch preference pairs as prefix trees if the model supports them, else padded. Call on all ranks together."""
+    # Padding is masked, so the token ID 0 serves for any model.
     batching = PACKED if share_prompts and supports_prefix_sharing(engine) else padded(0)
     return batching_for_pairs(split_at_rope_switch(batching, engine.module))
 
@@ -212,7 +214,7 @@ def initial_weights(config: Any, engine: Engine) -> dict[str, str]:
 
 
 def digest_of_model(path: str, engine: Engine) -> str:
-    """Digest the model that an engine was built from: see :func:`initial_weights`."""
+    """Return the digest of the adapter file at ``path``, or else the fingerprint of the engine's initial weights."""
     adapter = Path(path) / ADAPTER_WEIGHTS
     return provenance.digest_of_file(adapter) if adapter.is_file() else engine.initial_weights
 

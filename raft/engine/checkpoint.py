@@ -99,13 +99,14 @@ def save_checkpoint(
         sync_directory(checkpoints)
         _remove_old(checkpoints, final, keep)
 
-    run.backlog.wait(until_mark=True)  # for the previous checkpoint or export, so that only one copy is in memory
+    # Wait until the previous checkpoint or export is written, so that only one copy of the weights is in host memory.
+    run.backlog.wait(until_mark=True)
     with _deleted_after_error(temporary):
         _make_temporary_folders(temporary, engines)
         for name, engine in engines.items():
             save_engine(engine, temporary / name, files)
     run.backlog.add(finish_writing)
-    run.backlog.mark()  # the next checkpoint waits until here
+    run.backlog.mark()  # the next wait(until_mark=True) waits for finish_writing
     distributed.barrier()
 
 
@@ -166,7 +167,7 @@ def as_in_checkpoint(run: RunDirectory, name: str) -> AbstractContextManager[Non
     for path in reversed(_all_checkpoints(run.path / "checkpoints") if run.resumes else []):
         with suppress(Exception):  # a corrupt file can raise anything, and load_latest reports it
             return matching_stored_weights(read_trained_names(upgrade.engine_folder(path, name) / "engine"))
-    return matching_stored_weights(())
+    return matching_stored_weights(())  # no checkpoint to match
 
 
 def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
@@ -191,7 +192,7 @@ def check_resumable(run: RunDirectory, changed: Sequence[str]) -> None:
     if not (changed and are_all_inside):
         return
     number = int(paths[-1].name.partition("-")[0])
-    if number > 0:  # the first iteration can start again without a checkpoint
+    if number > 0:  # past the first iteration, which alone could start again without a checkpoint
         raise UserError(
             f"--{changed[0]}: cannot change now: the only checkpoint ({paths[-1]}) is inside iteration {number + 1}. "
             "Resume with the old value and --save_every_n_iterations 1 until that iteration is done."
@@ -360,6 +361,7 @@ def load_engine(engine: Engine, directory: Path) -> None:
     if (directory / SNAPSHOT).exists():
         engine.snapshot = load_file(directory / SNAPSHOT)
 
+    # Restore the random states. On another number of ranks, every rank derives a seed from rank 0's state.
     file = directory / f"random-{0 if has_other_world_size else distributed.rank()}.pt"
     with loading_only_data([file]):
         random_states = torch.load(file, weights_only=True)

@@ -227,7 +227,7 @@ class Engine:
 
         # Reading a value from a GPU waits for the GPU, so all values of the step are read together.
         other_values = weight_on_device
-        if self._has_plain_optimizer:  # DeepSpeed does not compute the norm of its gradient
+        if self._has_plain_optimizer:  # DeepSpeed computes no gradient norm then, so compute it here
             other_values = torch.stack([weight_on_device[0], self.accumulated_norm().double()])
         sums, maxima, (weight, *optional_norm) = totals.read(other_values)
         assert weight > 0, "an optimizer step needs at least one row with a target"
@@ -280,7 +280,7 @@ class Engine:
         """
         weight = total_weight(micro_batches)
         totals = Totals()
-        fp32_sums = precision.GradientSums(self.trained if self._sums_gradients else ())
+        fp32_sums = precision.GradientSums(self.trained if self._sums_gradients else ())  # () turns the sums off
         loss_fn = with_router_loss(loss_fn, self.module)
         self.deepspeed.train()
         with self.context():
@@ -379,7 +379,7 @@ class Engine:
     # ---------------------------------------------------------------- the trained weights
 
     def _dither(self) -> None:
-        """Add noise to the master weights, so that rounding them to bf16 after each step has no bias."""
+        """Set the fp32 master weights to the bf16 weights plus noise, so that rounding after each step has no bias."""
         seed = zlib.crc32(self.initial_weights.encode())
         precision.dither_master_weights(self.optimizer, self.trained, seed)
 
@@ -397,10 +397,11 @@ class Engine:
 
         # The next step overwrites the weights with the master weights, so those must be restored too.
         if weights[0].dtype == torch.bfloat16:
-            self._dither()  # it computes them from the weights
+            self._dither()  # sets the master weights from the restored bf16 weights
         elif self.zero_stage > 0:
             set_master_weights(self.optimizer, self.trained, weights)
 
+        # Zero Adam's moments and step counts. DeepSpeed may have wrapped torch's optimizer.
         adam = getattr(self.optimizer, "optimizer", self.optimizer)
         for parameter_state in adam.state.values():
             for value in parameter_state.values():

@@ -163,7 +163,10 @@ def _save_copy(
     roundable: Sequence[Any],
     complete: Callable[[Path], object],
 ) -> None:
-    """Export a copy of a model's state; its ``roundable`` tensors are rounded in place, like ``Engine.as_exported``."""
+    """Export ``state``, a copy of a model's weights, with the same rounding as :func:`export`.
+
+    ``roundable`` are the trained tensors in ``state``. Those whose update bf16 would erase are rounded in place.
+    """
     to_round = at_risk_in_bf16(roundable)
     with atomic_directory(directory) as temporary:
         if to_round:
@@ -190,7 +193,7 @@ def export_again(source: Path, directory: Path, *, keeps_card: bool = False) -> 
         shutil.copyfile(file, target)
 
     with atomic_directory(directory) as temporary:
-        # When replacing an export, do not bring along the files that the user has added only to ``source``.
+        # When replacing an export, leave out the user's own files that only ``source`` has, such as final/notes.txt.
         added = added_files(source) if directory.is_dir() else []
         user_files = [glob.escape(path.name) for path in added if not (directory / path.name).exists()]
         ignored = None if keeps_card else shutil.ignore_patterns(EARLIER_CARDS, *user_files)
@@ -267,6 +270,7 @@ def _write_adapter(model: Any, tokenizer: Any, directory: Path, base_model: str)
     model.save_pretrained(directory, selected_adapters=[adapter_name], save_embedding_layers=False)
     write_record(model, directory, base_model, positions_of(model.config))  # facts about the base, checked on loading
     if settings := getattr(model, "generation_config", None):
+        # An adapter always stores its end tokens. It stores the other decoding settings only if it has a task.
         decoding = settings.to_diff_dict() if ModelTask.of_tokenizer(tokenizer) else {}
         write_json(directory / GENERATION, decoding | {"eos_token_id": settings.eos_token_id})
 
@@ -334,7 +338,7 @@ def set_generation_eos(model: Any, tokenizer: Any) -> list[str]:
     upgrade.mend_generation_config(settings)
     task = ModelTask.of_tokenizer(tokenizer)
     changes: list[str] = []
-    if not (task and task.generate_options):  # the model's own sampling settings will count, so repair them first
+    if not (task and task.generate_options):  # no task overrides the model's sampling settings, so repair those
         changes += _make_consistent(settings)
     if task:
         removed = task.configure(settings)  # writes the task's sampling settings
@@ -355,7 +359,7 @@ def _make_consistent(settings: Any) -> Iterator[str]:
         settings.do_sample = True
         if now_effective := unused_before - _unused_settings(settings):
             yield f"generation_config.json: do_sample enabled for {', '.join(sorted(now_effective))}"
-        else:
+        else:  # no setting needs sampling
             settings.do_sample = None
     if unused := sorted(_unused_settings(settings)):
         values = ", ".join(f"{name} {getattr(settings, name)}" for name in unused)

@@ -1,13 +1,13 @@
 """Write and restore the checkpoints and ``best/`` of every command that trains.
 
-A write is *optional* if the user has not asked for it, as for ``best/`` and default checkpoints. The run skips such a
-write if ``final/`` needs the disk space or the time, and survives its failure.
+``best/`` is the saved model with the best held-out result, and ``final/`` is the model at the end of training. A
+*default checkpoint* is one that no flag has asked for. A write is *optional* if the run can do without it, as for
+``best/`` and default checkpoints. The run skips such a write if ``final/`` needs the disk space or the time.
 
 Resuming depends on the order of the writes. All of them go through the run directory's write queue, the *backlog*,
 which keeps that order. The backlog *defers* the writes if a thread runs them in the background.
 
-An ``Extra`` is optional work: its ``attempt()`` block survives an error, and records the failure in ``cause``.
-``best/`` is the saved model with the best held-out result, and ``final/`` is the model at the end of training.
+An optional write runs inside ``Extra.attempt()``, which turns an error into a warning and records it in ``cause``.
 """
 
 import shutil
@@ -139,10 +139,11 @@ class Keeper:
         """
         keep, backlog = self.policy.num_checkpoints, self.run.backlog
         may_be_deleted = is_default and keep == 1
+        # "precaution" marks the checkpoints that retention.delete_default_checkpoints may delete on a full disk.
         state = self.progress.as_state(position) | {"precaution": may_be_deleted}
         write = partial(save_checkpoint, self.engines, self.run, position, state, keep=keep, within=within, needs=needs)
-        # A required checkpoint that finds the disk full deletes best/, and tries again. A default checkpoint is not
-        # worth that, and an error in the background comes too late for a retry.
+        # On a full disk, a default checkpoint simply fails, and so does a background write, whose error comes too late
+        # for a retry. Any other checkpoint deletes best/, and tries again.
         if is_default or backlog.defers:
             write()
         else:
@@ -153,7 +154,7 @@ class Keeper:
                 backlog.add(retention.delete_earlier_best, self.run.path, self.best)
                 backlog.mark()
         self.saved_steps = self._num_steps
-        if not within:  # a checkpoint inside an iteration does not postpone the next one between iterations
+        if not within:  # only a checkpoint between iterations restarts the clock of is_overdue
             self._saved_at = time.monotonic()
 
     def save_if_due(self, save: Callable[..., None], *, ignores_age: bool) -> None:
@@ -190,7 +191,7 @@ class Keeper:
         with attempt.attempt():
             if self._may_write_best():
                 self._write_best(export, position)
-            elif position != self.best:
+            elif position != self.best:  # the best model cannot be written, so best/ is outdated
                 self._give_up_best()
         self.attempts["best"] = attempt
         if self.policy.deletes_outdated_best:  # best/ now has this model or is deleted, so it is never an earlier one
@@ -211,7 +212,7 @@ class Keeper:
         self.run.backlog.add(self._delete_outdated_best)
 
     def _back_up_best(self) -> None:
-        """Keep a copy of the old ``best/`` if a checkpoint needs it, because a resume restores both together."""
+        """Copy the old ``best/`` into ``checkpoints/`` if a checkpoint needs it, because a resume restores both."""
         with failing_together():
             if distributed.is_main():
                 self.run.backlog.add(retention.set_best_aside, self.run.path, self.best)

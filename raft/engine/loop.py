@@ -137,9 +137,9 @@ def _can_retry(num_tokens: int, token_limit: int | None) -> bool:
         return False
     if num_tokens == 1:
         return False
-    if not token_limit or isinstance(token_limit, SoftLimit):  # a SoftLimit lets several rows exceed it
+    if not token_limit or isinstance(token_limit, SoftLimit):  # no hard limit yet, so setting one may help
         return True
-    return num_tokens <= token_limit  # only a single row exceeds a hard limit, and a row cannot be split
+    return num_tokens <= token_limit  # a batch over a hard limit is a single row, which cannot be split
 
 
 def _train_on[RowT](
@@ -191,7 +191,7 @@ def train_step_jointly(trained: Trained, micro_batches: Sequence[WeightedBatch],
 
     Raises:
         NonfiniteStep: on all ranks. It names the first engine whose step was not finite. The other engines have
-            already counted the step as skipped, and the caller decides whether that engine does so too.
+            already called ``skip_step``. The caller must call it for the named engine, or stop the run.
     """
     first_name, *other_names = trained
     accumulated = {}
@@ -246,7 +246,7 @@ class NonfiniteHandler:
         """Write the step's metrics and rows to a file and count the step as skipped; on all ranks together.
 
         Args:
-            parts: the step's rows, by their name in the file.
+            parts: the step's rows, by their key in the file: "rows", and "replayed" for those of a second loss.
 
         Returns:
             The step's metrics: NaN, with weight 0.
@@ -320,9 +320,10 @@ class SecondLossResult(Protocol):
 
 
 class SecondLoss(Protocol):
-    """A loss on other rows, added to a step. :class:`Replay` describes the members.
+    """A loss on other rows, added to a step: :class:`Replay`, or the anchor of ``raft.stages.sft_anchor``.
 
-    ``backward`` returns None if it adds nothing to a step.
+    ``choose`` returns the indices in ``rows`` for the next step. ``backward`` adds their gradient to that step, and
+    returns None if it adds nothing. ``policy_factor`` multiplies the gradient of the step's main loss.
     """
 
     @property

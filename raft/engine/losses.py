@@ -6,7 +6,7 @@ micro-batch. A *target* is a token that the loss counts, and ``batch.columns`` a
 The logits of a large batch may not fit in memory. The *head* (the output layer) then runs on one *chunk* of positions
 at a time, and the backward pass recomputes each chunk.
 
-Shapes: B rows in a batch, K positions at which a row has a target token, V vocabulary size.
+Shapes: B rows in a batch, K positions that predict a target in any row, V vocabulary size.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -189,11 +189,11 @@ def pair_logprobs(model: Any, batch: Batch) -> PairLogprobs:
         return PLAIN_SAMPLING.logprobs(logits, part)[..., None]
 
     logprobs = read_in_chunks(model, batch, reader)[..., 0]
-    # The first half of the rows has the chosen responses, and the second half the rejected ones.
+    # The first half of the rows has the chosen responses, so each chunk(2) gives (chosen, rejected).
     sums = batch.sum_by_row(logprobs).chunk(2)
     lengths = batch.sum_by_row(torch.ones_like(logprobs)).chunk(2)
     reference = batch.pair_values.get("reference")
-    reference_sums = () if reference is None else reference.unbind(1)
+    reference_sums = () if reference is None else reference.unbind(1)  # (N, 2) -> (chosen, rejected)
     return PairLogprobs(*sums, *lengths, *reference_sums)
 
 
@@ -245,7 +245,8 @@ def add_reference(
             return with_reference_logprobs(pairs, model, batching, name=name)
     if config.loss_type in REFERENCE_FREE:
         return [*pairs]
-    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]  # --reference_free
+    # With --reference_free, a loss that has a reference term gets zeros for it.
+    return [replace(pair, reference_logprobs=(0.0, 0.0)) for pair in pairs]
 
 
 @torch.no_grad()
@@ -314,6 +315,7 @@ def micro_batches(
 
     def collate(shard: Sequence[int]) -> Any:
         if not shard:
+            # Any row can fill the batch, because weight 0 removes its gradient.
             return replace(batching.collate([rows[step[0]]]), weight=0)
         return batching.collate([rows[i] for i in shard])
 
@@ -368,7 +370,7 @@ def _num_documents(row: Any) -> int:
 
 
 def _with_row_indices(row: TokenRow, first: int) -> TokenRow:
-    """Label each token with the index of its document, counting from ``first``."""
+    """Label each token with the index of its document: positions [0, 1, 0] with ``first`` 5 give [5, 5, 6]."""
     starts = (1 if position == 0 else 0 for position in row.positions or range(len(row.tokens)))
     indices = [first + count - 1 for count in accumulate(starts)]
     return replace(row, values={**row.values, _ROW_INDEX: indices})

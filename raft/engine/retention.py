@@ -5,7 +5,8 @@
 
 A run that resumes from a checkpoint expects the model that was best at that time, but ``best/`` may have been replaced
 since. ``checkpoints/NUMBER.best`` therefore keeps that *earlier best* as long as the checkpoint exists. NUMBER is the
-checkpoint's ``best_iteration``, which is a step in stages without iterations.
+checkpoint's ``best_iteration``, which is a step in stages without iterations. For example, checkpoint 4 records
+iteration 2 as the best. Before iteration 5 replaces ``best/``, the old model is copied to ``checkpoints/000002.best``.
 """
 
 import errno
@@ -73,7 +74,7 @@ def delete_default_checkpoints(run: Path) -> str:
                 _delete_folder(file.parent)
                 deleted = "the default checkpoints"
     if deleted:
-        delete_earlier_best(run, exported=0)
+        delete_earlier_best(run, exported=0)  # 0: do not rely on best/ for any remaining checkpoint
         with suppress(OSError):
             (run / "checkpoints").rmdir()  # only if it is empty
     return deleted
@@ -109,8 +110,8 @@ def _delete_all_best(run: Path) -> str:
 
 def write_freeing_space[T](run: Path, write: Callable[[], T]) -> T:
     """Write ``final/``, on all ranks together. While the disk or quota is full, delete optional files and retry."""
-    # Each deletion frees about as much as final/ needs. But if not even one block fits, other files may have exceeded
-    # the quota, and deleting would lose the weights without making room.
+    # Delete only while at least one block can still be written. Otherwise other files may have exceeded the quota, and
+    # deleting would lose the saved weights without making room for final/.
     deletions = [delete_default_checkpoints, _delete_all_best]
     return _retry_after_deleting(run, write, "final/", deletions, can_help=lambda: _has_room(run, _BLOCK_BYTES))
 
@@ -123,6 +124,7 @@ def write_evicting_best[T](run: Path, write: Callable[[], T], name: str, size: i
     """
 
     def can_help() -> bool:
+        """Whether the write would fit once the best models are deleted."""
         needed = size or sum(file.stat().st_size for file in run.glob("best/**/*") if file.is_file())
         return _has_room(run, needed - _best_bytes(run))
 
@@ -178,6 +180,7 @@ def _best_bytes(run: Path) -> int:
     """Count the bytes that deleting the best models frees. Files that are hard-linked to ``final/`` free nothing."""
     files = [file.stat() for file in (*run.glob("best/**/*"), *run.glob("checkpoints/*.best/**/*")) if file.is_file()]
     num_links = Counter(file.st_ino for file in files)
+    # A file frees its space only if all its hard links are among these files.
     sizes_by_inode = {file.st_ino: file.st_size for file in files if num_links[file.st_ino] == file.st_nlink}
     return sum(sizes_by_inode.values())
 

@@ -71,7 +71,8 @@ def deepspeed_config(training: TrainingConfig, *, bf16: bool, fp32_sums: bool = 
     _refuse_managed_keys(config, training)
 
     zero = config.setdefault("zero_optimization", {"stage": 0})
-    # Below ZeRO-2, the engine accumulates in fp32 itself: DeepSpeed would reject the key or change its checkpoints.
+    # Below ZeRO-2, the engine sums gradients in fp32 itself. Remove grad_accum_dtype there, because DeepSpeed would
+    # reject that key or change its checkpoints.
     if zero.get("stage", 0) < 2:
         config.get("data_types", {}).pop("grad_accum_dtype", None)
     elif fp32_sums:
@@ -117,7 +118,10 @@ def _refuse_managed_keys(config: dict[str, Any], training: TrainingConfig) -> No
 
 
 def _follows_flags(key: str, section: Any) -> bool:
-    """Whether a section can be ignored because its settings are "auto", as in files for transformers' Trainer."""
+    """Whether a section can be ignored because its settings are "auto", as in files for transformers' Trainer.
+
+    "bf16": {"enabled": "auto"} is ignored. An optimizer with "lr": 1e-5 is not, and is refused later.
+    """
     if key not in MANAGED_KEYS or not isinstance(section, dict):
         return False
     if key in ("fp16", "bf16"):  # such as "bf16": {"enabled": "auto"}

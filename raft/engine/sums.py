@@ -149,6 +149,7 @@ class NonfiniteStep(FloatingPointError):
     """
 
     def __init__(self, step: int, metrics: Sums, model: str = "") -> None:
+        # Select the metrics of the failed engine, such as "critic/loss", to tell whether its loss or gradient failed.
         prefix = f"{model}/" if f"{model}/loss" in metrics else ""  # the first engine's metrics have no prefix
         model_metrics = {key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)}
         is_loss = not all(math.isfinite(value) for key, value in model_metrics.items() if "grad_norm" not in key)

@@ -72,7 +72,7 @@ def labels_of(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[st
     Each label uses its most frequent spelling, ignoring case. A row without a reference gets ``NO_LABEL``.
     """
     column, references = _references(prompts, rewards)
-    if any(len(texts) > 1 for texts in references):
+    if any(len(texts) > 1 for texts in references):  # a prompt with several accepted answers has no single label
         return None
     labels = _as_labels([texts[0] if texts else "" for texts in references])
     return (column, labels) if labels else None
@@ -84,6 +84,7 @@ def _as_labels(answers: Sequence[str]) -> list[str]:
     spellings = Counter(filter(None, texts))
     # The most frequent spelling comes last, and so stands for the others.
     canonical = {folded(text): text for text, _ in reversed(spellings.most_common())}
+    # Labels are at least two and at most _MAX_LABELS, and each occurs _MIN_PER_LABEL times on average.
     do_repeat = 2 <= len(canonical) <= min(_MAX_LABELS, spellings.total() / _MIN_PER_LABEL)
     if not do_repeat or max(map(len, texts)) > MAX_LABEL_LENGTH:
         return []
@@ -114,7 +115,11 @@ def describe_labels(prompts: Sequence[Prompt], rewards: Rewards) -> list[str]:
 
 
 def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[list[str]]]:
-    """Return the reference column and each prompt's accepted answers; ("", []) unless there is exactly one column."""
+    """Return the column that the checkers compare responses with, and each prompt's accepted answers.
+
+    For example, ("answer", [["yes"], ["no"], []]) if the third prompt has no reference. Return ("", []) unless the
+    checkers use exactly one column, whose values are responses that the model could give.
+    """
     questions = [Candidate.from_prompt(prompt) for prompt in prompts]
     by_column: dict[str, Reference] = {}
     for named_source in rewards.sources:
@@ -123,7 +128,8 @@ def _references(prompts: Sequence[Prompt], rewards: Rewards) -> tuple[str, list[
             continue
         if not reference.is_response:  # the column does not hold a response that the model could give
             return "", []
-        reads_final_answers = reference.index_from is not None  # such a checker also knows the accepted answers
+        # If two checkers share a column, prefer one that reads final answers: it knows that 0 can mean choice A.
+        reads_final_answers = reference.index_from is not None
         if reference.column not in by_column or reads_final_answers:
             by_column[reference.column] = reference
     if len(by_column) != 1:
@@ -240,6 +246,7 @@ def by_label(answers: Sequence[str], responses: Sequence[Sequence[Sample]]) -> l
         num_correct = [
             sum(bool(sample.correct) for sample in model_samples) for model_samples in zip(*group, strict=True)
         ]
+        # Only the last model's mistakes are listed. In a run, that is the trained model.
         mistakes = Counter(_describe_mistake(last, name, groups.keys()) for *_, last in group if not last.correct)
         labels.append(Label(name, len(group), num_correct, mistakes.most_common(_MAX_MISTAKES)))
     return labels
@@ -323,12 +330,12 @@ def describe_constant(sizes: Mapping[str, int]) -> str:
 
 
 def mistakes_in(samples: Iterable[Sample]) -> str:
-    """List the most common failure reasons, as in ``5 x wrong tool, 1 x cut off``; "" if there are none."""
+    """List the commonest failure reasons of samples, as in ``5 x wrong tool, 1 x cut off``; "" if there are none."""
     return _describe_failures(count_failures(sample.failures for sample in samples))
 
 
 def mistakes_of(metrics: Mapping[str, Any]) -> str:
-    """List the most common failure reasons in the metrics of an evaluation, like :func:`mistakes_in`."""
+    """Give the text of :func:`mistakes_in` from the counts in stored metrics, when the samples are not at hand."""
     return _describe_failures(
         Counter(
             {

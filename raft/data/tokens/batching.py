@@ -32,8 +32,8 @@ LONG_PREFIX = 128
 class SoftLimit(int):
     """A token limit for efficiency, not for memory. A long prefix that all rows of a batch share does not count.
 
-    Such a prefix would otherwise fill the limit, and force batches of one row. A batch has at most the limit plus the
-    length of one of its rows. A limit that protects a device's memory is a plain ``int``.
+    Such a prefix would otherwise fill the limit, and force batches of one row. For example, ``SoftLimit(1024)`` allows
+    1,924 tokens if all rows start with the same 900. A limit that protects a device's memory is a plain ``int``.
     """
 
 
@@ -62,7 +62,7 @@ class Batching:
     beginnings: Callable[[Any], list[list[int]]] | None = None
 
     def size(self, rows: Sequence[Any]) -> int:
-        """Count the tokens of the batch of these rows, with padding and without any shared prefix."""
+        """Count the tokens of the batch of these rows, with padding. A shared prefix counts once per row."""
         if self.count_tokens:
             return self.count_tokens(rows)
         return sum(map(self.length, rows))
@@ -155,7 +155,12 @@ def collate(rows: Sequence[TokenRow], pad_token_id: int) -> Batch:
     """Stack rows into a batch.
 
     Rows are shifted so that their first targets share a column (prompts are left-padded, responses right-padded), which
-    minimises the columns that need logits. Packed rows are right-padded, each pad token being its own document.
+    minimises the columns that need logits. With p for a prompt token, T for a target and a dot for padding::
+
+        p p p T T .
+        . . p T T T
+
+    Packed rows are right-padded, each pad token being its own document.
     """
     packed = any(row.positions is not None for row in rows)
     slices = _padded_slices(rows)
@@ -251,7 +256,10 @@ def collate_packed(rows: Sequence[TokenRow], *, sharing: bool = True) -> Batch:
 
 
 def _num_shareable(row: TokenRow) -> int:
-    """Count the tokens before the one that predicts the first target, or before the last one if there is none."""
+    """Count the leading tokens that other rows may share: 2 for three prompt tokens followed by targets.
+
+    The token that predicts the first target is not shared. In a row without targets, only the last token is not.
+    """
     mask = row.loss_mask
     first_target = mask.index(True, 1) if True in mask[1:] else len(mask)  # the first token is never predicted
     return first_target - 1
@@ -441,7 +449,7 @@ def _balanced_batches(lengths: Mapping[int, int], num_batches: int, max_rows: in
 
 
 def shard_neighbours(order: Sequence[int], *, micro_batch_size: int, rank: int, world_size: int) -> list[list[int]]:
-    """Divide sorted rows into as few micro-batches of neighbours as possible, of nearly equal size."""
+    """Return one rank's micro-batches of adjacent rows in ``order``: as few as possible, of nearly equal size."""
     num_batches = math.ceil(len(order) / (micro_batch_size * world_size)) * world_size
     bounds = [len(order) * i // num_batches for i in range(num_batches + 1)]
     return [[*order[start:end]] for start, end in pairwise(bounds)][rank::world_size]
@@ -471,15 +479,16 @@ def shard_step(
     if pass_cost is None:
         sizes = [micro_batch_size] * math.ceil(len(rounds) / micro_batch_size)
     else:
-        sizes = min_padding_groups([length(rows[0]) for rows in rounds], micro_batch_size, pass_cost)
+        sizes = min_padding_groups([length(round_rows[0]) for round_rows in rounds], micro_batch_size, pass_cost)
     groups = [rounds[start:end] for start, end in pairwise(accumulate(sizes, initial=0))]
-    return [[rows[rank] for rows in group if rank < len(rows)] for group in groups]
+    return [[round_rows[rank] for round_rows in group if rank < len(round_rows)] for group in groups]
 
 
 def min_padding_groups(lengths: Sequence[int], max_rows: int, pass_cost: int) -> list[int]:
     """Split rows (longest first) into groups of at most ``max_rows``, each padded to its longest, with the lowest cost.
 
-    ``pass_cost`` is the cost of a group in addition to its positions. Returns the sizes of the groups.
+    ``pass_cost`` is the cost of a group in addition to its positions. Returns the sizes of the groups. For example,
+    the lengths [500, 20, 10] with a cost of 64 give [1, 2]: a second pass is cheaper than padding two rows to 500.
     """
     # Dynamic programming: costs[n] is the lowest cost of the first n rows, and their last group starts at starts[n].
     costs, starts = [0.0], [0]
@@ -517,7 +526,7 @@ class Neighbours:
             previous_prefix = prefixes[-1]
 
     def num_tokens(self, start: int, stop: int) -> int:
-        """Return an upper bound on a batch's tokens, given that segments below ``MIN_SHARED`` are not shared."""
+        """Return an upper bound on a batch's tokens. Up to ``MIN_SHARED - 1`` tokens of each prefix may be repeated."""
         saved = sum(max(0, length - (MIN_SHARED - 1)) for length in self._prefix_lengths(start, stop))
         return self._batching.size(self._rows[start:stop]) - saved
 
@@ -565,7 +574,8 @@ def _fill_to_limits(
         if fits(starts[-1], row + 1):
             continue
         # A new batch must start. Start it earlier, where adjacent rows share least, if that keeps this row together
-        # with the previous rows that share a long prefix with it.
+        # with the previous rows that share a long prefix with it. If a letter stands for a prompt and B2 does not fit
+        # after A1 A2 B1, the new batch starts at B1.
         cut = min(range(row, starts[-1], -1), key=shared.__getitem__)
         saves_much = shared[row] - shared[cut] >= LONG_PREFIX
         starts.append(cut if saves_much and fits(cut, row + 1) else row)

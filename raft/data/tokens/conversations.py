@@ -154,7 +154,7 @@ def _encode_row(
     if is_rejected(row, template, counts):
         return None
 
-    # Drop the rows that only their sampled token IDs could represent correctly.
+    # Without usable token IDs, the text is encoded. Drop the rows whose text would teach something wrong.
     reuses_tokens = _has_reusable_tokens(row, template)
     if row.response_tokens is not None and not reuses_tokens:
         counts.remark(FOREIGN_TOKENS, source=row.source)
@@ -225,6 +225,7 @@ def _encode_messages(
     answers_with_segment = {segment.message_index for segment in segments}
     if train_on == "responses" and not answers_with_segment.issuperset(row.trained_answers):
         counts.remark("earlier answers not trained on: the chat template rewrites them", source=row.source)
+    # Append what the template writes after the last end token, such as a line break.
     if train_on in WITH_MARKUP and template.template == "chat":
         text, full_text = "".join(segment.text for segment in segments), template.render_whole(row.messages)
         if full_text != text and full_text.startswith(text):
@@ -263,6 +264,7 @@ def _loss_mask_for(response_mask: list[bool], train_on: TrainOn, row: Row) -> li
 
 
 def _num_completion_turns(row: Row) -> int:
+    """Count the assistant turns in the column ``completion``; 1 unless that column is a list of messages."""
     completion = row.extra.get("completion")
     if not isinstance(completion, list):
         return 1
@@ -328,7 +330,7 @@ def _with_calls_of_sample(row: Row, template: ConversationTemplate) -> Row:
 
 
 def is_as_sampled(row: Row, template: ConversationTemplate) -> bool:
-    """Whether a conversation is trained on the tokens that were sampled, and not on its text."""
+    """Whether training gets exactly the sampled token IDs: not encoded from the text, and no arguments reordered."""
     if _is_episode(row):
         return _has_reusable_episode_tokens(row, template)
     if not _has_reusable_tokens(row, template):
@@ -366,10 +368,11 @@ def _agrees_on_think_tag(row: Row, template: ConversationTemplate) -> bool:
     if isinstance(tail, str) and tail:
         return trailing_opening_tag(tail) == template_tag
 
-    # There is no tail to compare. A sample would have recorded one that opens thoughts, but a pair records none.
+    # Without a tail, only the sampled text can show a mismatch. That test applies only if this template opens no
+    # thoughts, and only to a pair's side: a sample whose prompt had opened thoughts would have recorded a tail.
     if template_tag or "sample_id" in row.extra:
         return True
-    # This template opens no thoughts, so the sampled text must not close any that it has not opened.
+    # A text such as "a</think>b" was sampled after a prompt that opened the thoughts, and so does not agree.
     sampled = assistant(template.tokenizer.decode([*(row.response_tokens or ())]))
     return add_missing_think_tag(before, sampled, template.render_prompt) == sampled
 
@@ -440,9 +443,10 @@ def thinking_settings_for(rows: Iterable[Row], template: ConversationTemplate) -
     if not (switch := template.thinking_switch):
         return None
     conversations = (side for row in rows for side in (sides_of(row) if row.kind == "preference" else [row]))
-    undecided = [row for row in conversations if row.kind == "conversation" and not switch.is_set_by(row.messages)]
-    thinks = any(_thinking_answers(row, template) or _was_sampled_thinking(row) for row in undecided)
-    if not undecided or thinks == switch.is_on_by_default:
+    # A row that sets the thinking mode itself does not count.
+    unset_rows = [row for row in conversations if row.kind == "conversation" and not switch.is_set_by(row.messages)]
+    thinks = any(_thinking_answers(row, template) or _was_sampled_thinking(row) for row in unset_rows)
+    if not unset_rows or thinks == switch.is_on_by_default:
         return None
     return json.dumps({switch.name: switch.on if thinks else switch.off})
 
@@ -494,7 +498,8 @@ def _split_by_prompt(row: Row, template: ConversationTemplate) -> list[Row]:
     """Split a dialogue so that every answer is trained once, after the prompt that it answered.
 
     The last row is the whole dialogue, with a loss on all answers that it renders correctly. Each other answer gets a
-    row that ends with that answer.
+    row that ends with that answer. For example, a template that drops earlier thoughts turns [Q1, A1, Q2, A2] into
+    [Q1, A1], and the whole dialogue with a loss only on A2.
     """
     if not _has_several_text_answers(row):
         return [row]

@@ -200,7 +200,9 @@ def encode_scored_pairs(
             return None
 
         def truncated(tokens: list[int], response_start: int) -> tuple[TokenRow, int]:
+            """Remove tokens from the start of a side. Return its row, and the new index of its response."""
             # Both sides lose the same part of the prompt, so the comparison is fair and they still share a prefix.
+            # A side loses the start of its response only if that response alone exceeds the limit.
             num_removed = max(len(tokens) - max_length, min(max_excess, response_start))
             return TokenRow.scored(tokens[num_removed:]), max(0, response_start - num_removed)
 
@@ -304,7 +306,7 @@ def rows_to_measure(rows: Sequence[Row], usual: int) -> list[Row]:
 
 
 def _utf8_text(row: Row) -> bytes:
-    """Return the text of a conversation, or of the longer side of a pair."""
+    """Return a conversation, or the longer side of a pair, as bytes to measure. Roles and brackets are included."""
     sides = [(row.messages, "")] if row.chosen is None else row.sides()
     return max((f"{turns}{reply}".encode(errors="replace") for turns, reply in sides), key=len)
 

@@ -82,7 +82,10 @@ def prefix_tree(rows: Sequence[Sequence[int]], shareable: Sequence[int]) -> list
 
 
 def paths_of(tree: Sequence[Segment]) -> list[list[int]]:
-    """List the columns of the packed row that lead to the end of each segment."""
+    """List the columns of the packed row that lead to the end of each segment.
+
+    A root of 3 tokens with two children of 1 token each gives [[0, 1, 2], [0, 1, 2, 3], [0, 1, 2, 4]].
+    """
     paths, start = list[list[int]](), 0
     for segment in tree:
         before = paths[segment.parent] if segment.parent is not None else []

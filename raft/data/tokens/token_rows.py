@@ -195,7 +195,10 @@ def packed_chats(rows: Sequence[TokenRow], max_length: int) -> list[TokenRow]:
 
 
 def _best_fit_bins(lengths: Sequence[int], max_length: int) -> list[list[int]]:
-    """Return the document indices of each packed row: the longest document goes into the fullest row that has space."""
+    """Return the document indices of each packed row: the longest document goes into the fullest row that has space.
+
+    For example, the lengths [6, 3, 7, 4] with ``max_length`` 10 give [[2, 1], [0, 3]].
+    """
     bins: list[list[int]] = []
     open_bins: list[tuple[int, int]] = []  # sorted (free tokens, index in bins)
     for document, length in sorted(enumerate(lengths), key=lambda item: -item[1]):
@@ -266,7 +269,7 @@ class SampledWith:
         if value is None:
             return None
         stored = {name: item for name, item in value.items() if item is not None} if isinstance(value, dict) else {}
-        settings = [stored.get(name, plain) for name, plain in NEUTRAL_SETTINGS.items()]
+        settings = [stored.get(name, neutral) for name, neutral in NEUTRAL_SETTINGS.items()]
         model, (temperature, top_p, top_k) = stored.get("model"), settings
         are_numbers = all(type(number) in (int, float) and 0 <= number < math.inf for number in settings)
         if not (isinstance(model, str) and are_numbers and 0 < top_p <= 1 and top_k % 1 == 0):
@@ -290,14 +293,15 @@ class SampledWith:
 def with_sampling_settings(rows: Sequence[TokenRow], records: Sequence[SampledWith | None]) -> list[TokenRow]:
     """Attach the sampling settings of each row as per-token values, which ``next_token_loss`` reads.
 
-    A row without a record gets ``NEUTRAL_SETTINGS``. A setting that no row changes is omitted.
+    A row without a record gets ``NEUTRAL_SETTINGS``. A setting that no row changes is omitted. If only one row differs,
+    with temperature 0.85, it gets ``{"temperature": [0.85, ...]}``, and the others get ``{"temperature": [1.0, ...]}``.
     """
     changes = [record.changes if record else {} for record in records]
-    defaults = {name: plain for name, plain in NEUTRAL_SETTINGS.items() if any(name in change for change in changes)}
-    if not defaults:
+    neutral = {name: plain for name, plain in NEUTRAL_SETTINGS.items() if any(name in change for change in changes)}
+    if not neutral:
         return [*rows]
     return [
-        replace(row, values={name: [value] * len(row.tokens) for name, value in (defaults | change).items()})
+        replace(row, values={name: [value] * len(row.tokens) for name, value in (neutral | change).items()})
         for row, change in zip(rows, changes, strict=True)
     ]
 
