@@ -40,7 +40,7 @@ class OnlineDpo(Configured):
 
     config: AlignConfig
     title: str = "online DPO"
-    penalizes: bool = False
+    penalizes: bool = False  # the loop subtracts the KL and EOS penalties before it calls update
 
     def __post_init__(self) -> None:
         check_compares_responses(self.config)
@@ -53,7 +53,7 @@ class OnlineDpo(Configured):
 
     @property
     def reads_reference(self) -> bool:
-        """Whether the reference policy is the initial model."""
+        """Whether the loss needs the initial model as its reference, and not a later state of the policy."""
         return uses_reference(self.config.dpo) and not self.config.dpo.update_reference_every_n_iterations
 
     def num_steps(self, training: TrainingConfig, *, num_iterations: int) -> int:
@@ -86,24 +86,25 @@ class OnlineDpo(Configured):
         """
         # Responses whose rewards differ only by the KL penalty count as a tie, and form no pair.
         rewards: Rewards = without_kl_differences(np.array(rewards_of(samples)), samples, self.config.raft)
-        prompts: list[Any] = [sample.prompt_index for sample in samples]
+        groups: list[Any] = [sample.prompt_index for sample in samples]  # only samples of one group can form a pair
         if self.config.acting.environment:  # its reset() may give each sample a different prompt
-            prompts = [(sample.prompt_index, *sample.prompt.tokens) for sample in samples]
+            groups = [(sample.prompt_index, *sample.prompt.tokens) for sample in samples]
         if is_cut_off_last:
-            rewards = with_cut_off_last(samples, prompts, rewards)
+            rewards = with_cut_off_last(samples, groups, rewards)
         if self.config.raft.collection_strategy == "random":
-            rewards = shuffled(rewards, prompts, np.random.default_rng([self.config.run.seed, iteration]))
-        elif self.config.discard.discard_unfinished is None:  # apply the default rule for cut-off responses
-            rewards = rewards_for_pairs(samples, prompts, rewards)
-        return select_pairs(rewards, prompts, [tuple(sample.response_tokens) for sample in samples])
+            rewards = shuffled(rewards, groups, np.random.default_rng([self.config.run.seed, iteration]))
+        elif self.config.discard.discard_unfinished is None:  # by default, cut-off reasoning never beats an answer
+            rewards = rewards_for_pairs(samples, groups, rewards)
+        return select_pairs(rewards, groups, [tuple(sample.response_tokens) for sample in samples])
 
     def reference(self, run: OnPolicyRun) -> AbstractContextManager[Any]:
         """Return a context that yields the reference policy: the initial model, the current policy or a snapshot."""
         update_interval = self.config.dpo.update_reference_every_n_iterations
-        if update_interval == 0:
+        if update_interval == 0:  # never updated
             return run.reading("reference")
         if update_interval == 1 or not uses_reference(self.config.dpo):
             return run.reading("policy")
+        # The reference is a snapshot of the policy, which is renewed every update_interval iterations.
         resumes_training = run.progress.steps_taken > 0  # then the checkpoint has the snapshot
         if run.phases.num_done % update_interval == 0 and not resumes_training:
             take_snapshot(run.engine)
@@ -111,5 +112,8 @@ class OnlineDpo(Configured):
 
 
 def _with_train_prefix(metrics: Sums) -> Sums:
-    """Name the metrics of a step as in ``raft dpo``: ``train/rewards/chosen``."""
+    """Name the metrics of a step as in ``raft dpo``: ``rewards/chosen`` becomes ``train/rewards/chosen``.
+
+    The trainer adds that prefix only to names without a slash, such as ``loss``.
+    """
     return {f"train/{name}" if "/" in name else name: value for name, value in metrics.items()}

@@ -80,7 +80,7 @@ class PolicyGradient(Configured):
     """The policy-gradient update: estimate advantages, then train with the clipped policy loss."""
 
     config: AlignConfig
-    penalizes: bool = False
+    penalizes: bool = False  # the loop subtracts the KL and EOS penalties before it calls update
 
     def __post_init__(self) -> None:
         if self.config.needs.groups:
@@ -139,13 +139,14 @@ class PolicyGradient(Configured):
         rows = self.with_old_logprobs(run, [with_positions(samples[i].token_row()) for i in trained_indices])
         rows = [self.with_advantage(row, estimate.values[i]) for row, i in zip(rows, trained_indices, strict=True)]
         cap = self.config.backend.vllm_importance_sampling_cap
+        # vLLM's probabilities differ slightly from the policy's, so the advantages of its samples are reweighted.
         rows, sampler_metrics = corrected_for_sampler(rows, [samples[i] for i in trained_indices], cap)
 
         metrics = sampler_metrics | run.train(
             rows,
             self.loss(run.source),
             steps_per_epoch=self.steps_per_epoch,
-            complete=partial(checked_means, run),
+            complete=partial(checked_means, run),  # also checks that the ratios of the first step are 1
         )
         values = estimate.values[estimate.has_signal]
         return metrics | {
@@ -159,7 +160,7 @@ class PolicyGradient(Configured):
         rewards = np.array(rewards_of(samples))  # NaN for a discarded sample
         if self.estimator.signs_rewards and not np.isnan(rewards).all():
             rewards = self.with_signs(rewards, samples, run.progress.memory, run.collector.checkers)
-        if self.estimator.is_scale_invariant:
+        if self.estimator.is_scale_invariant:  # it would magnify differences that come only from the KL penalty
             rewards = without_kl_differences(rewards, samples, self.config.raft)
         prompts = [sample.prompt_index for sample in samples]
         generator = np.random.default_rng([self.config.run.seed, run.progress.iteration])
@@ -169,7 +170,7 @@ class PolicyGradient(Configured):
         if ranks_cut_off_last(self.config, run.progress):
             rewards = with_cut_off_last(samples, prompts, rewards)
             has_finished_response = any(sample.reward is not None and not is_cut_off(sample) for sample in samples)
-            # Without a baseline, even the lowest reward is reinforced if it is positive.
+            # Without a baseline, any positive reward is reinforced, even the lowest. So cut-off responses get <= 0.
             if self.estimator.signs_rewards and has_finished_response:
                 rewards = np.where([is_cut_off(sample) for sample in samples], np.minimum(rewards, 0.0), rewards)
         if self.config.raft.collection_strategy == "random":
@@ -195,6 +196,8 @@ class PolicyGradient(Configured):
     ) -> Floats:
         """Map a reward of 0 (wrong) to -1 if rewards are binary. The KL and EOS penalties keep their size.
 
+        With a penalty of 0.1, a correct response keeps 0.9, and a wrong one goes from -0.1 to -1.1.
+
         If every reward is a checker or a built-in rule, a response is correct if it passes them all. Otherwise the
         first iteration with unequal rewards decides whether rewards are binary, because a continuous reward may happen
         to be 0 for a whole iteration.
@@ -215,12 +218,14 @@ class PolicyGradient(Configured):
 
         # Apply the signs, and subtract the penalties again.
         result = signed(unpenalized) - penalties if memory.get("rewards_are_binary") else rewards
-        is_wrong = [sample.correct is False for sample in samples]  # regardless of the other sources' scores
+        # A response that a checker rejects gets at most -1, however high its other scores are.
+        is_wrong = [sample.correct is False for sample in samples]
         return np.where(is_wrong, np.minimum(result, -1 - penalties), result)
 
     def _passes_all_rewards(self, samples: Sequence[Sample], checkers: Mapping[str, float]) -> list[bool] | None:
         """Tell for each sample whether it reaches every passing score. None if a reward has no such score."""
         specs = self.config.reward.specs()
+        # A rule that is not a checker is a penalty, whose best score is 0.
         passing_scores = {spec.name: 0.0 for spec in specs if spec.kind == "rule"} | dict(checkers)
         reward_names = {spec.name for spec in specs}
         if any(sample.environment_columns() for sample in samples):

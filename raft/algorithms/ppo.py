@@ -116,7 +116,7 @@ class Ppo(Configured):
 
     config: PpoRunConfig
     title: str = "PPO"
-    penalizes: bool = True
+    penalizes: bool = True  # update applies the KL and EOS penalties itself, so the loop must not
 
     def __post_init__(self) -> None:
         check_ratios_known(self.config, "raft ppo")
@@ -152,7 +152,7 @@ class Ppo(Configured):
     def update(self, run: OnPolicyRun, samples: Sequence[Sample]) -> dict[str, Any]:
         """Estimate advantages and returns, then train the policy and the critic on them."""
         scored = [sample for sample in samples if sample.reward is not None]
-        if not scored:
+        if not scored:  # train then only reports that it skips the iteration
             return run.train([], self.policy_loss(run))
         rows = [with_positions(sample.token_row()) for sample in scored]
         mask = _padded([row.loss_mask for row in rows]) > 0
@@ -182,6 +182,7 @@ class Ppo(Configured):
         # Train both models.
         per_token = {"old_logprobs": logprobs, "advantages": advantages, "old_values": values, "returns": returns}
         rows = _with_values(rows, per_token | {"weights": mask.double()})
+        # vLLM's probabilities differ slightly from the policy's, so the advantages of its samples are reweighted.
         rows, sampler_metrics = corrected_for_sampler(rows, scored, self.config.backend.vllm_importance_sampling_cap)
         metrics |= sampler_metrics
         metrics |= run.train(rows, self.policy_loss(run), critic=self.value_loss, complete=partial(checked_means, run))
@@ -189,7 +190,10 @@ class Ppo(Configured):
         return metrics
 
     def scores(self, run: OnPolicyRun, samples: Sequence[Sample]) -> torch.Tensor:
-        """Return the rewards (B,), normalised by the first iteration's mean and std, clipped, minus the EOS penalty."""
+        """Return a score per response (B,): its reward, normalised and clipped as the flags say, minus the EOS penalty.
+
+        With ``--scale_rewards``, the mean and std of the first iteration normalise the rewards of all iterations.
+        """
         settings = self.config.ppo
         rewards = torch.tensor([sample.reward for sample in samples], dtype=torch.float64)
         if settings.scale_rewards:
@@ -197,14 +201,14 @@ class Ppo(Configured):
             batch_scale = [rewards.mean().item(), batch_std if batch_std > 1e-6 else 1.0]
             mean, std = run.progress.memory.setdefault("reward_scale", batch_scale)  # only the first batch sets it
             rewards = (rewards - mean) / std
-            cast(Critic, run.engines["critic"].module).use_scale(mean, std)
+            cast(Critic, run.engines["critic"].module).use_scale(mean, std)  # its values must have the same units
         if settings.reward_clip is not None:
             rewards = rewards.clamp(-settings.reward_clip, settings.reward_clip)
         is_truncated = torch.tensor([sample.finish_reason == "length" for sample in samples])
         rewards = rewards - self.config.raft.fixed_eos_penalty * is_truncated
         if not ranks_cut_off_last(self.config, run.progress):
             return rewards
-        # The critic's baseline spans all prompts, so cut-off responses rank last in the whole batch.
+        # The critic's baseline spans all prompts, so cut-off responses rank last in the whole batch: all form group 0.
         return torch.from_numpy(with_cut_off_last(samples, [0] * len(samples), rewards.numpy()))
 
     def read_models(
@@ -212,6 +216,7 @@ class Ppo(Configured):
     ) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
         """Compute the policy's and the reference policy's log-probabilities, and the critic's values, each (B, L)."""
         logprobs = _padded(run.logprobs(rows, "old"))
+        # Without a KL penalty or limit, the policy stands in for the reference, which makes the KL 0.
         reference = _padded(run.logprobs(rows, "reference", model="reference")) if self.reads_reference else logprobs
         return logprobs, reference, _padded(run.logprobs(rows, "values", model="critic", reader=VALUES))
 
@@ -279,16 +284,17 @@ def build_critic(config: PpoRunConfig, policy: Engine) -> Engine:
 
     # Load the model.
     model = replace(config.model, model_name_or_path=source)
-    if not (is_adapter(source) and has_saved_score_head(model)):  # a reward model's adapter keeps its rank
+    # Check the rank of a new adapter. A reward model that is an adapter already has its own rank.
+    if not (is_adapter(source) and has_saved_score_head(model)):
         check_rank(lora, "--critic_lora_r")
     with torch.random.fork_rng(devices=[]):  # the policy's random numbers do not depend on its critic
         torch.manual_seed(config.run.seed)
         if obstacle:
             with loading_for(training):
                 critic = load_critic(model, lora, base=reward_base(config))
-        else:
+        else:  # a reward model passes on its adapter and head; with None, the critic gets new ones
             critic = critic_on_shared_base(shared, source if has_saved_score_head(model) else None, lora)
-    if critic.is_reward_model and (file := hub.file_in(source, FILE)):
+    if critic.is_reward_model and (file := hub.file_in(source, FILE)):  # the reward model's contract
         critic.output_bias = RewardContract.read(file).bias
 
     # Build its engine.
@@ -342,6 +348,7 @@ def critic_source(config: PpoRunConfig) -> str:
         return path
     spec, *other_specs = config.reward.specs()
     kind = kind_of(spec)
+    # The critic starts from the reward only if that is a single reward model whose output is used unchanged.
     if other_specs or not isinstance(kind, ModelKind) or not _reward_is_raw_score(spec.target, config):
         return policy
     # A reward model that pools over all tokens, such as an encoder, cannot give a value for each prefix.

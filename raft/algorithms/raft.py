@@ -86,8 +86,8 @@ class Raft(Configured):
 
     config: AlignConfig
     title: str = "RAFT"
-    reads_reference: bool = False
-    penalizes: bool = False
+    reads_reference: bool = False  # the anchor does not count: it can do with a reference policy on rank 0 alone
+    penalizes: bool = False  # the loop subtracts the KL and EOS penalties before it calls update
     initial: list[torch.Tensor] = field(default_factory=list, compare=False)
 
     def select(self, samples: Sequence[Sample], generator: np.random.Generator) -> list[int]:
@@ -158,7 +158,7 @@ class Raft(Configured):
 
 def select(config: RaftConfig, samples: Sequence[Sample], generator: np.random.Generator) -> list[int]:
     """Return the indices of the samples that the collection strategy keeps. Only ``random`` uses the generator."""
-    # Of the samples with the same key, at most one is kept.
+    # Of the samples with the same key, at most one is kept. --deduplicate_responses applies that across prompts too.
     keys: Sequence[Hashable]
     if config.deduplicate_responses:
         keys = [sample.text for sample in samples]
@@ -195,7 +195,8 @@ def _evidence(
     if not rows:
         return None
     selected = [samples[i] for i in indices]
-    # The second try decodes its branches greedily, so a failed branch does not show that correct samples are rare.
+    # The more samples were rejected, the more KL the selection justifies. The *branches* of the second try (variants
+    # of wrong responses) are left out: they are decoded greedily, so their failures do not show how rare success is.
     rejected = [sample for i, sample in enumerate(samples) if sample.branched_at is None and i not in indices]
     competitors = selected + rejected
     groups = [0 if config.collection_strategy == "top" else sample.prompt_index for sample in competitors]
@@ -247,7 +248,7 @@ def _without_duplicates(samples: Sequence[Sample]) -> list[Sample]:
 
 
 def _kl_budget(run: OnPolicyRun, samples: Sequence[Sample], flag_value: float) -> float:
-    """Turn the value of ``--kl_budget`` into nats per response, using the first iteration's mean response length."""
+    """Return the KL budget in nats per response: ``--kl_budget``, raised if the run's first responses are long."""
     is_first_iteration = _INITIAL_LENGTH_KEY not in run.progress.memory
     lengths = [sum(sample.loss_mask) for sample in first_tries(samples)]
     length = run.progress.memory.setdefault(_INITIAL_LENGTH_KEY, fmean(lengths or [0]))
@@ -324,6 +325,7 @@ def _with_reference_sketches(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list
         tqdm(desc="anchor", total=len(batches[::num_workers]), unit="batch", leave=False, disable=rank > 0) as bar,
     ):
         for next_batches in batched(batches, _BATCHES_PER_EXCHANGE * num_workers, strict=False):
+            # Each worker sketches every num_workers-th batch. Then all ranks exchange the results, by row index.
             local_batches = next_batches[rank::num_workers] if is_worker else ()
             local_sketches: dict[int, np.ndarray] = {}
             for indices in local_batches:
@@ -344,14 +346,18 @@ def with_sketches(row: TokenRow, sketches: np.ndarray) -> TokenRow:
 
 
 def compute_sketches(model: Any, batching: Batching, rows: Sequence[TokenRow], part: range) -> list[np.ndarray]:
-    """Compute a model's sketches for the target tokens of the rows whose indices are in ``part``."""
+    """Compute a model's sketches for the target tokens of the rows whose indices are in ``part``.
+
+    ``halve_on_oom`` passes ``part``: first all rows, and smaller ranges if the memory runs out.
+    """
 
     def reader(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
         return sketch(logits, batch.targets, batch.position_ids[:, batch.columns])
 
     batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
     values = read_outputs(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
-    # The row of each prediction's target, which is the next token; -1 where there is no target.
+    # The batch packs several rows into one sequence. For each predicting position (``columns``), find the row that
+    # its target, the next token, belongs to (``owners``); -1 where there is no target.
     row_indices = batch.owners[:, batch.columns + 1].where(batch.targets >= 0, -1)
     return [values[row_indices == row].cpu().numpy() for row in range(len(part))]
 

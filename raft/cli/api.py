@@ -151,6 +151,7 @@ def score(
     scored = _call_command("score", config, {**flags, "dataset_path": path}, to_stdout=False)
     reads_all_rows = not (flags.get("num_rows") or (config and config.files.num_rows))
     if reads_all_rows:
+        # The command names the rows that it has scored: "python:rows[0]", "python:rows[1]", ...
         sources = [f"{name}[{i}]" for name, part in stored_rows.items() for i in range(part.num_read)]
         scored = _with_skipped_rows(scored, sources)
     return [{name: value for name, value in row.items() if name != "source"} for row in scored]
@@ -162,7 +163,7 @@ def _with_skipped_rows(scored: list[dict[str, Any]], sources: list[str]) -> list
     ``sources`` names every input row in order, in the form of the column ``source`` of the scored rows.
     """
     by_source = {row["source"]: row for row in scored}
-    if not by_source.keys() <= {*sources}:  # one JSON object in LMFlow's format holds several rows
+    if not by_source.keys() <= {*sources}:  # results cannot line up: an input in LMFlow's format held several rows
         return scored
     score_keys = [name for name in ("score", "chosen_score", "rejected_score") if name in scored[0]]
     skipped: dict[str, Any] = dict.fromkeys(score_keys, math.nan)
@@ -278,6 +279,7 @@ def _call_command(name: str, config: Any, flags: Mapping[str, Any], **options: A
     registered.clear()
     in_memory.array_libraries.clear()
     load_discard_rule.cache_clear()
+    # Build and check the config. With several ranks, either all get equivalent configs, or all raise.
     config = agreed_config(COMMANDS[name], partial(_checked_config, name, config, flags))
     return _run_and_clean_up(name, config, **options)
 
@@ -291,9 +293,9 @@ def _run_and_clean_up(name: str, config: Any, **options: Any) -> Any:
     try:
         with signals.in_python_call(), _freeing_models():
             return run_command(COMMANDS[name], config, **options)
-    except AlreadyComplete as complete:
+    except AlreadyComplete as complete:  # the run had finished before this call
         return complete.path
-    except signals.Stopped as stop:
+    except signals.Stopped as stop:  # a signal, such as Ctrl-C or SIGTERM
         message = f"{stop}. Repeat the call with resume=True to continue."
         if stop.code == 128 + signal.SIGINT:  # a notebook's kernel survives this exception
             raise KeyboardInterrupt(message) from None
@@ -344,12 +346,13 @@ def _checked_config(name: str, config: Any, flags: Mapping[str, Any]) -> Any:
     """Build the config of a call, and run the checks that need no model."""
     environment.set_defaults()
     config_class, _ = COMMANDS[name].load(arguments=())
+    # ``config`` is the path of a config file, a config object, or None. The flags override it.
     files = [str(config)] if isinstance(config, str | Path) else []
     settings = given_settings(config) if config and not files else Given()
     settings.add({flag: _as_flag_value(flag, value) for flag, value in flags.items()})
     forget_functions()
     built = from_dict(config_class, settings, files)
-    with merging_for(built):
+    with merging_for(built):  # the checks may have to recreate a deleted merged copy of an adapter
         check_inputs(built)
     _start_streams(built)
     return built
@@ -367,7 +370,11 @@ def _start_streams(config: Any) -> None:
 
 
 def _as_flag_value(flag: str, value: Any) -> Any:
-    """Convert a keyword to a flag value: rows and functions become registered names, and path objects strings."""
+    """Convert a keyword to a flag value: rows and functions become registered names, and path objects strings.
+
+    ``dataset_path=[{"prompt": "Hi"}]`` gives ``"python:dataset_path"``, and ``reward=brevity`` gives a name such as
+    ``"__main__:brevity"``. ``environment={"maze": Maze}`` gives ``["maze=__main__:Maze"]``.
+    """
     if flag.endswith("dataset_path") and in_memory.is_collection(value):
         return in_memory.register_rows(flag, value)
     if flag.startswith("environment") and isinstance(value, Mapping):

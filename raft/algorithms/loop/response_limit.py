@@ -5,10 +5,8 @@ A run must plan its memory before it can sample, so it takes two steps:
 1. :func:`fit_longest_responses` raises the limit to the highest that the run may choose, and plans memory for that.
 2. :func:`choose_response_limit` samples once the model is loaded, and lowers the limit to what the responses need.
 
-``raft evaluate`` calls :func:`choose_common_limit` instead. A run stores the result in config.yaml, and keeps it on
-resume. ``decided(config, needed_by_responses=N)`` returns a config with the limit N: see ``defaults``.
-
-In this file, a *limit* is a value of ``--output_max_length``. A flag is *open* if the run may choose its value.
+A run stores the limit in config.yaml, and keeps it on resume. ``raft evaluate`` takes neither step, and calls
+:func:`choose_common_limit`. ``decided(config, needed_by_responses=N)`` returns a config with ``--output_max_length N``.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -43,12 +41,12 @@ _SET_HIGHER = ". If this model needs longer responses, set a higher limit"
 
 
 def chooses_response_limit(config: OnPolicyConfig) -> bool:
-    """Whether trial responses of the model decide ``--output_max_length``."""
+    """Whether the run chooses ``--output_max_length``: no one has set it, and trial responses can measure it."""
     return is_open(config, "output_max_length") and _can_measure_responses(config)
 
 
 def _can_measure_responses(config: OnPolicyConfig) -> bool:
-    """Whether trial responses can set the limit: no other length flag depends on it, and there are no episodes."""
+    """Whether trial responses show the length needed: there is no other length flag, and no multi-turn episode."""
     sampling = config.sampling
     has_other_length_flag = sampling.output_max_length_from is not None or sampling.output_min_length > 1
     return not has_other_length_flag and not config.acting.acts
@@ -61,20 +59,20 @@ def fit_longest_responses[C: OnPolicyConfig](config: C, longest_prompt: int, fit
         longest_prompt: in tokens.
         fit: adapts a config to the memory, and raises UserError if that is impossible.
     """
-    min_limit = config.sampling.output_max_length
+    min_limit = config.sampling.output_max_length  # the default, or the user's value
     config = assume_longest_responses(config, longest_prompt, on_gpu=distributed.device().type != "cpu")
-    wanted = config.sampling.output_max_length
-    while True:
+    max_limit = config.sampling.output_max_length
+    while True:  # try 1024, then 256, and so on down to min_limit
         limit = config.sampling.output_max_length
         try:
             fitted = fit(config)
-        except UserError:  # on all ranks
+        except UserError:  # all ranks raise it together, so all try the same limits
             if limit <= min_limit:
                 raise
             config = decided(config, needed_by_responses=max(min_limit, limit // 4))
             continue
-        if limit < wanted:  # a lower limit fits, so the length was the cause of the earlier failure
-            warn_once(f"memory: responses of {wanted} tokens do not fit; trying {limit}")
+        if limit < max_limit:
+            warn_once(f"memory: responses of {max_limit} tokens do not fit; trying {limit}")
         return fitted
 
 
@@ -128,6 +126,7 @@ def choose_common_limit[C: OnPolicyConfig](
     """
     # A recorded sampler, such as a column of the data, has fixed responses that no limit changes.
     samplers = {name: (sampler, prompts) for name, (sampler, prompts) in samplers.items() if not sampler.is_recorded}
+    # Keep the limit if nothing is sampled, if the user has set it, or if trial responses cannot measure it.
     if not samplers or is_chosen(config, "output_max_length") or not _can_measure_responses(config):
         return config
     min_limit = config.sampling.output_max_length
@@ -136,7 +135,7 @@ def choose_common_limit[C: OnPolicyConfig](
     remote_name = next((name for name, (sampler, _) in samplers.items() if not sampler.base_model), None)
     samples_quickly = remote_name or distributed.device().type != "cpu"
     longest = _LONGEST_ON_GPU if samples_quickly else _LONGEST_ON_CPU
-    if longest <= min_limit or room < min_limit:
+    if longest <= min_limit or room < min_limit:  # the limit cannot rise
         return config
 
     max_limit = min(longest, room)

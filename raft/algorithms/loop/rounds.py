@@ -9,9 +9,9 @@ which the iteration takes them. A prompt is *complete* once it needs no more res
     adaptive       then sample more responses to prompts that have no good one yet (Reinforce-Ada, arXiv 2510.04996)
     until_correct  start with one response to each prompt, and sample more only for the prompts that are unsolved
 
-``until_correct`` needs rewards that only verify correctness. Correct responses then tie, and the first one wins, so the
-responses after it cannot change the update. Response j of a prompt has the same seed as with ``fixed``, and the lowest
-j wins a tie. Both strategies therefore select the same responses, up to rounding.
+``until_correct`` needs *checkers*, rewards that only say correct or wrong. All correct responses then tie, and the
+first one is selected, so later responses cannot change the update. Response j of a prompt has the same seed as with
+``fixed``. Both strategies therefore select the same responses, up to rounding.
 """
 
 import math
@@ -49,11 +49,11 @@ def next_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> list[int]
         samples: the scored samples of all rounds so far.
     """
     b, k, strategy = config.raft.num_prompts, config.raft.samples_per_prompt, config.rounds.sampling_strategy
-    if not samples:
+    if not samples:  # the first round
         return [*range(b)]
     if strategy == UNTIL_CORRECT and next_response_numbers(config, samples):
         return sorted({*range(b)} - complete_prompts(config, samples))
-    if not config.rounds.exceeds_b_times_k:
+    if not config.rounds.exceeds_b_times_k:  # fixed has one round, and until_correct has had its last
         return []
     complete, budget = complete_prompts(config, samples), max_samples(config)
     if strategy == "dynamic":
@@ -70,8 +70,9 @@ def complete_prompts(config: OnPolicyConfig, samples: Sequence[Sample]) -> set[i
     """Find the prompts that have a response to train on. In adaptive sampling, it must reach the target reward."""
     if config.rounds.sampling_strategy == UNTIL_CORRECT:
         return _prompts_with_unbeatable_response(config, samples)
-    target = -math.inf
-    if config.rounds.sampling_strategy == "adaptive":  # only the first round is not biased towards hard prompts
+    target = -math.inf  # any response that is not discarded will do
+    if config.rounds.sampling_strategy == "adaptive":
+        # The first round sets the target, because later rounds sample only the hard prompts.
         first_round = samples[: config.raft.num_prompts * config.raft.samples_per_prompt]
         target = reward_above(rewards_of(first_round), config.rounds.target_quantile)
     return {sample.prompt_index for sample in samples if sample.reward is not None and sample.reward >= target}
@@ -89,7 +90,10 @@ def drop_prompts_without_signal(samples: Sequence[Sample], rewards: Sequence[flo
 def drop_candidates_without_gain(
     candidates: Sequence[Sample], policy_samples: Sequence[Sample], config: RaftConfig
 ) -> None:
-    """Discard other samplers' responses to prompts without signal, unless they beat the policy's responses."""
+    """Discard the responses of teachers or files (``candidates``) that add nothing to a prompt without signal.
+
+    If all of the policy's responses to a prompt got 0, a candidate with 1 stays, and one with 0 is discarded.
+    """
 
     def reward_without_kl(sample: Sample) -> float:
         return round((sample.known_reward or 0.0) + config.kl_coefficient * sample.scores.get("log_ratio", 0.0), 6)
@@ -114,7 +118,8 @@ def _prompts_with_unbeatable_response(config: OnPolicyConfig, samples: Sequence[
     correct = [sample for sample in samples if sample.correct and not sample.discarded]
     scores = {(name, score) for sample in correct for name, score in sample.scores.items() if not math.isnan(score)}
     checkers = {name for name, _ in scores}
-    correct_scores_differ = len(scores) > len(checkers)  # some checker has more than one score for correct responses
+    # With {("tests", 0.8), ("tests", 1.0)}, one checker has two scores for correct responses.
+    correct_scores_differ = len(scores) > len(checkers)
     if correct_scores_differ:  # a later response may then be better
         return set()
     if config.raft.fixed_eos_penalty > 0:  # a response that was cut off would lose to a later one that ends
@@ -129,11 +134,12 @@ def next_response_numbers(config: OnPolicyConfig, samples: Sequence[Sample]) -> 
     rounds spend the responses that solved prompts have saved.
     """
     b, k = config.raft.num_prompts, config.raft.k
-    num_done = max(Counter(sample.prompt_index for sample in samples).values(), default=0)
+    num_done = max(Counter(sample.prompt_index for sample in samples).values(), default=0)  # per unsolved prompt
     if num_done == 0:
         return range(1)
     if num_done < k:
-        # Rounds end at k, k / 3, k / 9, ... Take the earliest of these ends that adds at least two responses, or k.
+        # Rounds end at k, k / 3, k / 9, ..., rounded up. Take the lowest end that adds at least two responses, or k.
+        # With k = 8, the ends are 8, 3 and 1. So num_done = 1 gives range(1, 3), and num_done = 3 gives range(3, 8).
         end = k
         while math.ceil(end / ROUND_GROWTH) > num_done + 1:  # a round of one more response would save too little
             end = math.ceil(end / ROUND_GROWTH)
@@ -149,6 +155,7 @@ def seed_ids(config: OnPolicyConfig, prompts: Sequence[int], responses: range) -
     """Return the sample IDs that these responses would have in fixed sampling. They seed the responses.
 
     Response j of prompt p has the ID p * k + j. Responses beyond the first k continue in further blocks of b * k IDs.
+    With b = 2 and k = 4, responses 3 and 4 of prompt 1 have the IDs 7 and 12.
     """
     b, k = config.raft.num_prompts, config.raft.k
     ids = []

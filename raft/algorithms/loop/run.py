@@ -57,7 +57,7 @@ from raft.runs.run_directory import RunDirectory
 
 @dataclass
 class OnPolicyRun:
-    """One run of `raft align` or `raft ppo`. :func:`raft.algorithms.loop.setup.load_run` builds it."""
+    """One run of `raft align` or `raft ppo`, built by ``setup.load_run``. Its fields are listed below :meth:`run`."""
 
     def run(self) -> None:
         """Run all remaining iterations. This is Algorithm 1 of arXiv 2304.06767, with an exchangeable update."""
@@ -66,7 +66,7 @@ class OnPolicyRun:
                 self.resume()
             if self.progress.at_the_start:
                 self.evaluator.evaluate()
-            self._first_evaluation_usage = answer_cache.take_demand()  # the requests to endpoints so far
+            self._first_evaluation_usage = answer_cache.take_demand()  # for the forecast of requests to endpoints
 
             for iteration in self.iterations():
                 self.progress.iteration = iteration
@@ -101,7 +101,7 @@ class OnPolicyRun:
     made_from: Mapping[str, str]  # digests of the data, weights and rewards, by the flag that names them
     on_iteration: OnIteration | None = None  # the user's callback, which can stop the run
     metrics: dict[str, Any] = field(default_factory=dict)  # the metrics of the current iteration and its evaluation
-    _cut_off_warnings: set[str] = field(default_factory=set, init=False)  # the kinds that were already printed
+    _cut_off_warnings: set[str] = field(default_factory=set, init=False)  # those printed so far: "all", "favoured"
     _first_evaluation_usage: answer_cache.Demand = field(default_factory=dict, init=False)  # requests to endpoints
 
     # ---------------------------------------------------------------- what an algorithm's update calls
@@ -233,7 +233,7 @@ class OnPolicyRun:
         """Measure the policy's entropy and its KL to the reference policy, on the responses that it has sampled."""
         if not self.config.measuring.kl_num_responses:
             return {}
-        policy_samples = first_tries(samples)
+        policy_samples = first_tries(samples)  # without retries, which would give hard prompts more weight
         journal_name = f"measuring/{self.progress.iteration}"
         with self.progress.timed("measuring"), self.engine.generating(by_layer=True) as policy:
             return compute_once(journal_name, lambda: self.measures.iteration_metrics(policy, policy_samples))
@@ -262,7 +262,7 @@ class OnPolicyRun:
 
         # Update the state that the next checkpoint saves.
         num_prompts_used = 1 + max(sample.prompt_index for sample in samples)
-        progress.cursor += num_prompts_used
+        progress.cursor += num_prompts_used  # the position in the shuffled training prompts
         progress.training_reward = mean_reward(samples)
         self.checkpoints.recorded = progress.iteration
         estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)
@@ -280,9 +280,9 @@ class OnPolicyRun:
                 self.say(line)
 
     def _report(self, samples: Sequence[Sample], metrics: Mapping[str, Any]) -> None:
-        """Let the backlog add the statistics of the samples to ``metrics``, and log, print and plot the result.
+        """Queue ``report_iteration``, which logs, prints and plots ``metrics`` and the statistics of the samples.
 
-        That job fills ``self.metrics`` on rank 0. Wait for the backlog before reading them.
+        That job also puts the result into ``self.metrics`` on rank 0. Call ``backlog.wait()`` before reading that dict.
         """
         self.metrics = {}
         if not distributed.is_main():
@@ -290,7 +290,7 @@ class OnPolicyRun:
         backlog = self.directory.backlog
         timed_progress = self.progress  # the job adds its seconds to this object
         if backlog.defers:
-            # The loop does not wait for a background job, so its seconds go to a throwaway object.
+            # A background job costs the loop no time, so its seconds go to a throwaway object.
             timed_progress = Progress(self.progress.iteration)
         backlog.add(
             report_iteration, self.reporter, self.directory, self.config, timed_progress, samples, metrics, self.metrics
@@ -349,15 +349,15 @@ class OnPolicyRun:
         wants_to_stop = False
         if distributed.is_main():
             wants_to_stop = bool(self.on_iteration(iteration, dict(self.metrics)))
-        self.progress.asked = iteration
+        self.progress.asked = iteration  # so that a resumed run does not repeat the call
         if distributed.broadcast(wants_to_stop):
             self.progress.stopped = {"rule": ON_ITERATION, "reason": "on_iteration returned true"}
 
     def resume(self) -> None:
-        """Restore the last checkpoint, and catch up on the evaluation and the callback of its iteration."""
+        """Restore the last checkpoint, and run the evaluation and the callback if its iteration still lacks them."""
         self.checkpoints.resume()
         if self.progress.steps_taken or self.progress.at_the_start:
-            return  # the run continues inside an iteration or from its start, so there is nothing to catch up on
+            return  # the run continues inside an iteration or from its start, so neither is missing
         estimate_last_iteration(self.config, self.progress, self.checkpoints.keeper)  # --max_minutes may have changed
         if self.is_last and self.config.raft.max_minutes is not None:
             self.say(why_nothing_to_train(self.config, self.progress, self.engine.num_steps))

@@ -8,9 +8,8 @@
 Two arguments recur. ``gpu`` describes the GPU's memory, and is None on a CPU. ``num_guide_tokens`` is the number of
 tokens that ``--sampling_system`` and ``--sampling_examples`` add to a prompt.
 
-``gpu.holding(n)`` returns a copy with n more bytes in use. A row's *width* is the tokens of a prompt plus its response.
-``with_derived`` returns a config with a value that the run has chosen. peft's ``wrapped_parameters`` are the fused
-experts and routers of an MoE model that have an adapter.
+``gpu.holding(n)`` returns a copy with n more bytes in use. ``with_derived`` returns a config with a value that the run
+has chosen. ``wrapped_parameters`` lists the fused experts and routers of an MoE model that have an adapter.
 """
 
 import sys
@@ -85,17 +84,18 @@ def load_sampler[C: OnPolicyConfig](
         resolved = with_derived(config, rollout_backend=name)
         if name == "vllm":  # it has its own copy of the weights
             resolved = with_derived(resolved, merge_for_sampling="false")
-        backend = resolved.backend
+        flags = resolved.backend
         if gpu:
-            backend = with_vllm_memory(backend, gpu, engine.module, DTYPES[config.model.dtype])
+            flags = with_vllm_memory(flags, gpu, engine.module, DTYPES[config.model.dtype])
         width = _width_with_examples(resolved, engine, num_guide_tokens)
-        lora_rank = config.lora.lora_r if config.backend.vllm_adapter_only else 0
+        lora_rank = config.lora.lora_r if config.backend.vllm_adapter_only else 0  # 0: vLLM gets no separate adapter
         return resolved, load_backend(
-            backend, config.model, tokenizer, width=width, lora_rank=lora_rank, with_logprobs=config.uses_ratios
+            flags, config.model, tokenizer, width=width, lora_rank=lora_rank, with_logprobs=config.uses_ratios
         )
 
     if name != "auto":
         return start(name)
+    # With auto, vLLM is timed against the built-in sampler only if every rank may gain from it.
     native = start("native")
     if not all(distributed.all_gather(may_gain_from_vllm(config, engine, gpu))):
         return native
@@ -168,6 +168,7 @@ def estimate_rollout_seconds(
     if config.backend.rollout_backend == "vllm":
         batch_size = max(batch_size, min(REQUESTS_PER_SLOT * batch_size, MAX_SLOTS))
     batch_size = min(batch_size, _samples_per_rank(config))
+    # Each prompt gets k responses in a row: [0, 0, 1, 1, ...] for k = 2.
     prompt_indices = [i // config.raft.samples_per_prompt % len(prompts) for i in range(batch_size)]
     prompt_tokens = [prompt.tokens for prompt in prompts[: max(prompt_indices) + 1]]
     rng_keys = [[i] for i in range(batch_size)]
@@ -183,7 +184,7 @@ def estimate_rollout_seconds(
         return decoding_seconds, time.perf_counter() - start
 
     length = ceil(config.sampling.output_max_length / 2)
-    time_batch(min(WARM_UP_TOKENS, length))
+    time_batch(min(WARM_UP_TOKENS, length))  # a warm-up, whose time is ignored
     batch_seconds, seconds_with_transfer = time_batch(length)
     num_further_batches = _samples_per_rank(config) / batch_size - 1
     return seconds_with_transfer + batch_seconds * num_further_batches
@@ -249,7 +250,7 @@ def resolve_merging[C: OnPolicyConfig](config: C, engine: Engine, num_guide_toke
     asks_to_merge = backend.merge_for_sampling in ("true", "experts")
     if backend.merge_for_sampling == "false" or (asks_to_merge and can_merge):  # the user's choice stands
         return config
-    if asks_to_merge:
+    if asks_to_merge:  # but merging is impossible
         warn_once("--merge_for_sampling has no effect: it needs --use_lora and the built-in sampler, without ZeRO-3")
     if engine.zero_stage == 3 and backend.rollout_backend != "vllm" and wrapped_parameters(engine.module):
         warn_once(
@@ -267,7 +268,7 @@ def _merging_that_fits(config: OnPolicyConfig, engine: Engine, num_guide_tokens:
     with importance ratios. ``experts`` merges only the adapters on the experts of an MoE model. Merged experts equal
     the weights used in training, so they have no such restriction.
     """
-    expert_bytes = merged_expert_bytes(engine.module)
+    expert_bytes = merged_expert_bytes(engine.module)  # 0 without an adapter on experts
     may_merge_all = not (config.uses_ratios or config.lora.bits)
     if not (expert_bytes or may_merge_all):
         return "false"
@@ -310,6 +311,7 @@ def check_policy_supported(config: OnPolicyConfig, engine: Engine, tokenizer: An
         )
     if config.backend.rollout_backend == "vllm":
         return
+    # If RoPE scales with the longest sequence of a batch, the built-in sampler's responses depend on their batch.
     longest = max(len(prompt.tokens) for prompt in prompts) + config.sampling.output_max_length
     flags = "--prompt_max_length and --output_max_length"
     warning = rope_warning(engine.module.config, longest, name=name, flags=flags)
@@ -403,7 +405,8 @@ def _all_weights_fit(engine: Engine, pending_bytes: int = 0) -> tuple[bool, str]
     device, weights = distributed.device(), _weight_bytes(engine)
     in_use = pending_bytes + (GpuMemory.measured().held if device.type == "cuda" else memory_in_use(device))
     ranks = distributed.all_gather((in_use, device_memory(device, distributed.world_size())))
-    in_use, memory = max(ranks, key=lambda rank: (rank[0] + weights) / rank[1])  # the fullest rank
+    # The fullest rank has the highest (bytes in use + weights) / memory.
+    in_use, memory = max(ranks, key=lambda rank: (rank[0] + weights) / rank[1])
     sizes = {"weights": weights, "in use": in_use, "memory": memory}
     sizes_text = ", ".join(f"{name} {size / 2**30:.1f} GiB" for name, size in sizes.items())
     return can_gather_weights(in_use, weights, memory), sizes_text
@@ -414,6 +417,7 @@ def batch_size_advice(
 ) -> str | None:
     """Suggest a ``--raft_batch_size`` that fills the GPUs, if it is at least twice the current one."""
     num_samples = config.raft.num_prompts * config.raft.samples_per_prompt
+    # With num_processes=1, this counts all slots that fit on one GPU, however few samples there are.
     capacity = num_slots(model, gpu, slot_size, num_samples=num_samples, num_processes=1)
     batch_size = config.raft.raft_batch_size * capacity * num_processes // num_samples
     if batch_size < 2 * config.raft.raft_batch_size:

@@ -1,15 +1,14 @@
 """Turn the scores of samples into what training sees: a reward after penalties, or a reason to discard the sample.
 
 A *source* is one of the run's rewards, and a *checker* is a source that says correct or wrong. *Judges* are sources
-that are only reported. A ``Candidate`` is a response in the form that sources receive. A judge that can only compare
-responses gets a *rival* with each: an earlier response to the same prompt.
+that are only reported. A ``Candidate`` is a response in the form that sources receive.
 
 A discarded sample has no ``reward``. If it was discarded for being bad, its reward moves to ``low_reward``, which still
 counts in means. A prompt has *signal* if its responses have different rewards. ``config.needs.selects`` is true for
 algorithms that train only on the best responses, such as RAFT.
 
 A response is *cut off* if it has reached the length limit. Training on it would teach the model not to stop, so by
-default RAFT discards it, and algorithms that train on all responses rank it last.
+default RAFT discards it (:func:`avoids_cut_off`), and other algorithms rank it last (:func:`ranks_cut_off_last`).
 """
 
 import json
@@ -123,7 +122,8 @@ class Scorer:
         """
         full_name = f"{task}/{name}"
         candidates = _candidates_with_rivals(samples, rivals)
-        is_first_round = samples[0].sample_id == 0  # a later round may have only responses that a source cannot score
+        # A source that scores no response is an error only in the first round, since a later round may be small.
+        is_first_round = samples[0].sample_id == 0
         early = self.early.pop(full_name, None)
         with trainer_state_context(**self.position()) as logs:
             scored = self.rewards.score(
@@ -144,7 +144,8 @@ class Scorer:
 def _candidates_with_rivals(samples: Sequence[Sample], rivals: Sequence[Sample]) -> list[Candidate]:
     """Convert samples to candidates. Give each its *rival*, an earlier response to its prompt for a judge to compare.
 
-    The rival from the same row of the data is preferred. Otherwise it is the first one with the same messages.
+    The rival from the same row of the data is preferred. Otherwise it is the first one with the same messages. A
+    prompt without any gets ``NO_RIVAL``, an empty response. If ``rivals`` is empty, every candidate's rival stays None.
     """
     if not rivals:
         return [sample.as_candidate() for sample in samples]
@@ -181,7 +182,7 @@ def is_solved(sample: Sample, config: OnPolicyConfig) -> bool:
         return False
     if sample.correct is None and config.discard.discard_below is None:  # nothing says what a solution is
         return False
-    if sample.discarded != NO_SIGNAL or sample.low_reward is None:
+    if sample.discarded != NO_SIGNAL or sample.low_reward is None:  # the usual case: solved unless discarded
         return sample.reward is not None
     # Dynamic sampling discarded the sample before the discard rules saw it, so apply them now.
     reward = round(sample.low_reward + penalty(sample, config.raft), 6)
@@ -192,6 +193,7 @@ def without_kl_differences(rewards: Floats, samples: Sequence[Sample], config: R
     """Remove the KL penalty from ``rewards`` (N,) for prompts whose responses differ only by that penalty.
 
     Methods that compare or standardise the rewards of a prompt would otherwise learn from these differences alone.
+    For example, two correct responses with 0.98 and 0.95 after the penalty both get 1.0 again, and tie.
     """
     if not config.kl_coefficient:
         return rewards
@@ -234,9 +236,9 @@ def apply_judges(
         strict: raise UserError if a judge returns no score at all; see ``Rewards.score``.
     """
     gate = judges.combination  # --judge_gate, which chooses judges by a column of the row
-    applicable = [gate.choose(candidate.extra, {}) for candidate in candidates]  # the judges of each row
+    chosen = [gate.choose(candidate.extra, {}) for candidate in candidates]  # the judge that the gate picks per row
     for judge in judges.sources:
-        indices = [i for i in range(len(samples)) if gate.counts(judge.name, applicable[i])]
+        indices = [i for i in range(len(samples)) if gate.counts(judge.name, chosen[i])]
         if not indices:
             continue
         has_enough = len(indices) >= min(MIN_FAILED, len(samples))  # a judge may fail on a few responses by chance
@@ -308,6 +310,7 @@ def _apply_user_rules(
 def skip_low_ties(config: OnPolicyConfig, rewards: Rewards, samples: Sequence[Sample]) -> None:
     """Discard the responses that would be selected only because their competitors are as bad.
 
+    If all responses to a prompt score 0 with a reward of 0 or 1, RAFT would otherwise train on a wrong one.
     Penalties, such as one on length, do not break such a tie, unless all rewards are penalties.
     """
     if not config.discards_wrong:
@@ -349,12 +352,12 @@ def discard_cut_off(config: OnPolicyConfig, progress: Progress, samples: Sequenc
 
 
 def avoids_cut_off(config: OnPolicyConfig, progress: Progress) -> bool:
-    """Whether the run discards cut-off responses by default, because the task's responses are meant to end."""
+    """Whether a selecting algorithm discards cut-off responses: its flags allow it, and responses are meant to end."""
     return _may_discard_cut_off(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
 
 
 def ranks_cut_off_last(config: OnPolicyConfig, progress: Progress) -> bool:
-    """Whether ``--missing_eos_penalty inf`` applies. It does not if the task's responses run up to the limit."""
+    """Whether cut-off responses rank last: ``--missing_eos_penalty`` is inf, and responses are meant to end."""
     return _may_rank_cut_off_last(config) and bool(progress.memory.get(_EXPECTS_EOS_KEY))
 
 
@@ -426,7 +429,7 @@ def _are_meant_to_reach_limit(
     lowest_limit = sampling.output_max_length_from or sampling.output_max_length
     if sampling.output_min_length >= lowest_limit:  # EOS is forbidden up to the limit
         return True
-    if sampling.stop or any(sample.correct is not None for sample in samples):  # a stop string or a checker
+    if sampling.stop or any(sample.correct is not None for sample in samples):  # both imply that responses end
         return False
     return is_raw and cut_fraction > 0.5  # the model continues a text, such as a film review
 
@@ -456,7 +459,7 @@ def teaches_not_to_stop(config: OnPolicyConfig, samples: Sequence[Sample]) -> bo
 
 
 def _limiting_flag(config: OnPolicyConfig, cut: Sequence[Sample]) -> str:
-    """Name the flag that ended most of these responses."""
+    """Name the flag that ended most of these responses, such as ``--max_turns 4``."""
     turns = config.acting.max_turns
     if 2 * sum(_is_out_of_turns(sample, turns) for sample in cut) > len(cut):
         return f"--max_turns {turns}"

@@ -1,13 +1,13 @@
 """The second try: look again for a correct response to each prompt that an iteration has not solved.
 
-RAFT strengthens only what the model already does now and then. The second try has two steps, which solve different
-prompts. First, ``raft.algorithms.loop.branches`` searches next to the wrong responses. Then the remaining prompts are
-sampled again, with few-shot examples. Those are the run's own *solutions*, its correct responses to similar prompts.
-Training uses the plain prompt, so the model learns to answer without the examples.
+RAFT learns nothing from a prompt whose responses are all wrong. The second try has two steps:
+
+1. A *branch* repeats the start of a wrong response, and continues with another likely token. See ``branches``.
+2. The prompts that are still unsolved are sampled with few-shot examples, which this file chooses. The examples are
+   the run's own *solutions*, its correct responses to similar prompts. Training uses the prompt without the examples.
 
 Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses the examples
-while the same tokens would find far more to learn from among new prompts. That benefit is counted in *mixed* prompts,
-which got both a correct and a wrong response without any examples.
+if the same tokens, spent on new prompts, would give far more to learn from: see :class:`_CostBenefit`.
 
 A *checker* is the reward that says whether a response is correct. *Thoughts* are a response's text in ``<think>`` tags.
 
@@ -77,6 +77,7 @@ def reason_against_second_try(config: AlignConfig, rewards: Rewards) -> str | No
         return "--second_try is false"
     if conflict := _conflict_with_flags(config) or _conflict_with_rewards(rewards):
         require(mode == "auto", f"--second_try {mode}: {conflict}.")
+        # "got --algorithm grpo, expected raft" gives "--algorithm grpo".
         obstacle = conflict.removeprefix("got ").partition(", expected ")[0]
         return f"it does not work with {obstacle}"
     paid_rewards = [reward.name for reward in rewards.sources if reward.source.is_paid]
@@ -118,6 +119,9 @@ class FewShotPrompt:
 @dataclass(frozen=True)
 class _CostBenefit:
     """The benefit and the cost of the examples and of ordinary sampling, since the run last compared the two.
+
+    Suppose that ordinary sampling finds 20 mixed prompts with 100,000 tokens, and the examples use 50,000. These would
+    have found 10 more mixed prompts. A solved prompt counts twice, so the examples pay off if they solve more than 5.
 
     Attributes:
         num_tried: the prompts that got examples.
@@ -187,6 +191,7 @@ class SecondTry:
         Recording slows every decode step, so it is skipped while the responses are too long for branches.
         """
         initial_length = self._progress.evaluations[0].length  # of the held-out responses before training
+        # The latest iteration's responses decide. Before the first iteration ends, the held-out ones do.
         were_too_long = self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
         return not were_too_long
 
@@ -251,11 +256,11 @@ class SecondTry:
         Pauses grow with the run, so retesting the examples between pauses costs little.
         """
         memory = self._progress.memory
-        total = replace(self._stored_cost_benefit, paused_until=0).plus(latest)
-        if total.num_tried < _ENOUGH_TRIES:
+        total = replace(self._stored_cost_benefit, paused_until=0).plus(latest)  # any earlier pause is over
+        if total.num_tried < _ENOUGH_TRIES:  # too early to judge: keep counting
             memory[_COST_BENEFIT_KEY] = vars(total)
             return ""
-        if total.examples_pay_off:
+        if total.examples_pay_off:  # no pause: count again from zero
             memory[_COST_BENEFIT_KEY] = vars(_CostBenefit())
             return ""
         paused_until = _PAUSE_FACTOR * self._progress.iteration
@@ -275,13 +280,13 @@ class SecondTry:
         few_shot = [sample for sample in samples if sample.example_ids]
         ordinary = [sample for sample in samples if sample.source == POLICY and not sample.is_second_try]
         prompts_with_wrong = {sample.prompt_index for sample in ordinary if sample.correct is False}
-        num_trained = sum(num_tokens([sample]) for sample in ordinary if sample.selected)
+        num_trained_tokens = sum(num_tokens([sample]) for sample in ordinary if sample.selected)
         return _CostBenefit(
             num_tried=len({sample.prompt_index for sample in few_shot}),
             num_solved=len(solved_prompts(few_shot)),
             num_tokens=num_tokens(few_shot),
             num_mixed=len(solved_prompts(ordinary) & prompts_with_wrong),
-            num_plain_tokens=num_tokens(ordinary) + TRAINING_COST * num_trained,
+            num_plain_tokens=num_tokens(ordinary) + TRAINING_COST * num_trained_tokens,
         )
 
     @property
@@ -332,7 +337,7 @@ class Solution:
 
     Attributes:
         key: a digest of the prompt's messages.
-        setting: a digest of the prompt's system message and tools. An example must have those of its prompt.
+        setting: a digest of the prompt's system message and tools. Only prompts with this setting get the example.
         turns: the messages of the prompt, without its system message.
         is_written: whether the user wrote the answer.
     """

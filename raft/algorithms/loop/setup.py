@@ -5,8 +5,7 @@ Start at :func:`load_run`. Several defaults depend on the data or the model, so 
 
 The *anchor* is a KL term in RAFT's loss. The *reference policy* is the initial model, to which the KL is measured.
 The *guide* is a system text and worked examples that are added to prompts only for sampling. *Candidates* are responses
-of a teacher or a file. The *second try* samples again for unsolved prompts. A *digest* is a hash of an input, with
-which a resumed run notices changes. A reward model's *contract* is the file that describes how to use it.
+of a teacher or a file. A *digest* is a hash of an input, with which a resumed run notices changes.
 """
 
 import math
@@ -102,7 +101,8 @@ def load_run[C: OnPolicyConfig](
         tokenizer = load_tokenizer(config.model)
         template = ConversationTemplate(tokenizer, config.model.template)
         config = decided(config, stop_strings=[*stop_strings(tokenizer)])
-        # The tokenizer keeps its earlier system message until load_task has warned of prompts that lack one.
+        # load_task warns if the model was trained with a system message that the prompts lack. So the first call keeps
+        # the tokenizer's stored message, and only the second call replaces it by --system.
         record_sampling(tokenizer, config.sampling.stop, tokenizer.init_kwargs.get(SYSTEM))
         config, task = load_task(config, template, directory)
         record_sampling(tokenizer, config.sampling.stop, config.sampling.system)
@@ -112,15 +112,16 @@ def load_run[C: OnPolicyConfig](
         config = fit_longest_responses(
             config, task.longest_context, lambda candidate: fit(candidate, directory, task.prompts)
         )
-        if isinstance(algorithm, Configured):  # it may build engines of its own from these settings
+        if isinstance(algorithm, Configured):  # PPO, for example, builds its critic from the fitted settings
             algorithm = algorithm.with_config(config)
-        with as_in_checkpoint(directory, "policy"):
+        with as_in_checkpoint(directory, "policy"):  # a resumed run trains the same layers as its checkpoint
             policy = load_policy(config, algorithm)
         check_policy_supported(config, policy, tokenizer, task.all_prompts)
         if chooses_response_limit(config):
             config = choose_response_limit(config, min_response_limit, policy, template, task.prompts, task.guide)
         if config.needs.ratios and not directory.resumes:
-            # A response that crosses LongRoPE's change of scale has other probabilities in training than in sampling.
+            # LongRoPE rescales positions above some length, such as 4,096 tokens. A response that crosses that length
+            # has other probabilities in training than in sampling, so its importance ratios would be wrong.
             tokens, limit = (prompt.tokens for prompt in task.prompts), config.sampling.output_max_length
             refuse_crossing_responses(policy.module.config, tokens, limit, name=config.model.model_name_or_path)
 
@@ -175,8 +176,8 @@ class _Models:
 def _skip_recorded_prompts(seen: SeenInRun, directory: RunDirectory, digests: Mapping[str, str]) -> None:
     """On resume, tell ``seen`` that the training prompts before the last checkpoint are already recorded.
 
-    ``seen`` tracks the prompts that the policy has trained on. It would otherwise look up the earlier positions in the
-    current data, which gives the wrong prompts if the data has changed.
+    ``seen`` tracks the prompts that the policy has trained on. If the checkpoint is at prompt 500, ``seen`` would
+    otherwise add the first 500 prompts drawn from the current data. Those are the wrong ones if the data has changed.
     """
     stored_digest = recorded_digests(directory.path).get("--dataset_path")
     # Without --changed_inputs accept, another digest only means that this version parses the same file differently.
@@ -206,7 +207,7 @@ def _load_models(
     rewards, judges = load_scorers(config, share_base(config, policy))
     for scorer in (*rewards.sources, *judges.sources):
         if not directory.resumes and isinstance(scorer.source, RewardModel):
-            refuse_incomplete(scorer.source.contract_file)
+            refuse_incomplete(scorer.source.contract_file)  # that file says how the model's output becomes a score
     if task.agent:
         rewards = task.agent.connect(rewards, judges)
     if directory.resumes and not directory.accepts_changed_inputs:
@@ -262,8 +263,8 @@ def load_scorers(config: OnPolicyConfig, shared: SharedBase | None) -> tuple[Rew
     for scorer in (*rewards.sources, *judges.sources):
         if config.sharing.offload_reward_model:
             scorer.source.offload()
-        if doubt := quality_warning(scorer.source.contract):
-            warn_once(f"{scorer.flag}: this reward model {doubt}. Its scores may be noise: train it on more pairs.")
+        if weakness := quality_warning(scorer.source.contract):
+            warn_once(f"{scorer.flag}: this reward model {weakness}. Its scores may be noise: train it on more pairs.")
     if distributed.is_main():
         # spec.flag is a text such as "--reward rule:math", or only the name of a flag.
         names = ", ".join(spec.flag.partition(" ")[2] or named(spec.target) for spec in config.reward.specs())
@@ -282,6 +283,7 @@ def needs_reference_copy(config: OnPolicyConfig, *, every_rank: bool) -> bool:
     Args:
         every_rank: whether the loss or a KL penalty needs the reference, and not only metrics or RAFT's anchor.
     """
+    # With LoRA, the metrics and the anchor disable the adapter instead of using a copy.
     kl_needs_copy = (config.measuring.kl_num_responses > 0 or config.is_anchored) and not config.lora.use_lora
     can_disable_adapter = lends_base(config) or config.lora.bits  # the policy without it is the reference policy
     return (every_rank or kl_needs_copy) and not can_disable_adapter
@@ -312,9 +314,11 @@ def share_base(config: OnPolicyConfig, engine: Engine) -> SharedBase | None:
 def load_reference(config: OnPolicyConfig, engine: Engine, *, every_rank: bool) -> Any:
     """Load a frozen copy of the initial model as the reference policy; None if this rank needs no copy.
 
-    The KL penalty and some algorithms (``every_rank``) need it on every device. For KL metrics and RAFT's anchor,
-    only rank 0 keeps a copy, in host memory. With the anchor and ``--offload_reference_model``, every rank keeps a
-    copy, and the ranks share the anchor's work. Under ZeRO-3, every rank has a shard.
+    Where the copy is kept depends on its purpose. Under ZeRO-3, every rank has a shard in all cases.
+
+    * A KL penalty, or a loss that reads the reference (``every_rank``): on every rank's device, unless it is offloaded.
+    * RAFT's anchor with ``--offload_reference_model``: in every rank's host memory, and the ranks share the work.
+    * Otherwise, for the anchor or for KL metrics: only in the host memory of rank 0.
     """
     every_rank = every_rank or config.raft.kl_coefficient > 0
     shares_anchor = config.is_anchored and config.sharing.offload_reference_model
@@ -370,7 +374,7 @@ def _build_run(
         engine=engine,
         prompts=task.held_out,
         sampler=sampler,
-        unaided=single_turn_sampler,
+        unaided=single_turn_sampler,  # without tools or an environment, for the benchmarks
         scorer=scorer,
         measures=models.measures,
         benchmarks=task.benchmarks,

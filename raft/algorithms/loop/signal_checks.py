@@ -94,7 +94,7 @@ def check_keeps_duplicates(config: OnPolicyConfig, method: str) -> None:
 
 
 def check_until_correct(config: OnPolicyConfig, rewards: Rewards) -> None:
-    """Raise UserError if ``--sampling_strategy until_correct`` could change the update."""
+    """Raise UserError if ``until_correct``, which stops at a correct response, could skip one that would be kept."""
     if config.rounds.sampling_strategy != UNTIL_CORRECT:
         return
     conflict = _conflict_with_until_correct(config, rewards)
@@ -113,7 +113,7 @@ def _conflict_with_until_correct(config: OnPolicyConfig, rewards: Rewards) -> st
         return f"got the reward {non_checkers[0]}, expected only checkers, such as rule:math or FUNCTION,correct=SCORE"
     if rewards.compares:
         return "got a reward that ranks responses against each other, expected one that scores each alone"
-    if rewards.combination.deciding:
+    if rewards.combination.deciding:  # the sources whose scores a gate reads
         return "got a gate that reads scores, expected the same rewards for all responses to a prompt"
     actual_and_expected = {
         "collection_strategy": (raft.collection_strategy, "local"),
@@ -177,7 +177,10 @@ def _threshold_too_high(
 
 
 def _score_ranges_and_checkers(config: OnPolicyConfig, agent: Agent | None) -> tuple[dict[str, list[float]], list[str]]:
-    """Return the lowest and the highest weighted score of each source by name, and the names of the checkers."""
+    """Return the lowest and the highest weighted score of each source by name, and the names of the checkers.
+
+    A checker ``math`` that scores 0 or 1, with the weight 2, gives ``({"math": [0.0, 2.0]}, ["math"])``.
+    """
     specs = config.reward.specs()
     weights = {spec.name: weight for spec, weight in zip(specs, config.reward.weights(), strict=True)}
     correct_scores = {spec.name: correct_score(spec) for spec in specs}
@@ -201,7 +204,7 @@ def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> No
         return
     rewards = {sample.known_reward for sample in samples} - {None}
     are_binary = 1 in rewards and rewards <= {0, 1}
-    # A threshold below 1 might keep rewards between 0 and 1, so ruling those out takes enough samples.
+    # --discard_below 0.5 would also keep a reward of 0.7. It takes enough samples to conclude that none occurs.
     if are_binary and (discard_below == 1 or len(samples) >= ENOUGH_SAMPLES):
         evidence = f"the first {len(samples)} responses all got 0 or 1"
         _refuse_equal_rewards(config, f"--discard_below {discard_below:g} leaves only rewards of 1 ({evidence})")
@@ -209,7 +212,7 @@ def check_first_rewards(config: OnPolicyConfig, samples: Sequence[Sample]) -> No
 
 def _refuse_equal_rewards(config: OnPolicyConfig, effect: str) -> None:
     """Raise UserError if the algorithm needs unequal rewards. ``effect`` says which flag makes them equal."""
-    if config.needs.differences and not config.raft.fixed_eos_penalty:
+    if config.needs.differences and not config.raft.fixed_eos_penalty:  # that penalty would still make rewards differ
         name = f"--algorithm {config.algorithm.algorithm}" if isinstance(config, AlignConfig) else "PPO"
         raise UserError(
             f"{effect}, but {name} learns from the difference to wrong answers. Remove the flag, or use raft align "
@@ -250,7 +253,7 @@ def find_reward_exploits(
         return [*template.tokenizer.encode(text, add_special_tokens=False), template.tokenizer.eos_token_id]
 
     def is_discarded(candidate: Candidate, reward: float) -> bool:
-        """Whether a discard rule would catch a decoy. Only rank 0 applies the rules, as only its result is used."""
+        """Whether a discard rule would catch a decoy. Ranks other than 0 return True, as their result is unused."""
         try:
             return not distributed.is_main() or bool(discard_reason(config.discard, candidate, reward))
         except UserError:  # the user's rule cannot read this decoy
@@ -273,6 +276,7 @@ def constant_low_sources(rewards: Rewards, samples: Sequence[Sample]) -> dict[st
             continue
         (score,) = scores
         best_score = 0.0 if reward.source.is_penalty else reward.correct_score
+        # Low is below the best score: 0 for a penalty, the correct score for a checker. For others, it is <= 0.
         is_low = score <= 0 if best_score is None else score < best_score
         if is_low:
             constant[reward.name] = score

@@ -7,13 +7,15 @@ several responses *justifies* a certain KL, about log(k) for one clear winner am
     the step is above --target_step times the justified KL    the rate falls
     the step is below a quarter of that                       the rate rises
 
-The rate that changes is the *peak*, the learning rate before the schedule lowers it. ``raft.stages.start`` chooses its
-first value. Only the start of a run, the *search*, can raise the peak above that value. A policy that has learned most
-of its task moves little at any rate, and a higher one would only add noise. benchmarks/decisions.md has the evidence.
+For example, with a justified KL of 2 and ``--target_step 4``, steps from 2 to 8 nats leave the rate as it is.
 
-A measurement may cover little of an iteration: one step of 256, or the small steps of a warm-up. Such a step is
-*hidden* if bf16 rounding alone could explain its KL. So a measurement gives a lower and an upper bound on the KL. The
-rate rises only if the upper bound is too small. Only the lower bound can reduce the rate or end the search.
+The rate that changes is the *peak*, the learning rate before the schedule lowers it. ``raft.stages.start`` chooses its
+first value. Only the start of a run, the *search*, can raise the peak above that value. Later, a small step means that
+the policy has learned most of its task, and a higher rate would only add noise: see benchmarks/decisions.md.
+
+A measurement may cover little of an iteration, such as the first of 256 optimizer steps. Its step size is *hidden* if
+bf16 rounding alone could explain the KL. So a measurement gives a lower and an upper bound on the KL. The rate rises
+only if even the upper bound is too small, and falls only if even the lower bound is too large.
 """
 
 import math
@@ -153,6 +155,7 @@ class RateSearch:
             return
         state = self._state
         state.num_iterations += 1
+        # True in iterations 1, 2, 5, 8, ...
         is_measured = self._search_iteration == 1 or (self._search_iteration - _FIRST_MEASURED) % _MEASURE_EVERY == 0
         if is_measured:
             rows = self._measured_rows
@@ -228,27 +231,28 @@ class RateSearch:
         kl_at_peak = self._lower_bound(kl) * min(schedule_factor, _MAX_EXTRAPOLATION)
         # Adam's first steps are the largest, so only a whole iteration can show that the rate is high enough.
         is_whole_iteration = len(state.rates) >= self._num_steps
-        if kl_at_peak > self._max_kl:
+        if kl_at_peak > self._max_kl:  # too large
             self._lower_peak(kl_at_peak)
             self._accept_peak()
         elif self._is_too_small(kl):
             if self._is_searching and self._upper_bound(kl) < state.kl_before_raise / _KL_RANGE:
                 self._end_search()  # a far smaller step at a higher rate shows that the policy has learned the task
             self._raise_peak(kl)
-        elif is_whole_iteration and self._is_large_enough(kl):  # otherwise the bounds do not tell yet
+        elif is_whole_iteration and self._is_large_enough(kl):  # within the acceptable range
             self._accept_peak()
 
     def _lower_peak(self, kl: float) -> None:
         """Lower the peak, starting from the RMS peak of the measured steps, since it may have changed between them."""
         state = self._state
         rms_peak = math.sqrt(_sum_of_squares(state.peaks) / len(state.peaks))
+        # The KL grows with the square of the rate, so a KL of 4 times the limit halves the peak.
         state.peak = min(self.peak, rms_peak * math.sqrt(self._max_kl / kl))
 
     def _raise_peak(self, kl: float) -> None:
         """Raise the peak so that the KL nears its goal. After the search, the peak at most doubles."""
         state = self._state
         growth = math.sqrt(self._goal_kl / self._upper_bound(kl))
-        if state.ceiling is None:
+        if state.ceiling is None:  # during the search
             state.peak = min(self.peak * min(growth, _MAX_GROWTH), self._highest_rate)
         else:
             state.peak = min(self.peak * min(growth, math.sqrt(_KL_RANGE)), state.ceiling)
@@ -259,6 +263,7 @@ class RateSearch:
             self._end_search()
 
     def _end_search(self) -> None:
+        """Set the ceiling, above which the peak can no longer rise."""
         self._state.ceiling = max(self.peak, self._config.training.learning_rate)
 
     def _prolong_search(self, kl: float | None) -> None:
@@ -326,7 +331,7 @@ class RateSearch:
 
     @property
     def _max_kl(self) -> float:
-        """The KL that an iteration may reach at the peak of the schedule."""
+        """The KL above which the rate falls. It applies to steps at the peak of the schedule."""
         return max(self._justified_kl(self._config.step.target_step), self._min_measurable_kl)
 
     @property
@@ -340,7 +345,7 @@ class RateSearch:
 
     @property
     def _goal_kl(self) -> float:
-        """The KL towards which the rate rises."""
+        """The KL that a raised rate aims at: normally the top of the acceptable range."""
         top_of_range = self._min_kl * _KL_RANGE
         has_learned_task = self._evidence.selection_kl < _MIN_JUSTIFIED_KL
         if has_learned_task:  # then the step need not be large enough to measure despite rounding
@@ -349,15 +354,17 @@ class RateSearch:
 
     @property
     def _min_measurable_kl(self) -> float:
-        """The smallest KL to aim at. With the default ``--target_step``, rounding would hide a smaller one."""
+        """A floor for the KLs to aim at: the KL of bf16 rounding, scaled by ``--target_step`` over its default."""
         return self._rounding_per_response * self._config.step.target_step / TARGET_STEP
 
     def _is_too_small(self, kl: float) -> bool:
+        """Whether even the upper bound is too small, so that the rate must rise."""
         if self._is_hidden(kl):  # a hidden step grows until its upper bound reaches the goal
             return self._upper_bound(kl) < self._goal_kl
         return self._upper_bound(kl) < self._min_kl
 
     def _is_large_enough(self, kl: float) -> bool:
+        """Whether even the lower bound is large enough. A step may be neither large enough nor too small."""
         return self._lower_bound(kl) * min(self._extrapolation_factor, _MAX_EXTRAPOLATION) >= self._min_kl
 
     # ------------------------------------------------------------ the measurement and its bounds

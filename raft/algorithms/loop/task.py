@@ -86,7 +86,8 @@ class Task:
         agent: those tools and environments, once their code is loaded.
         chosen_response_limit: ``--output_max_length`` if the user has set it, else 0.
         response_columns: the columns with stored responses, which a flag names as a sampler (``column:NAME``).
-        splits: earlier runs, by the percentage that they held out. A split with that percentage reuses the run's split.
+        splits: the directories of earlier runs, by the percentage that they held out. With ``{5.0: run}``, a split of
+            5% holds out the same prompts as that run.
     """
 
     dataset_path: str
@@ -163,7 +164,7 @@ class Task:
         return replace(self, splits={percentage_held_out(run, self.dataset_path): run for run in reversed(runs)})
 
     def reads(self, column: str) -> bool:
-        """Whether anything other than the model reads a column."""
+        """Whether a flag, a reward, a discard rule or the agent reads a column."""
         return (
             column in self.named_columns
             or sources_read(self.sources, column)
@@ -237,7 +238,10 @@ class Task:
             warn_once(f"{name} was trained with {flag}, and these prompts are built without it")
 
     def _without_contradictions(self, data: Dataset) -> Dataset:
-        """Skip rows with equal prompts and conflicting references. An environment may vary them, so it keeps all."""
+        """Skip rows that give one prompt conflicting references, such as the answers 4 and 5.
+
+        With an environment, all rows stay, because it may pose different tasks under the same prompt.
+        """
         if self.acting.environment:
             return data
 
@@ -271,7 +275,7 @@ class Task:
         roles = dict.fromkeys(self.response_columns, Role.RESPONSES) | column_roles(self.sources)
         readers = Readers(
             reads=self.reads,
-            names=lambda column: sources_name(self.sources, column),
+            names=lambda column: sources_name(self.sources, column),  # whether a reward asks for the column by name
             is_own=self._user_code_reads,
             roles=roles,
             has_rewards=bool(self.sources),
@@ -354,7 +358,7 @@ def is_task_file(config_class: type, settings: Mapping[str, Any]) -> bool:
 def usable_settings(
     config_class: type, settings: Mapping[str, Any], runs: Sequence[type] = (AlignConfig,), *, evaluates: bool = False
 ) -> Mapping[str, Any]:
-    """Keep only the settings of a task file that the command has flags for. Return other files unchanged.
+    """Filter ``settings`` with :func:`settings_of_task` if they come from a task file. Otherwise return them unchanged.
 
     Args:
         runs: the config classes that such a file may belong to.
@@ -368,7 +372,10 @@ def usable_settings(
 def settings_of_task(
     config_class: type, settings: Mapping[str, Any], runs: Sequence[type], *, evaluates: bool = False
 ) -> Mapping[str, Any]:
-    """Filter a task file as :func:`usable_settings` describes, and report the settings that are ignored."""
+    """Keep the settings of a task file that the command has flags for, and print a note that lists the ignored ones.
+
+    For ``raft sft``, this keeps ``dataset_path`` and drops ``num_raft_iteration``.
+    """
     group_by_flag = {name: group for group, name in flags_of(config_class)}
     if flattened(settings).get("num_samples_per_prompt") is None:  # this command would refuse the value none
         group_by_flag.pop("num_samples_per_prompt", None)
@@ -398,6 +405,8 @@ def implied_settings(
     config_class: type, files: Sequence[Mapping[str, Any]], command_settings: Mapping[str, Any], *, trains: bool
 ) -> dict[str, Any]:
     """Return the settings that make a command read the same prompts as the task's run; {} without a task file.
+
+    For example, a task file with ``reward: rule:math,column=solution`` adds ``solution`` to ``reference_columns``.
 
     Args:
         files: the unfiltered contents of the ``--config`` files, in order.
@@ -440,7 +449,7 @@ def _derived_sampling(
 
 
 def _k_from_percentage(value: Any) -> int:
-    """Derive k from ``top_reward_percentage``, which YAML may have read as a text."""
+    """Derive k from ``top_reward_percentage``, which YAML may have read as a text: 0.125 gives 8."""
     try:
         fraction = float(value)
     except TypeError, ValueError:
@@ -459,8 +468,8 @@ def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
 
     For example, ``rule:math,column=solution`` adds ``answer=solution`` to ``--columns``.
     """
-    checked_column, columns = answer_column(values), flag_strings(values.get("columns"))
-    column_by_new_name = column_renames(columns)
+    checked_column, renames = answer_column(values), flag_strings(values.get("columns"))
+    column_by_new_name = column_renames(renames)
     if not checked_column:
         return {}
     names_response = any(name in column_by_new_name for name in ("response", "completion", "output"))
@@ -472,7 +481,7 @@ def _answers_as_responses(values: Mapping[str, Any]) -> dict[str, Any]:
     if checked_column == "answer" or "answer" in column_by_new_name:  # a column has that name already
         return {}
     name_in_data = column_by_new_name.get(checked_column, checked_column)
-    return {"columns": [*columns, f"answer={name_in_data}"]}
+    return {"columns": [*renames, f"answer={name_in_data}"]}
 
 
 def column_renames(texts: Iterable[str]) -> dict[str, str]:

@@ -74,7 +74,7 @@ from raft.runs import stored_run
 from raft.runs.provenance import digest, digest_of_code
 from raft.runs.run_directory import RunDirectory
 
-MIN_PROBE_SAMPLES = 4  # --skip_solved never counts a prompt with fewer samples as always solved
+MIN_PROBE_SAMPLES = 4  # the samples that a prompt needs before --skip_solved may skip it
 
 
 @dataclass(frozen=True)
@@ -153,12 +153,12 @@ def load_task[C: OnPolicyConfig](
     # A resumed run keeps the format of tool calls that it began with.
     keep_tags_of_run(template.tokenizer, directory, data.rows, has_tools=has_tools)
 
-    # Encode the prompts, without the held-out ones that were trained on. A resumed run may have had other data so far.
+    # Encode the prompts, and drop the held-out ones that the initial model, or this run before a resume, trained on.
     seen_before_resume = from_rank_0(
         lambda: seen_prompts.NO_DIGESTS if is_new_run else seen_prompts.recorded_in(directory.path)
     )
     seen_before = seen_prompts.union(seen_by_model, seen_before_resume)
-    # A run of an earlier version held out the end of its file and evaluated the first of those rows. It still does.
+    # If a stored run holds out the end of its file, it evaluates the first of those rows, and not evenly spaced ones.
     prefers_first_rows = directory.kept.split == "end"
     config, prompts, held_out, seen_tracker = prepare_prompts(
         config, template, task, data, seen_before, prefers_first_rows=prefers_first_rows, needs_new=is_new_run
@@ -166,7 +166,7 @@ def load_task[C: OnPolicyConfig](
     if is_new_run:
         config = apply_anchor_defaults(config, prompts)
 
-    # Compare the prompts with the run's past: its data may have moved or changed.
+    # On resume, the data may have moved or changed. Keep the prompts' IDs, and check the held-out questions.
     prompts = _keep_original_ids(prompts, "dataset_path", task.dataset_path, directory)
     held_out_flag = "eval_dataset_path" if task.eval_dataset_path else "dataset_path"
     held_out = _keep_original_ids(held_out, held_out_flag, task.eval_dataset_path or task.dataset_path, directory)
@@ -194,8 +194,10 @@ def _keep_original_ids(prompts: list[Prompt], flag: str, paths: str, run: RunDir
     """Undo the effect of moved data on prompt IDs, and record the paths that ``flag`` had when the run first started.
 
     An ID such as ``data/train.jsonl:7`` contains the file's path. It must stay the same on resume, because the digest
-    of the data includes it, and reports pair responses by it.
+    of the data includes it, and reports pair responses by it. So if the file has moved to ``new/train.jsonl``, the ID
+    ``new/train.jsonl:7`` becomes ``data/train.jsonl:7`` again.
     """
+    # A new run, or one that has recorded no path, takes the current paths.
     original_paths = located(run.resumes and stored_run.first_data_path(flag, run.path)) or paths
     run.first_paths[flag] = original_paths
     if original_paths == paths:
@@ -209,7 +211,7 @@ def _keep_original_ids(prompts: list[Prompt], flag: str, paths: str, run: RunDir
 
     def renamed(prompt: Prompt) -> Prompt:
         prefix = max((path for path in original_prefixes if prompt.prompt_id.startswith(path)), key=len, default="")
-        has_id_from_row = prompt.prompt_id != prompt.source
+        has_id_from_row = prompt.prompt_id != prompt.source  # the row has an ID of its own, not FILE:LINE
         if not prefix or has_id_from_row:
             return prompt
         return compacted(replace(prompt, prompt_id=original_prefixes[prefix] + prompt.prompt_id.removeprefix(prefix)))
@@ -218,7 +220,7 @@ def _keep_original_ids(prompts: list[Prompt], flag: str, paths: str, run: RunDir
 
 
 def _listed_paths(paths: str) -> list[str]:
-    """Split a flag's value such as ``a.jsonl,folder::train`` into paths, without the names of splits."""
+    """Split a flag's value into paths: ``a.jsonl,folder::train`` gives ``["a.jsonl", "folder"]``."""
     return [path.strip().partition("::")[0] for path in paths.split(",")]
 
 
@@ -231,7 +233,8 @@ def _held_out_changed(held_out: Sequence[Prompt], run: Path) -> bool:
     if not stored:
         return False
     pairs = [(_question(prompt), stored[prompt.prompt_id]) for prompt in held_out if prompt.prompt_id in stored]
-    # If one text contains the other, only a column was added to the prompt or removed from it.
+    # They differ if no ID is in both, or if an ID has another question. A question that contains the stored one, or is
+    # part of it, counts as unchanged: only a column was added to the prompt or removed from it.
     return not pairs or any(new not in old and old not in new for new, old in pairs)
 
 
@@ -263,7 +266,7 @@ def _digests_of_code(texts: Sequence[str]) -> list[str | None]:
     for text in texts:
         if not text or text.startswith("raft."):
             continue
-        target = text.rpartition("=")[2]
+        target = text.rpartition("=")[2]  # "tools.py:search"
         if ":" not in text:  # a whole module, without the name of a function
             target += ":"
         digests.append(digest_of_code(source_code(target)))
@@ -420,8 +423,8 @@ def apply_anchor_defaults[C: OnPolicyConfig](config: C, prompts: Sequence[Prompt
 def _unseen_held_out(held_out: Sequence[Prompt], task: Task, seen: SeenInRun, needs_new: bool) -> list[Prompt]:
     """Keep the held-out prompts that the policy will never train on.
 
-    If all were seen, raise UserError if ``needs_new``; otherwise keep all. Also keep all if the user evaluates on the
-    training data, or if an environment can pose new tasks under the same prompt.
+    If that leaves none, return all held-out prompts, or with ``needs_new`` raise UserError. There is no error if the
+    user evaluates on the training data, or if an environment can pose new tasks under the same prompt.
     """
     if unseen := only_unseen(held_out, task.reading.template, seen.in_the_end):
         return unseen
@@ -548,7 +551,7 @@ def _read_pass_rates(path: str) -> dict[str, float]:
             problem = f"found key {brief(key)} and pass_rate {brief(rate)}"
             raise UserError(f"--skip_solved: {where}: {problem}, expected {expected}.")
         if isinstance(num_samples, int) and num_samples < MIN_PROBE_SAMPLES:
-            rate = 0.0
+            rate = 0.0  # too few samples to show that the prompt is always solved
         rates[key] = min(rate, rates.get(key, 1.0))
     if not rates:
         raise UserError(f"--skip_solved: {path} is empty, expected the pass_rates.jsonl of raft probe.")

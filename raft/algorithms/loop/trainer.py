@@ -77,8 +77,8 @@ class Trainer:
                 self.directory, f"iteration {progress.iteration}: no sample is left to train on; skipping training"
             )
             return {"train/loss": None}
-        # After a resume inside this training, the journal (the on-disk cache of sampling and scoring) was marked
-        # complete, so that a missing result was an error. That work is now replayed, so allow new results again.
+        # A run that resumes inside this training must find all of the iteration's sampling and scoring in the journal,
+        # its on-disk cache. Until here, ``complete`` makes a missing result an error. From here, new work is allowed.
         self.checkpoints.journal.complete = False
 
         # Epochs are numbered through the whole run, so that each one shuffles its rows differently.
@@ -122,7 +122,8 @@ class Trainer:
                 if policy.num_steps % training.logging_steps == 0:
                     self.directory.log({"step": policy.num_steps} | _with_metric_groups(metrics))
                 progress.count_step(metrics)
-                if rate_search:  # a skipped step has no weight, and does not move the policy
+                if rate_search:
+                    # A skipped step has the weight 0. It does not move the policy, so its rate counts as 0.
                     rate_search.count_step(metrics["learning_rate"] if metrics["weight"] else 0.0)
                 set_next_learning_rate()
         step_size_metrics, warning = rate_search.end() if rate_search else ({}, "")
@@ -156,7 +157,7 @@ def _assumed_evidence(config: AlignConfig, rows: Sequence[Any]) -> Evidence | No
         rate = config.training.learning_rate
         warn_once(f"a step on these rows cannot be measured, so the rate stays at {rate:g}. Set --learning_rate")
         return None
-    return Evidence(
+    return Evidence(  # selecting the best of k justifies a KL of about log(k)
         math.log(config.raft.k), on_policy_tokens=fmean(row.num_targets for row in rows), off_policy_tokens=0.0
     )
 
@@ -191,10 +192,10 @@ class Schedule:
     Usually each step advances the schedule by one. There are three exceptions:
 
     * If the planned number of steps is only an upper bound, each iteration gets a fixed *share* of the schedule, its
-      planned steps. Its actual steps are spread over that share.
+      planned steps. If an iteration plans 8 steps and takes only 2, each advances the schedule by 4.
     * If ``--max_minutes`` ends the run early, the schedule advances fast enough to end with the run.
-    * A run that adapts its learning rate catches up with the schedule towards the end. Discarded samples save steps, so
-      it would otherwise end at a high rate, and the noise of its last steps would stay in the model.
+    * A run that adapts its learning rate skips forwards in its last iterations. Discarded samples mean fewer steps than
+      planned, so the run would otherwise end at a high rate, and the noise of its last steps would stay in the model.
 
     Attributes:
         length: the length of the schedule, in planned steps.
@@ -220,7 +221,8 @@ class Schedule:
         if self.last_iteration < self._config.raft.num_raft_iteration:  # --max_minutes ends the run early
             return max(position, fraction_done * self.length)
         if self._adapts_rate:
-            return max(position, fraction_done**2 * self.length)  # the square catches up only near the end
+            # The position is at least 25% of the schedule halfway through the run, and at least 81% after 90% of it.
+            return max(position, fraction_done**2 * self.length)
         return position
 
     def set_rates(self, position: float, peak: float) -> None:

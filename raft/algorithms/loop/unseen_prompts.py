@@ -86,7 +86,8 @@ def keep_earlier_split[C: OnPolicyConfig](config: C, seen: Mapping[str, Digests]
 def unknown_training(name: str, seen: Digests, task: Task) -> str:
     """Say that a model's training prompts are not known; "" if it has a complete record.
 
-    The text is a warning if the model was fine-tuned, and the evaluated rows may come from the file of that training.
+    The text is a warning only if ``seen`` has the marker ``UNRECORDED`` and there is no separate evaluation file. The
+    held-out rows may then come from the file that the model was fine-tuned on.
     """
     has_record = len(seen) > 0
     if has_record and UNRECORDED not in seen:
@@ -134,11 +135,12 @@ class SeenInRun:
     """The prompts that the policy of a run has seen. The run *draws* its training prompts in a seeded random order.
 
     Attributes:
-        digests: of earlier training, replayed rows, worked examples, and the first ``num_drawn`` training prompts.
+        digests: the prompts seen so far: those of earlier training, of replayed rows and of worked examples, and the
+            first ``num_drawn`` training prompts.
         prompts: the training prompts.
         template: the ``--prompt_template`` with which the prompts were built, if any.
         same: the rule that decides when two prompts count as the same.
-        in_the_end: the digests once the run has drawn all training prompts.
+        in_the_end: what ``digests`` will be once the run has drawn all training prompts.
         unknown: the sentence of :func:`unknown_training` for the initial model.
     """
 
@@ -161,7 +163,8 @@ class SeenInRun:
         """Add the prompts that were drawn since the last call, up to ``num_drawn`` in all, and return all digests."""
         total = len(self.prompts)
         if num_drawn > self.num_drawn:
-            count = min(num_drawn - self.num_drawn, 2 * total)  # any 2 * total draws include every prompt
+            # Each epoch draws every prompt once. Any 2 * total draws in a row span a whole epoch, so more add nothing.
+            count = min(num_drawn - self.num_drawn, 2 * total)
             drawn = draw_prompts(total, seed=self.seed, cursor=self.num_drawn, count=count)
             new_digests, _ = seen_prompts.digests_of([self.prompts[i].messages for i in drawn], self.same)
             self.digests = seen_prompts.union(self.digests, new_digests)
