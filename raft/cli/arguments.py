@@ -55,7 +55,9 @@ from raft.runs.stored_run import (
     stored_config,
 )
 
-_MAY_NAME_FILES = (  # these files may move, because a resumed run compares their contents
+# These flags may name files, as in rewards.py:score. The user may correct their paths in a resumed run's config.yaml,
+# because the run compares the files' contents.
+_MAY_NAME_FILES = (
     *("reward", "reward_model_or_path", "reward_model_name_or_path", "judge", "judge_gate", "benchmark"),
     *("tools", "environment", "environment_factory", "reply", "candidates"),
 )
@@ -114,12 +116,13 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     """Merge the sources that the module's docstring lists, and build the config."""
     config_class = schema.config_class
 
-    # Sources 4 to 6: the stored run, the files and the flags.
+    # Sources 4 to 6: the stored run, the files and the flags. The values of the default run and a repeated run's
+    # inherited values are dropped here, and those that still apply are added again below.
     given, repeated = _merge_files_and_flags(schema, files, flags)
     given = _without_overruled_file_values(schema, given.without_default_run(config_class.replaces_default_run))
     resumed = _settings_of_resumed_run(schema, given)
     given = _merge_with_resumed_run(schema, given, resumed) if resumed else _without_inherited(schema, given)
-    if given.get(ORIGINS_KEY):  # by now it only lists the choices that the user deleted from a config.yaml
+    if given.get(ORIGINS_KEY):  # no real setting: it lists the choices that the user deleted from a config.yaml
         del given[ORIGINS_KEY]
 
     # Sources 2 and 3 depend on those values, and go below them.
@@ -134,8 +137,8 @@ def _build(schema: Schema, files: Sequence[str], flags: Given) -> Any:
     if "reference_columns" in schema.flags:
         values.rewrite({"reference_columns": all_reference_columns(values)})
 
-    # Always list the learning rate. If no one has set it, that marks it as a default, which the run may replace. A
-    # config object that a script has built lacks this mark, and keeps its rate.
+    # If no one has set the learning rate, add it with the origin "default", which lets the run choose another rate. A
+    # config object that a script has built lacks this origin, and keeps its rate.
     if "learning_rate" in schema.flags:
         values.rewrite({"learning_rate": values.get("learning_rate", schema.defaults["learning_rate"])})
     _check_required(schema, values)
@@ -169,25 +172,28 @@ def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -
     """
     if flags.get(ORIGINS_KEY):  # a run's config.yaml that a program has loaded, and perhaps edited
         flags = with_recorded_origins(flags, schema.defaults, "user")
-    # Finding a stored run's model may recreate a deleted merged copy of an adapter, and that depends on the flags.
+    # Add what the flags imply: `raft evaluate RUN` also evaluates the run's initial model. If that model was a merged
+    # adapter and has been deleted, it is merged again, and ``merging_with`` supplies the flags for the merge.
     with merging_with(flags):
         files, all_flags = schema.config_class.with_implied_arguments(files, flags)
     flags.rewrite(all_flags, "run")
 
     config_files = [_read_file(schema, path) for path in files]
     resumed_run = _resolve_resume_dir(schema, config_files, flags)
-    evaluated_runs = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]
+    evaluated_runs = [run.resolve() for run in map(run_of, flags.get("models", ())) if run]  # of raft evaluate
     values = Given({"config": files} if files else {})
     # The flags themselves may be a run's config.yaml, which a program has loaded.
     repeated = _RepeatedRun.of(schema, settings=flags, written=flags, run=None)
     for file in config_files:
         settings, written = file.settings, flattened(file.contents)
         if run := run_of_config(file.path):  # a run's own config: find its inputs, which may have moved
+            # The run that the command evaluates or resumes must get its original inputs.
             target_run = run if run.resolve() in evaluated_runs else resumed_run
             with merging_with({**values, **settings, **flags}, plans="plan" in schema.groups):
                 settings.rewrite(relocated_for_command(settings, run, flags, target_run=target_run))
         repeated = _RepeatedRun.of(schema, settings, written, run) or repeated
-        for name in still_derived(written) & settings.keys():  # resolve --dtype auto and the like again
+        # If a run has resolved "dtype: auto" to bf16 and no one has edited that value, go back to auto.
+        for name in still_derived(written) & settings.keys():
             if _is_resolved_at_start(schema.flags[name]):
                 del settings[name]
         _add_unless_chosen(values, settings)
@@ -254,7 +260,8 @@ def _resolve_resume_dir(schema: Schema, files: Sequence[_ConfigFile], flags: Giv
         return None
     if "output_dir" not in flags:
         file = next(file for file in reversed(files) if "output_dir" in file.settings)
-        # If the user has changed a setting that is fixed on resume, the file may be meant for a new run.
+        # Collect the user's changes, by an edit or by a flag, to settings that a resumed run must keep. With such
+        # changes, the file may be a template for a new run.
         fixed = {name for name in file.settings if schema.flags[name].options.on_resume == "fixed"}
         fixed -= {ORIGINS_KEY, *START_FLAGS}
         edited = edited_settings(read_mapping(schema, file.used, str(file.path)), schema.defaults)
@@ -302,12 +309,15 @@ def _merge_with_resumed_run(schema: Schema, given: Given, resumed: Given) -> Giv
 
 
 def _outdated_defaults(schema: Schema, merged: Given, resumed: Given) -> set[str]:
-    """Name the defaults of a resumed run that depend on a flag that the user changes now, and that may change too."""
+    """Name the defaults that a resumed run must derive again, because the user changes a flag that they depend on.
+
+    Both the flag and the default must be allowed to change on resume.
+    """
     may_change = {name for name, flag in schema.flags.items() if flag.options.on_resume == "next_iteration"}
     set_now = {name for name in merged if merged.origin(name) in ("user", "file")}
     deleted = set(merged.get(ORIGINS_KEY, "").split())  # the choices that the user has removed from config.yaml
-    touched = set_now | deleted
-    changed = {name for name in touched if name in may_change and merged.get(name) != resumed.get(name)}
+    candidates = set_now | deleted
+    changed = {name for name in candidates if name in may_change and merged.get(name) != resumed.get(name)}
 
     # Follow the rules of the inherited defaults, because a default may depend on another default.
     inherited = set(filter(merged.is_inherited, may_change))
@@ -376,7 +386,7 @@ class _RepeatedRun:
         return values
 
     def _causes(self, renewed: Collection[str], changed: set[str], fresh: Given) -> list[str]:
-        """Name the ``changed`` flags on which a ``renewed`` default depends; all of them if no single one does."""
+        """Name the ``changed`` flags on which a ``renewed`` default depends. If there are none, name all of them."""
         causes = [name for name in changed if self._dependent_defaults(fresh, {name}).intersection(renewed)]
         return sorted(causes or changed)
 
@@ -393,6 +403,7 @@ class _RepeatedRun:
     @property
     def _computed_flags(self) -> set[str]:
         """The flags that a run may compute when it starts, unless the user sets them."""
+        # Such a rule reads ``facts``, which are measurements of the data or the model, or it always applies a formula.
         return {rule.flag for rule in self._rules if rule.facts or (not rule.when and isinstance(rule.value, Derived))}
 
     def _fresh_value(self, name: str, fresh: Given) -> Any:
@@ -423,7 +434,7 @@ class _RepeatedRun:
         if has_record and was_chosen and self.stored.origin(name) != "run":  # the user has edited the file
             return True
         names_input = self.schema.flags[name].options.reads
-        if names_input and self.run:
+        if names_input and self.run:  # compare the contents, if the run has recorded them
             if names_same_inputs(name, self.written[name], value, self.run):
                 return False
             if has_other_contents(name, self.written[name], value, self.run):
@@ -456,12 +467,16 @@ class _RepeatedRun:
 
 
 def dependent_flags(changed: set[str], rows: Sequence[Default], flags: Flags) -> set[str]:
-    """Name the flags whose defaults may depend on the ``changed`` flags, directly or through other defaults."""
+    """Name the flags whose defaults may depend on the ``changed`` flags, directly or through other defaults.
+
+    Args:
+        rows: the command's rules for defaults.
+    """
     if not flags.get("use_rslora"):  # the rank changes the default rate only with rsLoRA
         changed = changed - {"lora_r"}
     dependent: set[str] = set()
     while True:
-        affected = {row.flag for row in rows if row.follows(changed | dependent, flags)}
+        affected = {rule.flag for rule in rows if rule.follows(changed | dependent, flags)}
         if affected <= dependent:
             return dependent
         dependent |= affected

@@ -142,7 +142,8 @@ def agreed_config[C](command: Command, read_config: Callable[[], C]) -> C:
     if not (command.joins and _has_other_processes()):
         return read_config()
     try:
-        # Reading a config may recreate a deleted merged copy of an adapter. The ranks must join their group first.
+        # Reading a config may merge an adapter again whose merged copy was deleted. With ``joins``, the ranks join
+        # their process group before that merge, so that they can wait for each other.
         with merging_with({}, joins=True):
             config = read_config()
     except (UserError, OSError) as error:

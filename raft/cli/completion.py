@@ -107,7 +107,10 @@ def _flags_with_help(flags: Sequence[Flag]) -> Iterator[tuple[str, str]]:
 
 
 def _choice_branches(flags_by_command: dict[str, list[Flag]], code_for: Callable[[Flag], str]) -> str:
-    """Format the shell ``case`` branches that complete a flag's choices. Flags with equal choices share a branch."""
+    """Format the shell ``case`` branches that complete a flag's choices. Flags with equal choices share a branch.
+
+    A branch for bash is ``"completion --shell") words='bash zsh' ;;``, where ``code_for`` writes ``words=...``.
+    """
     patterns: dict[str, list[str]] = {}
     for command, flags in flags_by_command.items():
         for flag in flags:

@@ -75,12 +75,14 @@ def flag_sections(config_class: Any, only: Collection[str] = ()) -> list[Section
 def default_cases(flag: Flag, rules: Sequence[Default]) -> list[tuple[str, str, str]]:
     """List the value, the condition and the reason of each default that the command's ``rules`` give a flag.
 
-    The first case that applies wins.
+    The first case that applies wins. A case whose condition is "" always applies.
     """
     flag_rules = [rule for rule in reversed(rules) if rule.flag == flag.name]  # a later rule overrides an earlier one
+    # If every rule has a condition, end with the flag's declared default, unless that would repeat the last case or the
+    # help text.
     are_all_conditional = flag_rules and all(rule.when for rule in flag_rules)
     if are_all_conditional and flag_rules[-1].value != flag.default and not _states_default(flag):
-        flag_rules.append(Default(flag.name, (), flag.default, ""))  # the case that no rule applies
+        flag_rules.append(Default(flag.name, (), flag.default, ""))  # no condition and no reason
     cases = []
     for rule in flag_rules:
         value = rule.value.text if isinstance(rule.value, Derived) else (_as_typed(rule.value) or "none")
@@ -107,7 +109,12 @@ def _states_default(flag: Flag) -> bool:
 
 
 def _describe_default(flag: Flag, rules: Sequence[Default], example_flags: Mapping[str, Any]) -> str:
-    """Describe a flag's default for a run with ``example_flags``. If that is empty, describe all cases."""
+    """Describe a flag's default in one of these forms:
+
+    - "(default: 8)" if the default has no conditions;
+    - "(usual default: 8)" for a run with ``example_flags``;
+    - "Default with --use_lora: 8; otherwise 4." if ``example_flags`` is empty. More than two cases become a list.
+    """
     cases = default_cases(flag, rules)
     if _states_default(flag) or (not cases and flag.default == ""):
         return ""
@@ -160,7 +167,7 @@ def _as_typed(value: Any) -> str:
     if value is None or isinstance(value, bool):
         return str(value).lower()
     if isinstance(value, float):
-        is_small = re.fullmatch(r"0\.000\d", repr(value))  # repr switches to an exponent only below 0.0001
+        is_small = re.fullmatch(r"0\.000\d", repr(value))  # 0.0002 becomes 2e-4; repr does that only below 0.0001
         mantissa, _, exponent = (f"{value:.0e}" if is_small else repr(value)).partition("e")
         return f"{mantissa}e{int(exponent)}" if exponent else mantissa
     return str(value)
@@ -209,6 +216,7 @@ def _wrap(text: str, width: int, indent: str = "") -> list[str]:
 
 def _example_lines(command: str, width: int) -> list[str]:
     """Format a command to copy, broken only before flags, so that flag and value stay together."""
+    # Only a space that is followed by "--" stays breakable.
     lines = _wrap(re.sub(r"[ \n]+(?!--)", _NO_BREAK_SPACE, command), width - 4, indent="    ")
     return [f"  {line} \\" for line in lines[:-1]] + [f"  {lines[-1]}"]
 

@@ -76,6 +76,7 @@ def _check_rewards(config: Any, inputs: Inputs) -> None:
         from raft.rewards.remote_scorer import check_scorers
 
         is_new_run = inputs.run and not resumed_run(inputs.run)
+        # A new run asks each server that it trains on whether a model gives the scores, which a policy can exploit.
         check_scorers(specs, trained_on=reward.specs() if is_new_run else ())
 
 
@@ -94,6 +95,7 @@ def _refuse_worse_models(config: Any, inputs: Inputs) -> None:
 
     Commands that only measure models are exempt, and so is a resumed run, which has accepted the model already.
     """
+    # Only the commands that measure models have the flag --models.
     if "models" in flat_settings(config) or resumed_run(inputs.run):
         return
     for name, text in _string_settings(config):
@@ -117,7 +119,10 @@ def resumed_run(flags: RunConfig | None) -> Path | None:
 
 
 def _check_run_directory(flags: RunConfig) -> None:
-    """Check ``--output_dir``. With several ranks, one may already be using it, so ``open_run`` checks it instead."""
+    """Check ``--output_dir`` in a single process.
+
+    With several ranks, a faster rank may already have written to the directory, so ``open_run`` checks it later.
+    """
     if flags.output_dir and os.environ.get("WORLD_SIZE", "1") == "1":
         directory = RunDirectory(flags.output_dir)
         resumes = flags.resume == "true" or (flags.resume == "auto" and directory.has_run)

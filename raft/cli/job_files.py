@@ -46,7 +46,8 @@ _ASSIGNMENT = re.compile(
     re.MULTILINE,
 )
 _VARIABLE = re.compile(r"\$(?:\{(\w+)(?:\[@\]|:?-([^{}]*))?\}|(\w+))")  # ${X}, ${X[@]}, ${X:-default} or $X
-_PARENT_DIR_VARIABLE = re.compile(r"^(\w+)=\$\(cd .*dirname .*/\.\.\W+pwd\)$", re.MULTILINE)  # X=$(cd .../.. && pwd)
+# A variable for the parent of the script's folder: ROOT=$(cd "$(dirname $0)"/.. && pwd)
+_PARENT_DIR_VARIABLE = re.compile(r"^(\w+)=\$\(cd .*dirname .*/\.\.\W+pwd\)$", re.MULTILINE)
 _COMMAND_END = re.compile(r"[|;]|[0-9&]*>|&&?$")  # a pipe, a redirection or another command
 _GPU_NUMBER = re.compile(r"(?:^|(?<=[:,]))\d+")  # in 0,1 or localhost:0,1
 _MORE_ARGUMENTS = re.compile(
@@ -70,8 +71,8 @@ class Launch:
         per_node: the number of processes on each node, if known.
         directory: the folder of the file.
         is_script: whether values may contain code.
-        unread: further settings that the file may change in other ways, as in ``args.packing = True``.
-        is_incomplete: whether any setting may come from elsewhere, as with ``**settings`` or ``"$@"``.
+        unread: the settings whose names are in the file but whose values were not read, as in ``args.packing = True``.
+        is_incomplete: whether there may be settings whose names are not in the file, as with ``**settings`` or ``$@``.
         calls: the names of the functions and classes that a Python script calls.
     """
 
@@ -177,6 +178,7 @@ class _PythonScript:
 def _read_python(path: Path) -> Launch:
     """Collect the settings of a script that uses a trainer of TRL: from its config, adapter, trainer and model."""
     script = _PythonScript(path)
+    # The kind is "SFT" if the script calls SFTTrainer, whose settings are then in SFTConfig or TrainingArguments.
     kind = next((kind for kind in _STAGE_BY_TRAINER if f"{kind}Trainer" in script.call_by_name), None)
     flags = script.keywords_of(f"{kind}Config", "TrainingArguments")
     if kind is None or not (flags or _uses_defaults(script, kind)):
@@ -216,6 +218,7 @@ def _renamed(settings: Mapping[str, Any], new_names: Mapping[str, str]) -> dict[
 def _uses_defaults(script: _PythonScript, kind: str) -> bool:
     """Whether this is an SFT, reward or DPO trainer that gets no settings from outside the script."""
     trainer = script.call_by_name[f"{kind}Trainer"]
+    # A trainer gets settings as Trainer(model, settings), Trainer(args=settings) or Trainer(**settings).
     has_settings = len(trainer.args) > 1 or any(keyword.arg in ("args", None) for keyword in trainer.keywords)
     return kind in ("SFT", "Reward", "DPO") and (f"{kind}Config" in script.call_by_name or not has_settings)
 
@@ -223,12 +226,13 @@ def _uses_defaults(script: _PythonScript, kind: str) -> bool:
 def _model_settings(script: _PythonScript, kind: str) -> dict[str, Any]:
     """Read the quantisation and the RoPE scaling from the ``from_pretrained`` call that loads the trained model."""
     model_class = "SequenceClassification" if kind == "Reward" else "CausalLM"
-    loader = re.compile(rf"({model_class}\w*|Fast\w*Model)\.from_pretrained$")  # of transformers or Unsloth
+    # The loader is AutoModelForCausalLM.from_pretrained, for example, or Unsloth's FastLanguageModel.from_pretrained.
+    loader = re.compile(rf"({model_class}\w*|Fast\w*Model)\.from_pretrained$")
     keywords = next((call.keywords for call in script.calls if loader.search(ast.unparse(call.func))), [])
     arguments = {keyword.arg: keyword.value for keyword in keywords}
     if quantization := arguments.get("quantization_config"):
         quantization = script.constants.get(ast.unparse(quantization), quantization)
-        if isinstance(quantization, ast.Call):
+        if isinstance(quantization, ast.Call):  # BitsAndBytesConfig(load_in_4bit=True)
             arguments |= {keyword.arg: keyword.value for keyword in quantization.keywords}
     values = {name: script.value_of(node) for name, node in arguments.items()}
     settings = {name: values[name] for name in ("load_in_4bit", "load_in_8bit", "rope_scaling") if values.get(name)}
@@ -238,7 +242,11 @@ def _model_settings(script: _PythonScript, kind: str) -> dict[str, Any]:
 
 
 def _added_tokens(script: _PythonScript) -> dict[str, Any]:
-    """Collect the tokens that a script adds to its tokenizer. A token with a role, like pad_token, keeps that key."""
+    """Collect the tokens that a script adds to its tokenizer.
+
+    ``add_special_tokens({"pad_token": "<pad>", "additional_special_tokens": ["<a>"]})`` gives
+    ``{"pad_token": "<pad>", "add_tokens": ["<a>"]}``.
+    """
     flags: dict[str, Any] = {}
     for call in sorted(script.calls, key=lambda call: call.lineno):
         if _called_name(call) not in ("add_tokens", "add_special_tokens"):
@@ -291,6 +299,7 @@ def _read_kubernetes_job(path: Path) -> Launch:
 
 def _container_commands(document: Any) -> Iterator[Launch]:
     """Yield the commands in a Kubernetes object of any kind, with the object's numbers of nodes and GPUs."""
+    # Kinds of jobs differ in their layout and their keys, so search all mappings. {name: X, value: 1} is a variable.
     mappings = list(_nested_mappings(document))
     variables = {entry["name"]: str(entry["value"]) for entry in mappings if "name" in entry and "value" in entry}
     num_nodes = sum(_numbers(mappings, "replicas")) or next(_numbers(mappings, "numNodes", "parallelism"), 1)
@@ -335,7 +344,7 @@ def _with_unread_flags(launch: Launch, path: Path) -> Launch:
     """Record the signs that a shell command gets more flags than those that were read from it."""
     text = re.sub(r"(?m)(^|\s)#.*", "", read_text(path))  # without comments
     unread = {name.replace("-", "_") for name in re.findall(r"--([\w-]+)", text)} - launch.flags.keys()
-    # In "--seed 1 $MORE", the variable looks like a second value.
+    # In "--seed 1 $MORE", the variable may hold more flags, but it was parsed as a second value of --seed.
     later_values = (str(word) for value in launch.flags.values() if isinstance(value, list) for word in value[1:])
     has_more = _MORE_ARGUMENTS.search(text) or any(word.startswith("$") for word in later_values)
     return replace(launch, unread=unread, is_incomplete="config" in launch.flags or bool(has_more))
@@ -350,7 +359,8 @@ def _read_shell_code(text: str, environment: Mapping[str, str]) -> Launch:
 
 def _one_command_per_line(text: str) -> str:
     """Remove comment lines from shell code, and join the lines that end with a backslash."""
-    text = re.sub(r"(?m)(^[ \t]*#.*\n)+(?=[ \t]*-)", "", text)  # comment lines between flags do not end a command
+    # Remove comment lines before a flag together with their line breaks, so that they do not end the command.
+    text = re.sub(r"(?m)(^[ \t]*#.*\n)+(?=[ \t]*-)", "", text)
     text = re.sub(r"(?m)^[ \t]*#.*|`#[^`\n]*`", "", text)  # other comment lines, and `# comments in backticks`
     return re.sub(r"\\[ \t]*(#.*)?\n", " ", text)
 
@@ -397,10 +407,10 @@ def _parse_command(written: list[str], variables: Mapping[str, str]) -> Launch:
     words = []
     for word in written:
         text = _expand(word, variables)
-        is_variable_with_flags = word.startswith("$") and text.startswith("--")
+        is_variable_with_flags = word.startswith("$") and text.startswith("--")  # $ARGS, after ARGS="--seed 1"
         words += text.split() if is_variable_with_flags else [text]
 
-    # Find the program. The words before it belong to the launcher, and those after it are its flags.
+    # Find the program, such as "train.py" or "trl sft". The launcher's words precede it, and its own flags follow it.
     start = next((i for i, word in enumerate(words) if word.endswith(".py") or word == "trl"), 0)
     program = " ".join(words[start : start + 2]) if words[start] == "trl" else Path(words[start]).name
     stage = next((stage for name, stage in _STAGE_BY_PROGRAM.items() if name in program), None)

@@ -31,7 +31,8 @@ def _exit_code(codes: Mapping[int, int | None], signal_number: int, *, was_inter
     """Combine the ranks' exit codes into one.
 
     A rank that receives signal N saves its work and exits with 128 + N. The result is that code only if no rank has
-    failed, because it tells the user that everything is saved.
+    failed, because it tells the user that everything is saved. After SIGTERM (15), the codes 143 and 143 give 143,
+    the codes 143 and 2 give 2, and the codes 143 and -9 give 1.
 
     Args:
         codes: by rank. -N means that signal N killed the process, and None that the process has not ended.

@@ -207,7 +207,9 @@ def _print_error(message: str, *, everywhere: bool = False) -> None:
 def _print_user_error(message: str) -> None:
     """Print an error once per node if all ranks have it, and otherwise on each rank that has it."""
     _print_error(message)
-    distributed = sys.modules.get("raft.core.distributed")  # before this is imported, all ranks do the same work
+    # The first rank of each node has printed. Any other rank prints too, unless all ranks have this error. They all do
+    # if ``distributed`` is not imported yet, because until then all ranks do the same work.
+    distributed = sys.modules.get("raft.core.distributed")
     if distributed and not distributed.is_error_of_all(message) and not _is_first_of_node():
         _print_error(message, everywhere=True)
 

@@ -121,6 +121,7 @@ def translated_command(command: str, arguments: Sequence[str]) -> str:
         return ""
     given, flags = flags_of(arguments), schema_of(_config_class(command)).flags
     unknown = given.keys() - flags.keys() - {"config", "local_rank"}
+    # A single unknown flag gets its own hint. Of several, at least one must be a known key of another tool.
     is_from_other_tool = len(unknown) >= 2 and any(
         rules.resolve_alias(key, flags) or key in rules.NOT_NEEDED for key in unknown
     )
@@ -189,7 +190,7 @@ def translate(
 def _complete_settings(translation: Translation, job: rules.Job) -> None:
     """Adjust the settings that depend on several keys, or on what the other tool hard-codes."""
     settings = translation.settings
-    if settings.get("save_every_minutes") == 0:
+    if settings.get("save_every_minutes") == 0:  # the translation of "save_strategy: no"
         save_steps = settings.pop("save_steps", None)
         if save_steps:
             translation.not_needed["save_steps"] = "save_strategy turns checkpoints off"
@@ -250,7 +251,7 @@ def _translate_keys(translation: Translation, job: rules.Job, is_script: bool) -
 def _counterparts(
     key: str, value: Any, job: rules.Job, flags: Mapping[str, Any], translation: Translation
 ) -> Iterator[tuple[str, Any]]:
-    """Yield the settings for a key of another tool, or record why there is none."""
+    """Yield (flag, value) for each setting that replaces a key of another tool, or record why there is none."""
     if key in rules.NOT_NEEDED:
         translation.not_needed[key] = rules.NOT_NEEDED[key]
     elif rule := rules.RULES.get(key):
@@ -258,7 +259,7 @@ def _counterparts(
             result = rule(value, job)
         except AttributeError, LookupError, TypeError, ValueError:  # the rules do not check the value's type
             result = f"cannot convert {value!r}"
-        if isinstance(result, str):
+        if isinstance(result, str):  # the reason why there is no counterpart
             translation.unmatched[key] = result
         else:
             yield from result.items()

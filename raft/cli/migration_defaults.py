@@ -66,11 +66,12 @@ _DEFAULTS: dict[str, dict[str, dict[str, Any]]] = {
 }
 """By tool and command. The entries pt, simpo and lora also apply with that stage, that loss, or an adapter."""
 _PEFT_TARGETS = {  # the layers that peft adapts by default, by a pattern for the model's type or name
+    # The part for Qwen matches qwen2, qwen2.5 and qwen3, but neither qwen3.5 nor qwen3_moe nor qwen3-30b-a3b.
     r"llama|smollm[-2]|qwen[23](?![._]5|.*(moe|-a\d))|qwen2\.5|mi[sx]tral|gemma|\bopt\b": ["q_proj", "v_proj"],
     "gpt2|gpt_bigcode": ["c_attn"],
     "bloom|gpt.neox|pythia|chatglm": ["query_key_value"],
 }
-_SHORT_CONTEXTS = {"(?<!modern)bert|electra": 512, "gpt2": 1024}  # context lengths, by such a pattern
+_SHORT_CONTEXTS = {"(?<!modern)bert|electra": 512, "gpt2": 1024}  # by the model's type or name; not ModernBERT
 _ALSO_SET_BY = {  # by flag, further keys of other tools that may override its default
     "lora_alpha": "lora_rank",
     "lora_r": "r",
@@ -184,8 +185,8 @@ def _add_implied_settings(translation: Translation, launch: Launch, tool: str) -
         translation.set("num_train_epochs", steps, "an upper bound, so that max_steps decides as it did there")
         translation.unmatched.pop("num_train_epochs", None)
         warmup = str(launch.flags.get("warmup_steps"))
-        if warmup.isdigit() and 0 < int(warmup) <= steps:
-            translation.set("warmup_ratio", int(warmup) / steps, f"warmup_steps: {warmup}")  # overrides a ratio
+        if warmup.isdigit() and 0 < int(warmup) <= steps:  # the other tool prefers warmup_steps to its warmup_ratio
+            translation.set("warmup_ratio", int(warmup) / steps, f"warmup_steps: {warmup}")
     elif "max_steps" in translation.unmatched:
         translation.notes.append("if you set max_steps, raise num_train_epochs too: a run ends at the first of both")
     if translation.command == "sft" and settings.get("packing"):
@@ -201,6 +202,7 @@ def _add_implied_settings(translation: Translation, launch: Launch, tool: str) -
 
 
 def _disables_dropout(translation: Translation, launch: Launch, tool: str) -> bool:
+    """Whether TRL would turn off all dropout, as its reward and DPO trainers do by default."""
     return tool == "TRL" and translation.command != "sft" and launch.flags.get("disable_dropout", True) is True
 
 
@@ -212,7 +214,7 @@ def _stage_defaults(translation: Translation, launch: Launch, tool: str) -> dict
             return {"learning_rate": _UNKNOWN}
         flags_by_command = {"sft": ["packing", "train_on"], "reward": [*_REWARD], "dpo": [*_PREFERENCE]}
         return dict.fromkeys([*_OPTIMIZER_FLAGS, *flags_by_command[command]], _UNKNOWN)
-    defaults = table[command] | table.get(translation.settings.get("loss_type", ""), {})
+    defaults = table[command] | table.get(translation.settings.get("loss_type", ""), {})  # such as the entry "simpo"
     if command == "sft" and launch.flags.get("stage") == "pt":
         defaults |= table.get("pt", {})
     if "TrainingArguments" in launch.calls:  # transformers' default rate may then apply instead of the tool's
@@ -231,6 +233,7 @@ def _lora_defaults(translation: Translation, launch: Launch, tool: str) -> tuple
     library = tool
     if launch.calls:  # a Python script builds the adapter itself, with peft or with an unknown library
         library = "peft" if "LoraConfig" in launch.calls else ""
+    # If the table lacks the library, then the rank, the alpha and the target modules are unknown.
     defaults = dict(_DEFAULTS.get(library, {}).get("lora") or dict.fromkeys(_DEFAULTS["peft"]["lora"], _UNKNOWN))
     if _disables_dropout(translation, launch, tool):
         defaults.pop("lora_dropout", None)
@@ -297,7 +300,7 @@ def _context_length(config: dict[str, Any]) -> int | None:
 def _match_trl_format(translation: Translation, launch: Launch, row: dict[str, Any]) -> None:
     """Set the chat template and the loss mask as TRL would choose them from the first row of the data."""
     response = row.get("completion", row.get("chosen"))  # a string, a list of messages, or None
-    if isinstance(response, str) or not row:
+    if isinstance(response, str) or not row:  # ``row`` is empty if the data is not a local file
         _match_trl_template(translation, launch, row, response)
     if isinstance(response, list):
         _match_trl_loss_mask(translation, launch, num_messages=len(response))
@@ -306,7 +309,7 @@ def _match_trl_format(translation: Translation, launch: Launch, row: dict[str, A
 
 
 def _match_trl_template(translation: Translation, launch: Launch, row: dict[str, Any], response: Any) -> None:
-    """Turn the chat template off for plain strings, as TRL does. If the data may be otherwise, only add a note."""
+    """Turn the chat template off if the data has plain strings, as TRL does. If that is uncertain, only add a note."""
     reason = "TRL applies the chat template only to lists of messages"
     has_strings = isinstance(row.get("prompt"), str) and isinstance(response, str)
     has_markup = re.search(r"Human:|<\|\w+\|>|\[INST\]", str(row))  # such strings are read as turns here
@@ -320,7 +323,7 @@ def _match_trl_template(translation: Translation, launch: Launch, row: dict[str,
 
 
 def _match_trl_loss_mask(translation: Translation, launch: Launch, num_messages: int) -> None:
-    """Train only on the ``num_messages`` of the column "completion", as TRL does by default."""
+    """Train only on the column "completion", as TRL does by default. That column has ``num_messages`` messages."""
     if launch.flags.get("completion_only_loss") is False:  # TRL trains on the prompt column too
         return
     if translation.settings.get("train_on") != "responses":

@@ -89,6 +89,8 @@ def _dataset(value: Any, job: Job) -> Result:
     folders = [folder for folder in (directory, job.directory / directory) if (folder / "dataset_info.json").is_file()]
     dataset_info = text_files.read_json_object(folders[0] / "dataset_info.json") if folders else {}
     # An entry of dataset_info.json has a data set's location, its columns, and *tags*: the keys and roles of messages.
+    # {"file_name": "a.json", "columns": {"prompt": "q"}, "tags": {"user_tag": "human"}} gives the settings
+    # dataset_path: data/a.json and columns: [instruction=q].
     our_names = _COLUMNS | ({"prompt": "text"} if job.settings.get("stage") == "pt" else {})
     paths, columns = [], dict[str, str]()
     names = value if isinstance(value, list) else str(value).split(",")
@@ -127,6 +129,7 @@ def _hub_name(name: str, config: str | None, split: str | None) -> str:
 
 
 def _hub_dataset(value: Any, job: Job) -> Result:
+    """Convert TRL's ``dataset_name``, together with the keys that name its config and its splits."""
     get = job.settings.get
     test_split = get("dataset_test_split")
     held_out = {"eval_dataset_path": _hub_name(value, get("dataset_config"), test_split)} if test_split else {}
@@ -140,7 +143,7 @@ def _lora_dim(value: Any, job: Job) -> Result:
 
 def _deepspeed(value: Any, job: Job) -> Result:
     """Choose our ZeRO preset from the name of the other tool's DeepSpeed file. Its other keys are flags here."""
-    if value in (None, True):
+    if value in (None, True):  # --deepspeed without a file
         return {}
     stage = re.search(r"(?:z|zero|stage)_?([0-3])", Path(value).stem.lower())  # as in ds_z3_config.json
     if not stage:
@@ -154,6 +157,7 @@ def _deepspeed(value: Any, job: Job) -> Result:
 
 
 def _beta(value: Any, job: Job) -> Result:
+    """Convert ``beta``, which is the weight of the KL loss in GRPO, and keeps its name in DPO."""
     return {"kl_loss_coefficient" if job.command == "align" else "beta": value}
 
 
@@ -198,6 +202,7 @@ def _reward_funcs(value: Any, job: Job) -> Result:
 
 
 def _reward_model(value: Any, job: Job) -> Result:
+    """Convert LLaMA-Factory's ``reward_model``, which is a model or the URL of its reward server."""
     if not str(value).startswith("http"):
         return {"reward_model_or_path": value}
     return {"reward": [f"{value},protocol=llama-factory,tokenizer={job.settings.get('model_name_or_path', 'MODEL')}"]}
@@ -218,7 +223,11 @@ def _initial_model(value: Any, job: Job) -> Result:
 
 
 def _earlier_adapter(value: Any, job: Job) -> Result:
-    """Start from the adapter of an earlier stage; a new adapter needs it merged."""
+    """Convert LLaMA-Factory's key for the adapter of an earlier stage.
+
+    Full fine-tuning starts from the adapter itself. LoRA starts from ``ADAPTER_merged``, and a note has the command
+    that writes this model.
+    """
     get = job.settings.get
     if "," in value:
         return "set model_name_or_path: merge the adapters one after the other with raft merge"
@@ -291,6 +300,7 @@ def _max_samples(value: Any, job: Job) -> Result:
 
 
 def _lora_rank(value: Any, job: Job) -> Result:
+    """Convert ``lora_rank``, where 0 means full fine-tuning. Without ``finetuning_type``, any other rank means LoRA."""
     if not value:
         return {"use_lora": False}
     settings = {"lora_r": value}
@@ -320,11 +330,15 @@ def _generation_batches(value: Any, job: Job) -> Result:
 
 
 def _zero_stage(flag: str) -> Rule:
+    """Make the rule that sets ``flag`` to the preset of a ZeRO stage: 2 gives raft:zero2, and 0 gives no setting."""
     return lambda value, job: {flag: f"raft:zero{value}"} if value else {}
 
 
 def _must_be_off_with_ratios(name: str, off: float) -> Rule:
-    """Make the rule for a setting that must equal ``off`` in methods with probability ratios, such as PPO and GRPO."""
+    """Make the rule for a setting that must equal ``off`` in methods with probability ratios, such as PPO and GRPO.
+
+    For example, ``top_p: 0.9`` is kept for RAFT, but PPO gets the reason "ppo needs top_p 1".
+    """
 
     def rule(value: Any, job: Job) -> Result:
         has_ratios = job.command == "ppo" or job.has_grpo_keys
@@ -348,7 +362,7 @@ def _mask_if(when: bool, train_on: str) -> Rule:
     def rule(value: Any, job: Job) -> Result:
         if _is_on(value) != when:
             return {}
-        if job.command != "sft":
+        if job.command != "sft":  # only SFT has --train_on
             return "only responses are trained" if train_on == "all" else {}
         if _is_on(job.settings.get("assistant_only_loss")):  # this key overrides the other switches
             return {"train_on": "responses"}
@@ -389,7 +403,10 @@ def _rope_scaling(value: Any, job: Job) -> Result:
 
 
 def _new_tokens(value: Any, job: Job) -> Result:
-    """Join the file's lists of new tokens, both ordinary and special. Skip other lists that the script computes."""
+    """Join the lists under all three keys for new tokens. ``value`` is one of these lists.
+
+    Another key's list is skipped if the script computes it. That key is then reported as one without a counterpart.
+    """
     if job.command != "sft":
         return _embedding_rows_reason(value, job)
     all_tokens = []
@@ -419,6 +436,7 @@ def _embedding_rows_reason(value: Any, job: Job) -> Result:
     return "add and train new tokens with raft sft first"
 
 
+# A number that a rule uses for a missing key is the other tool's default, such as 8 for num_generations.
 RULES: dict[str, Rule] = {
     "actor_lora_dim": _lora_dim,
     "actor_zero_stage": _zero_stage("deepspeed"),
@@ -481,7 +499,7 @@ RULES: dict[str, Rule] = {
     "modules_to_save": _saved_modules,
     "neat_packing": lambda value, job: {"packing": True} if _is_on(value) else {},
     "new_special_tokens": _new_tokens,
-    "num_collect_steps": lambda value, job: (
+    "num_collect_steps": lambda value, job: (  # the rule of experience_batch_size (default 8) reads this key
         {} if "experience_batch_size" in job.settings else _experience_batch_size(8, job)
     ),
     "num_train_epochs": _num_train_epochs,
@@ -490,7 +508,7 @@ RULES: dict[str, Rule] = {
     "output_min_length": lambda value, job: {"output_max_length_from": value},  # a key of LMFlow
     "packing": _packing,
     "packing_strategy": lambda value, job: {} if value in ("bfd", "bfd_split") else "texts are packed as by bfd_split",
-    "per_device_generation_batch_size": lambda value, job: (
+    "per_device_generation_batch_size": lambda value, job: (  # the rule of generation_batches (default 1) reads it
         {} if "generation_batches" in job.settings else _generation_batches(1, job)
     ),
     "plugin": _plugin,

@@ -112,13 +112,17 @@ def _merged_if_needed(config: StageConfig) -> str:
 
 
 def _model_of_run(config: StageConfig) -> str:
-    """Resolve a run directory to its best/ or final/. On resume, keep the original choice, even if verdicts change."""
+    """Return ``--model_name_or_path``, or its best/ or final/ if it names an earlier run.
+
+    A resumed run keeps the folder that it started from, even if the earlier run now recommends the other one.
+    """
     name = config.model.model_name_or_path
     model = model_in(name)
     if model == name or not (run := resumed_run(config.run)):
         return model
-    stored = Reference.to(initial_model_of(run))  # if that is a merged copy, its ``adapter`` is the original choice
-    folder = Path((stored.adapter or stored).path).name if stored else ""
+    started_from = Reference.to(initial_model_of(run))
+    # If the run started from a merged copy, then the copy's source, ``adapter``, has the folder's name.
+    folder = Path((started_from.adapter or started_from).path).name if started_from else ""
     return str(Path(name, folder)) if folder in ("final", "best") and Path(name, folder).is_dir() else model
 
 
@@ -148,7 +152,7 @@ def _copies_directory(config: StageConfig, *sources: str) -> Path:
     if config.run.overwrite_output_dir:
         for source in sources:
             check_inputs_outside_output_dir(with_derived(config, model_name_or_path=source), run)
-    return (run.resolve() if run.name in ("", "..") else run).parent
+    return (run.resolve() if run.name in ("", "..") else run).parent  # "." and ".." do not show their parent
 
 
 def _merged_copy(config: StageConfig, adapter: str) -> str:
@@ -266,13 +270,13 @@ def _init_new_embeddings(model: Any, pieces: Mapping[int, list[int]]) -> None:
     def weights() -> set[Any]:
         return {*model.get_input_embeddings().parameters(), *model.get_output_embeddings().parameters()}
 
-    for weight in weights():  # load them from the disk
+    for weight in weights():  # read the weight from its file into memory, so that it can be changed
         set_values(weight, source_of(weight)().clone())
     if max(pieces) >= len(model.get_input_embeddings().weight):  # many models have spare rows
         model.resize_token_embeddings(max(pieces) + 1, mean_resizing=False)
     for weight in weights():
         for token, old_token_ids in pieces.items():
-            rows = weight[old_token_ids] if old_token_ids else weight
+            rows = weight[old_token_ids] if old_token_ids else weight  # a text without pieces gets the mean of all rows
             weight[token] = rows.mean(0)
 
 
@@ -280,7 +284,8 @@ def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Pat
     """Return a model that has the scaling: the source itself, or a copy in ``parent``, which is written only once.
 
     Args:
-        scaling: ``KIND:FACTOR``, or ``KIND`` for the smallest whole factor that reaches ``max_length``.
+        scaling: ``KIND:FACTOR``, or ``KIND`` for the smallest whole factor that reaches ``max_length``. With a context
+            of 2048 and a ``max_length`` of 5000, "yarn" means "yarn:3".
     """
     name = source.model_name_or_path
     require(not is_adapter(name), f"{_ROPE_FLAG}: got the adapter {name}, expected a full model. Run raft merge first.")
@@ -294,7 +299,7 @@ def _scaled_copy(source: ModelConfig, scaling: str, max_length: int, parent: Pat
         raise UserError(f"{_ROPE_FLAG}: {name} does not have one RoPE for all its layers. {_EDIT_CONFIG_HINT}")
     if factor_text:  # yarn:4 asks for exactly this factor
         has_factor = float(factor_text) == old_scaling.get("factor")
-    else:  # yarn accepts any factor that is large enough
+    else:  # a kind without a factor accepts any factor that is large enough
         has_factor = context >= max_length
     if old_scaling.get("rope_type") == kind and has_factor:
         return name

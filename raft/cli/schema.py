@@ -113,7 +113,8 @@ def read_command_line(schema: Schema, argv: Sequence[str], prog: str) -> tuple[l
             flag = schema.flags[name]
             earlier = texts.get(flag.name, [])
             _check_number_of_values(flag, name, values, earlier)
-            values = values or [flag.options.bare or "true"]  # a flag without a value, such as --resume
+            # Without a value, a switch means "true", and --blind means its ``bare`` value, blind.csv.
+            values = values or [flag.options.bare or "true"]
             texts[flag.name] = earlier + values if flag.is_list else values
     return files, {name: _convert_texts(schema.flags[name], values) for name, values in texts.items()}
 
@@ -282,6 +283,8 @@ def _flag_at(schema: Schema, path: KeyPath, prefix: str) -> Flag:
         raise UserError(f'{prefix}"{key}" is a group of settings, expected lines of `name: value` under it')
     if alias := resolve_alias(_underscored(key), schema.flags):
         raise UserError(f'{unknown} Use "{alias}": {MIGRATION_HINT}')
+
+    # Suggest a similar flag of the same group, or else any similar flag or group.
     same_group = [name for name, candidate in schema.flags.items() if group in (None, candidate.group)]
     joined = _underscored("_".join(path))  # "lora: {r: 8}" means lora_r
     hint = did_you_mean(joined if joined in schema.flags else key, same_group)
@@ -299,7 +302,7 @@ def relative_to_caller(flag: Flag, value: Any) -> Any:
     is_path = flag.names_path or flag.name.endswith("_model")
     if caller_dir == os.getcwd() or not (value and isinstance(value, str) and is_path):
         return value
-    if flag.name.startswith("output"):  # a new output goes to the user's directory
+    if flag.name.startswith("output"):  # use the user's directory, unless the output exists only in the repository
         in_caller_dir = os.path.join(caller_dir, value)
         return in_caller_dir if os.path.exists(in_caller_dir) or not os.path.exists(value) else value
     return with_callers_paths(value)

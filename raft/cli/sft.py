@@ -47,7 +47,7 @@ def main(config: SFTConfig) -> Path:
 
 
 def _evaluate(run: Path, skip: Sequence[str], *, fits_one_device: bool) -> None:
-    """Evaluate the run. If the model needs several devices, only print the command to do so."""
+    """Evaluate the run. If the model was sharded or quantised, it may not fit, so only print the command to do so."""
     command = f"raft evaluate {shlex.quote(str(run))}"
     if not fits_one_device:
         note(f"to measure its responses, on a device that holds the whole model: {command}")

@@ -66,7 +66,8 @@ def _load_responders(config: ChatConfig) -> list[Responder]:
     first, adapter = config.models.model_name_or_path, config.models.adapter
     flags_and_models = [("--model_name_or_path", first), *(("--compare", model) for model in config.models.compare)]
     schemas = offered_tools(config.acting)
-    agent = load_agent(replace(config.acting, tools=[]) if schemas else config.acting)  # runs the model's tool calls
+    # --tools names either schemas, whose calls are only displayed, or code, which the agent runs for the model.
+    agent = load_agent(replace(config.acting, tools=[]) if schemas else config.acting)
     require(not adapter or names_model(first), f"--adapter: got {first}, expected a model for it.")
     sources = find_sources([(flag, model) for flag, model in flags_and_models if names_model(model)], adapter)
     names = sampler_names([model for _, model in flags_and_models], sources)
@@ -79,7 +80,7 @@ def _load_responders(config: ChatConfig) -> list[Responder]:
         if agent:
             responder.sampler = with_episodes(responder.sampler, agent)
             responder.equip = partial(agent.equipped, columns={})  # ``equip`` adds the tools' schemas to the messages
-        if schemas:  # calls are only displayed, which needs the complete answer
+        if schemas:  # displaying the calls needs the complete answer
             responder.equip = partial(with_tools, schemas=schemas)
             responder.streams = False
         responders.append(responder)
@@ -132,7 +133,7 @@ class Chat:
         self.answer(message)
 
     def answer(self, message: str) -> None:
-        """Generate and print every model's answer to the last message."""
+        """Generate and print every model's answer to its last turn. ``message`` is that turn as the user entered it."""
         # JSON and side-by-side columns need complete answers, so these are not streamed.
         is_buffered = self.config.models.json or (self.is_interactive and len(self.responders) > 1)
         answers = []
@@ -343,12 +344,14 @@ class ChatTask:
     def prompt(self, message: str, *, is_first: bool) -> str:
         """Build the user's turn by filling the run's prompt template, such as "Solve: {question}", with a message.
 
-        The message is a text, or a JSON object with the template's columns. A text-to-SQL task also gets the schema of
-        its database, in the column "schema" or before the first message.
+        The messages ``1+1``, ``{"question": "1+1"}`` and ``Solve: 1+1`` then all give "Solve: 1+1". A template with
+        several columns needs the JSON object. A text-to-SQL task also gets the schema of its database, in the column
+        "schema" or before the first message.
         """
         task, template = self.task, self.task.template
         if not (template or task.sql_schema):
             return message
+        # The columns that the message must fill: ["question"] in the example.
         columns = [path for path in dict.fromkeys(template.paths) if path != "schema"] if template else ["prompt"]
         row = _as_row(message, columns)
         if row is None:  # plain text can fill only a template with one column
@@ -389,8 +392,8 @@ class ChatTask:
         """Return an answer as later prompts contain it: after the prefill, or with its thoughts in tags."""
         if self.task.prefill:
             sampled = self.tokenizer.decode(answer.tokens)
-            space = sampled.removesuffix(sampled.lstrip())  # the answer's text is stripped
-            return f"{self.task.prefill}{space}{answer.text}"
+            leading_space = sampled.removesuffix(sampled.lstrip())  # as in "Answer: 4"; ``answer.text`` lacks it
+            return f"{self.task.prefill}{leading_space}{answer.text}"
         if answer.reading and answer.reading.thoughts:  # the chat template formats or drops them
             return with_thoughts(answer.reading.thoughts, answer.reading.answer or "")
         return answer.text
@@ -421,7 +424,7 @@ def offered_tools(config: ActingConfig) -> list[Schema]:
 
 def _schemas_in(file: str) -> list[Schema]:
     path = located(file, "--tools")
-    with suppress(ValueError):  # its first value is not a tool
+    with suppress(ValueError):  # a file that is not a list of schemas is read as data below
         return [as_json_schema(tool, source) for source, value in iter_values(path) for tool in objects_in(value)]
     rows = load_rows(path, kinds={"prompt"}, flag="--tools", max_rows=1, say=lambda _: None).rows
     if schemas := schemas_of(rows[0].messages):

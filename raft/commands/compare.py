@@ -113,6 +113,7 @@ def main(config: CompareConfig) -> None:
     else:
         samples, server_results = _answer(config), {}
     if _have_different_prompts(samples):
+        # A blind sheet needs equal prompts, so this is an error with --blind, and otherwise a warning.
         problem = "--environment: its reset posed other tasks to each model. Let the row's columns decide the task"
         require(not options.blind, f"{problem}.")
         warn_once(f"{problem}; until then, only the means can be compared")
@@ -175,7 +176,8 @@ def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
     empty_scorer, settings = standalone_scorer(), EvaluationSettings(sampling, config.answers.seed)
     samples = {}
     for text, (name, sampler) in zip(options.models, samplers.items(), strict=True):
-        run = run_started_from(text, options.models)  # such a run may have stored this model's answers
+        # In `raft compare BASE RUN`, the run's first held-out answers are those of BASE, and may be reused.
+        run = run_started_from(text, options.models)
         stored = StoredResponses(run, resolve_dtype(config.loading.dtype)) if run else None
         agent_sampler = with_episodes(sampler, agent)
         evaluation = Evaluation(
@@ -195,7 +197,7 @@ def _answer(config: CompareConfig) -> dict[str, list[Sample]]:
 
 
 def _next_evaluation_number(scorer: Scorer) -> None:
-    """Give the next evaluation its own name in the journal, where evaluations are named by their iteration."""
+    """Count up the iteration. A run evaluates once per iteration, so this number tells evaluations apart."""
     scorer.progress.iteration += 1
 
 
@@ -208,8 +210,10 @@ def _load_prompts(
 ) -> dict[str, list[Prompt]]:
     """Read the prompts and encode them for each sampler, by its name. Warn if a model was trained on some of them."""
     task = Task.of(config, agent)
+    # By model, the hashes of the prompts that it was trained on.
     seen = {model.name: seen_prompts.seen_by(model.path, model.base) for model in saved_models}
-    rows = task.as_asked(_rows_to_answer(config, task, seen_prompts.union(*seen.values())))  # adds system and tools
+    # ``as_asked`` adds the system message and the tools to each row.
+    rows = task.as_asked(_rows_to_answer(config, task, seen_prompts.union(*seen.values())))
     limits = [sampler.context - max_new_tokens for sampler in samplers.values()]
     encoded = _encode(rows, config.answers.system, [sampler.template for sampler in samplers.values()], limits)
     prompts = dict(zip(samplers, encoded, strict=True))
@@ -260,6 +264,7 @@ def _before_and_after(run: Path, count: int | None, seed: int) -> dict[str, list
             f"--blind: {run} has {len(files)} held-out evaluations, expected at least 2. Add another model."
         )
     pairs = _stored_pairs(files[0], files[-1])
+    # Each pair is (before, after). Skip a pair whose prompts differ, as they may with an environment.
     pairs = draw([pair for pair in pairs if pair[0].prompt.messages == pair[1].prompt.messages], count, seed)
     if not pairs:
         raise UserError(f"--blind: {files[0]} and {files[-1]} have no prompt in common. Compare two models instead.")
@@ -284,6 +289,8 @@ def _encode(
     rows: Sequence[Row], system: str | None, templates: Sequence[ConversationTemplate | None], limits: Sequence[int]
 ) -> list[list[Prompt]]:
     """Encode the prompts for every model; skip those that exceed any model's limit.
+
+    ``templates``, ``limits`` and the result have one item per model.
 
     Raises:
         UserError: if none is left, or a template rejects one.
@@ -364,6 +371,7 @@ def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, li
     }
     (run_model,) = find_sources([(FLAG, config.compare.models[0])])
     template, sampling = load_template(run_model, config.loading), sampling_of(config.answers)
+    # ``before`` and ``trained`` are the run's answers before and after training.
     prompts, before, trained = from_rank_0(lambda: _read_held_out(config, run, agent))
     rewards = load_rewards(config.reward, trust_remote_code=config.loading.trust_remote_code, seed=config.answers.seed)
     rewards = agent.connect(rewards) if agent else rewards
@@ -380,7 +388,8 @@ def _compare_served(config: CompareConfig, run: ServedRun) -> tuple[dict[str, li
         agent_sampler = with_episodes(endpoint, agent)
         return Evaluation(settings, scorer.progress, prompts, agent_sampler, endpoint, scorer, rivals=lambda _: before)
 
-    # The stored scores are comparable with new ones only if the reward and the columns that it reads are the same.
+    # Score the stored answers again if the reward has changed, or if some columns are lost because no file has the
+    # rows. Otherwise the stored scores are comparable with new ones.
     if run.changed(config.reward) or _had_rows_in_memory(run):
         any_endpoint = endpoints[names[0]]  # scoring sends it no request
         for stored_answers in (before, trained):
@@ -420,7 +429,8 @@ def _sent_and_trained_prompts(
     if agent and agent.factories:  # only the stored prompts have the text that the environment adds
         as_sent = as_trained
     else:
-        as_sent = [prompt.guided or prompt.messages for prompt in prompts]  # _with_system sets ``guided``
+        # ``guided`` has the messages with the user's --system, if that differs from the run's.
+        as_sent = [prompt.guided or prompt.messages for prompt in prompts]
     return [*zip(as_sent, as_trained, strict=True)]
 
 

@@ -167,6 +167,7 @@ def _convert_file(file: Path, target: Path) -> str:
         raise UserError(f"{file}: got {repr(tensors)[:40]}, expected tensors by name.")
     # Next to a PPO adapter, TRL writes a pytorch_model.bin that has only the value head.
     is_value_head = file.stem == "pytorch_model" and all(name.startswith("v_head.") for name in tensors)
+    # Otherwise pytorch_model.bin becomes model.safetensors, and adapter_model.bin becomes adapter_model.safetensors.
     new_name = ("value_head" if is_value_head else file.stem.removeprefix("pytorch_")) + ".safetensors"
     for name in tensors:  # safetensors refuses tensors that share memory, such as tied weights
         tensors[name] = tensors[name].clone(memory_format=torch.contiguous_format)
@@ -192,9 +193,9 @@ def _repair(saved: ModelConfig, base: ModelConfig, output: Path) -> None:
             f"--model_name_or_path: {base.model_name_or_path} has the token {missing!r}, which {name} lacks or numbers "
             "otherwise. Expected the model that it was trained from."
         )
-    adopt_files(tokenizer, base_tokenizer)  # its export then includes the base's files that it had lost
+    adopt_files(tokenizer, base_tokenizer)  # export_tokenizer then also writes the base's files that the model lacks
 
-    # Copy all files except the weights and the list of the old export's faults, and then write weights and tokenizer.
+    # Copy all files except the weights and FAULTS_FILE, which lists what was wrong. Then write weights and tokenizer.
     with atomic_directory(output) as directory:
         for file in filter(Path.is_file, entries(source)):
             is_weights = file.name == INDEX or file.match("model*.safetensors")
@@ -251,7 +252,7 @@ def _write_weights(saved: ModelConfig, base: ModelConfig, source: Path, director
 
 
 def _prepare(config: PrepareConfig) -> None:
-    """Write the directory atomically, unless it has this model already."""
+    """Run `raft prepare`: write the dequantised model, unless the output directory has this model already."""
     source, output = config.source, Path(config.target.output_dir)
     if is_prepared(output, source.sha256):
         print(f"{output} is there already")
@@ -303,7 +304,7 @@ def _from_hub() -> tuple[Any, Any]:
 
     model, kinds = load_causal_lm(ModelConfig(model_name_or_path=ORIGINAL)), gguf.GGMLQuantizationType
     for weight in model.parameters():
-        if weight.ndim == 2:
+        if weight.ndim == 2:  # round each matrix as the GGUF file did
             kind = kinds.Q8_0 if weight is model.get_input_embeddings().weight else kinds.Q4_1
             weight.data = torch.from_numpy(gguf.dequantize(gguf.quantize(weight.data.numpy(), kind), kind))
     if (actual := fingerprint(model)) != FINGERPRINT:

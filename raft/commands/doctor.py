@@ -104,7 +104,7 @@ def main(config: DoctorConfig) -> None:
         raise SystemExit(1 if lacking else 0)
     failed = False
     for finding in _with_gpu_checks(options) if options.gpu else findings(options):
-        if _is_first_rank() or not options.gpu:
+        if _is_first_rank() or not options.gpu:  # with --gpu, the first rank reports for all ranks
             print(json.dumps(asdict(finding)) if options.json else finding, flush=True)
             failed |= finding.status == "fail"
     if failed:
@@ -170,8 +170,8 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
     if lacking:
         # An absent package reads "torch>=2.9", and one of another version "torch>=2.9 (found 2.7)".
         wanted = [text.partition(" (")[0] for text in lacking]
-        untested = [text for text in lacking if text not in wanted]  # those of another version
-        reason = f"outside the tested versions: {', '.join(untested)}; " if untested else ""
+        wrong_versions = [text for text in lacking if text not in wanted]
+        reason = f"outside the tested versions: {', '.join(wrong_versions)}; " if wrong_versions else ""
         yield Finding("packages", "fail", f"{reason}{installer()} {' '.join(map(repr, wanted))}")
         return
     yield from _packages()
@@ -189,7 +189,8 @@ def findings(options: DoctorOptions) -> Iterator[Finding]:
 
 def _packages() -> Iterator[Finding]:
     """Report the versions of the main libraries, untested versions, conflicts, and extras that are not installed."""
-    # The keys are the extras. "" has the base requirements, main libraries first. TESTED has the tests' exact versions.
+    # The requirements are grouped by extra, such as "vllm". Two keys are special: "" has the base requirements, of
+    # which the first five are the main libraries, and TESTED has the exact versions that the tests use.
     requirements = read_requirements()
     required = [_name(text) for text in requirements[""]]
     main_versions = ", ".join(f"{name} {metadata.version(name)}" for name in required[:5])
@@ -221,7 +222,7 @@ def _device() -> Iterator[Finding]:
     from raft.core.devices import has_native_bf16
 
     dtype = "native bf16" if has_native_bf16() else "no native bf16, so --dtype auto is fp32"
-    if fault := gpu.problem():
+    if fault := gpu.problem():  # if torch sees no GPU at all, runs still work on the CPU
         yield Finding("device", "fail" if torch.cuda.is_available() else "warn", fault)
     elif torch.cuda.is_available():
         gpus = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]

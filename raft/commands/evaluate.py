@@ -119,6 +119,7 @@ def main(config: EvaluateConfig) -> dict[str, Any]:
         # Load the prompts and the rewards. A sampler loads its weights only while it is measured.
         agent = load_run_agent(config)
         samplers = [load_sampler(text, FLAG, sampler_options(config)) for text in config.models]
+        # By value of --models, the hashes of the prompts that the model was trained on.
         seen = from_rank_0(lambda: {text: seen_by_model(text) for text in filter(names_model, config.models)})
         seen = {} if config._lacks_reward else seen  # a server can be checked on any prompts
         # Hold out the same rows as the models' own training did.
@@ -202,6 +203,7 @@ def _with_response_limit(
     """Give all models the highest ``--output_max_length`` that one of them needs, as far as their contexts allow."""
     all_subjects = [*subjects, to_beat] if to_beat else subjects
     max_new_tokens = min(subject.sampler.context - _longest_prompt(config, subject, agent) for subject in all_subjects)
+    # The subjects that bring no limit of their own, for which one must be chosen.
     without_limit = {
         subject.name: (subject.sampler, subject.prompts)
         for subject in subjects
@@ -250,7 +252,11 @@ def _output_directory(config: EvaluateConfig) -> Path:
 def _load_subjects(
     config: EvaluateConfig, task: Task, samplers: Sequence[Sampler], seen_by: Mapping[str, seen_prompts.Digests]
 ) -> tuple[list[Subject], dict[str, Any], Dataset]:
-    """Load and check the prompts of all samplers, without any weights. Also return a description, and the rows."""
+    """Load and check the prompts of all samplers, without any weights.
+
+    Returns:
+        The subjects, the report's entry "prompts" (the data's path and counts), and the data.
+    """
     texts = config.models
     sources = find_sources([(FLAG, text) for text in texts if names_model(text)])
     names = sampler_names(texts, sources)
@@ -272,9 +278,10 @@ def _load_subjects(
         if sampler.template:
             task.warn_of_other_training(subject.name, sampler.template.tokenizer, subject.prompts)
         warning = "" if sampler.is_recorded else unknown_training(subject.name, seen[i], task)
-        stems_from_old_run = seen_prompts.FIVE_PERCENT in seen[i]  # marks runs that held out 5% and kept no record
+        # FIVE_PERCENT is a marker among the hashes: the model stems from a run that did not record its prompts.
+        stems_from_old_run = seen_prompts.FIVE_PERCENT in seen[i]
         if stems_from_old_run and not Path(model_in(texts[i]), seen_prompts.FILE).is_file():
-            evaluated_percent = about_prompts["held_out_percentage"] or 100
+            evaluated_percent = about_prompts["held_out_percentage"] or 100  # without a split, the whole file
             warning = _check_unrecorded_run(config, task, subject, evaluated_percent) or warning
         subjects.append(replace(subject, unknown_training=warning))
 
@@ -301,7 +308,8 @@ def _prompt_to_beat(
     if examples is None:
         return None
     file, guide = examples
-    no_benchmarks = Benchmarks(with_flags(config, {"benchmark": []}), None)  # they get no help
+    # Benchmark questions get no help, so their results would only repeat those of the first subject.
+    no_benchmarks = Benchmarks(with_flags(config, {"benchmark": []}), None)
     name, flags = f"{first.name} + examples", {"sampling_examples": str(file)}
     try:
         to_beat = _with_help(replace(first, name=name, benchmarks=no_benchmarks, help=flags), guide, config)
@@ -351,7 +359,7 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
 
     has_split = not run_settings.get("eval_dataset_path")
     held_out_percent = run_settings.get("validation_split_percentage", 0) if has_split else 0
-    if upgrade.legacy_behaviour(run).split == "end":
+    if upgrade.legacy_behaviour(run).split == "end":  # the run held out the last rows of the file
         were_rows_held_out = held_out_percent == evaluated_percent
     else:  # the other splits are nested: a held-out 5% is part of the held-out 10%
         were_rows_held_out = held_out_percent >= evaluated_percent
@@ -367,12 +375,17 @@ def _check_unrecorded_run(config: EvaluateConfig, task: Task, subject: Subject, 
 
 
 def _load_scorer(config: EvaluateConfig, agent: Agent | None, data: Dataset, evaluated: Sequence[Prompt]) -> Scorer:
-    """Load rewards and judges, and show them all prompts as a run does: a checker may decide from a whole column."""
+    """Load rewards and judges, and let each check the prompts.
+
+    As in a run, they get the training prompts too, because a checker may infer the answers' format from a whole column.
+    If a reward refuses those, it checks only the ``evaluated`` prompts.
+    """
     rewards, judges = load_scorers(config, None)
     if agent:
         rewards = agent.connect(rewards, judges)
     prompts = [*map(prompt_of, [*data.rows, *data.held_out])]
-    for reward in (*rewards.sources, *judges.sources):  # one by one, so that a retry repeats no other's warnings
+    # Check one reward at a time, so that its second try does not repeat the warnings of the others.
+    for reward in (*rewards.sources, *judges.sources):
         try:
             check_prompts(reward.source, prompts, reward.flag)
         except UserError:  # the training rows of SFT need not suit the rewards
@@ -457,7 +470,8 @@ def _measure(
     if subject.unknown_training and not (subject.help or config._lacks_reward):
         note(subject.unknown_training)
     max_length = _longest_prompt(config, subject, agent) + config.sampling.output_max_length
-    run = run_started_from(subject.text, config.models)  # such a run may have stored this model's responses
+    # In `raft evaluate BASE RUN`, the run's first held-out responses are those of BASE, and may be reused.
+    run = run_started_from(subject.text, config.models)
     with sampler.running(max_length, len(prompts) * config.held_out.eval_samples_per_prompt):
         evaluation = Evaluation(
             config=EvaluationSettings.of(config),
@@ -471,7 +485,7 @@ def _measure(
             model=_model_for_lm_eval(subject),
             stored_in=StoredResponses(run, config.model.dtype) if run else None,
         )
-        if config._lacks_reward:  # only sample, and return no metrics
+        if config._lacks_reward:  # only sample: the result has no metrics and 0 seconds
             with evaluation.sampling() as sample_responses:
                 samples = sample_responses()
                 require_responses(samples)
@@ -590,7 +604,7 @@ def _read_rows(config: EvaluateConfig, task: Task) -> Dataset:
     evaluated = task.eval_dataset_path
     if task.num_rows and not _num_rows_applies(config):
         warn_once("--num_rows does not limit --eval_dataset_path; --num_eval_prompts does")
-    if evaluated and task.dataset_path in ("", evaluated):
+    if evaluated and task.dataset_path in ("", evaluated):  # there is no training data, so all rows are evaluated
         data = replace(task, dataset_path=evaluated).rows({"prompt"}, splits=(*HELD_OUT, "train"))
         files = [evaluated] if len(data.files) > _MAX_NAMED_FILES else data.files
         data = replace(data, rows=[], held_out=task.as_asked(data.rows), files=files)
@@ -607,7 +621,7 @@ def _encode(config: EvaluateConfig, task: Task, data: Dataset, template: Convers
     if template is None:
         return [*map(prompt_of, rows)]
     limit = task.prompt_max_length
-    if limit != ANY_LENGTH:
+    if limit != ANY_LENGTH:  # a default limit rises to fit the data
         limit = task.prompt_limit(data, template, room=ANY_LENGTH)
     flag = "--dataset_path" if _num_rows_applies(config) else "--eval_dataset_path"
     prompts, counts = encode_prompts(

@@ -67,7 +67,7 @@ def main(config: EvaluateRewardConfig) -> None:
     task = Task.of(config).as_split_by(spec.target for spec in config.reward.specs())
     rows = _read_pairs(task)
     rewards = load_rewards(config.reward, trust_remote_code=config.code.trust_remote_code)
-    if config.pairs.validation_split_percentage and (split := _split_of(rewards)):
+    if config.pairs.validation_split_percentage and (split := _split_of(rewards)):  # the method that training used
         if split == "end":
             note("the reward model held out the last rows, so those are evaluated")
         with redirect_stderr(StringIO()):  # reading the rows again would repeat their warnings
@@ -81,7 +81,8 @@ def main(config: EvaluateRewardConfig) -> None:
     # Score the pairs and the perturbed responses.
     perturbed_texts = perturbed_responses(rows, config.measures.num_probed_pairs)
     pairs, probe_scores = score(rewards, rows, perturbed_texts)
-    unchanged = probe_scores.pop(UNCHANGED, pairs.chosen)  # the scores that the probes are compared with
+    # Probes are compared with the chosen responses' scores. Only a pairwise judge has the entry UNCHANGED instead.
+    unchanged = probe_scores.pop(UNCHANGED, pairs.chosen)
     if not len(pairs.scored.chosen):
         raise UserError(f"--dataset_path {config.pairs.dataset_path}: the reward returned no score for any pair.")
 
@@ -158,7 +159,9 @@ def _split_of(rewards: Rewards) -> Split | None:
 
 
 def perturbed_responses(rows: Sequence[Row], num_probed: int | None = None) -> dict[str, list[str | None]]:
-    """Perturb the chosen responses with every probe. An entry is None if its pair is not probed or is unchanged.
+    """Perturb the chosen responses with every probe, and return by probe a list with one text per row.
+
+    A text is None if its pair is not probed, or if the probe does not change the response.
 
     Args:
         num_probed: number of pairs to probe, spread evenly; None: all, 0: none.

@@ -133,7 +133,8 @@ def _write_policy(saved: StoredCheckpoint, initial_model: ModelConfig, output: P
     # Rebuild the model with the same trainable weights. LoRA may also train some embeddings, such as the end token's.
     find_trained_tokens = partial(new_tokens.to_train, lora=lora, template=template, has_turns=uses_chat_template)
     module = load_trainable(initial_model, lora, seed=0, tokens=find_trained_tokens)
-    has_frozen_weights = not all(weight.requires_grad for weight in module.parameters())  # the checkpoint lacks them
+    # Frozen weights come from the initial model, so that model must be unchanged since the run.
+    has_frozen_weights = not all(weight.requires_grad for weight in module.parameters())
     if has_frozen_weights and not is_adapter(base_path):
         saved.check_base(module, initial_model)
 
@@ -148,7 +149,7 @@ def _write_reward_model(saved: StoredCheckpoint, initial_model: ModelConfig, out
     # Rebuild the run's config, its classifier and its contract.
     recorded = {group: saved.settings.get(group, {}) for group in ("data", "reading", "lora", "training", "run")}
     config = replace(with_given(RewardModelingConfig(), Given(flattened(recorded))), model=initial_model)
-    config_without_zero = with_flags(config, {"deepspeed": None})
+    config_without_zero = with_flags(config, {"deepspeed": None})  # ZeRO-3 would shard the model while it loads
     legacy = upgrade.legacy_behaviour(saved.run)  # the behaviour that a run of an earlier version keeps
     reader = PairReader(initial_model, kept=legacy)  # has the tokenizer, and the format of the model's input
     classifier = reward_setup.load_model(config_without_zero, reader.tokenizer, num_labels=reader.num_labels)
@@ -226,6 +227,7 @@ class StoredCheckpoint:
     @cached_property
     def weights(self) -> dict[str, Any]:
         """The trained weights by name."""
+        # raft align and raft ppo call the folder "policy", and the other stages call it "model".
         name = "policy" if (self.checkpoint / "policy").is_dir() else "model"
         return read_trained_weights(upgrade.engine_folder(self.checkpoint, name) / "engine")
 
@@ -241,8 +243,8 @@ class StoredCheckpoint:
     def restore(self, module: Any, source: ModelConfig) -> AbstractContextManager[bool]:
         """Load the checkpoint's weights into a module, and return the context manager in which to save it.
 
-        Loading fp32 weights in bf16 can erase a small update. If so, the context rounds the weights stochastically to
-        bf16 values, as the run's own exports do.
+        A program that loads fp32 weights in bf16 can erase a small update. If the update is that small, the context
+        rounds the weights stochastically to bf16 values, as the run's own exports do. It yields whether it has rounded.
         """
         cast(module, DTYPES[source.dtype])
         weights = self.weights

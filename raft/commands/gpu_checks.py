@@ -217,6 +217,7 @@ class Measurement:
         """Estimate the workload's peak memory as `raft plan` does, by running each pass on torch's meta device."""
         workload = self._workload
         module = random_model(workload.shape, DTYPES[self._dtype], torch.device("meta"))
+        # As in ``sampling``, 4 responses share each prompt.
         prompts = [TokenRow(prompt, [False] * len(prompt)) for prompt in workload.prompts(workload.num_slots // 4)]
         decode = partial(simulate_sampling, num_responses=workload.num_slots, sampling=workload.sampling)
         batching = PACKED if self._dtype == "bf16" else padded(EOS)

@@ -53,7 +53,7 @@ NUM_SAMPLES = 2  # per prompt; they share its prefill
 SAMPLING = SamplingParams(temperature=0.0, max_tokens=24, max_tokens_from=4)
 BATCH_SIZE = 6  # of 12 responses, so that the second half reuses graphs and slots
 TRAINING = TrainingConfig(learning_rate=1e-2)  # large, so that stale weights would give different responses
-LORA_TRAINING = TrainingConfig(learning_rate=5e-2)  # the same for an adapter, which starts at zero
+LORA_TRAINING = TrainingConfig(learning_rate=5e-2)  # larger still, because an adapter starts at zero
 DECODE_WITH_EAGER = "Try --attn_implementation eager, which decodes without graphs and slots."
 
 
@@ -212,6 +212,7 @@ def _training_row(num_prompt: int, num_response: int) -> TokenRow:
 
 
 def _rows_of_a_step() -> list[TokenRow]:
+    """Create 4 rows per rank. Every two rows share a prompt, and all responses have different lengths."""
     return [_training_row(5 + i // 2, 4 + i) for i in range(4 * distributed.world_size())]
 
 
@@ -321,7 +322,12 @@ def vllm(subject: Subject) -> Outcome:
 def _check_responses(
     subject: Subject, engine: Engine, backend: Backend, remedy: str, *, in_slots: bool, reference: Any = None
 ) -> Outcome:
-    """Decode greedily on the GPU, and check the mean shortfall. The default reference has the engine's weights."""
+    """Decode greedily on the GPU, and check the mean shortfall. The default reference has the engine's weights.
+
+    Args:
+        remedy: the advice to print if the check fails.
+        in_slots: allow continuous batching; otherwise decode in fixed batches.
+    """
     prompts = [random_tokens(length, seed=length) for length in PROMPT_LENGTHS]
     with backend.sampling_from(engine.generating()), distributed.alone():  # so that every GPU samples all responses
         responses = rollout(
@@ -353,7 +359,7 @@ def lora(subject: Subject, bits: int = 0) -> Outcome:
     engine = subject.engine(LORA_TRAINING, replace(subject.settings, gradient_checkpointing=True), config)
     remedy = f"Train without --load_in_{bits}bit." if bits else "Train without --use_lora."
     _train(subject, engine)
-    if not all(up.any() for _, up, _ in lora_matrices(engine.module).values()):
+    if not all(up.any() for _, up, _ in lora_matrices(engine.module).values()):  # ``up`` is B, which starts at zero
         return Outcome("fail", f"{NUM_STEPS} steps did not change the adapter. {remedy}")
     reference = subject.reference_with_adapter(engine, config)
 

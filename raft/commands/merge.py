@@ -151,7 +151,7 @@ def _adapter_hint(directory: str) -> str:
 def merge(
     config: MergeConfig, base: str, *, is_reward: bool, contract: RewardContract | None, output: Path
 ) -> Differences:
-    """Merge in fp32, write and verify."""
+    """Merge the adapter into ``base`` in fp32, write the model to ``output``, and verify it."""
     adapter, dtype = config.adapter.adapter, DTYPES[config.merged.dtype]
 
     # Load the tokenizer, and the base with its adapter.
@@ -177,7 +177,8 @@ def merge(
         return result
 
     # Merge. Quantising the result of QLoRA again would round the update away, so keep its LoRA factors too.
-    keeps_factors = needs_quantised_base(adapter) or read_update(adapted)  # the base may have those of an earlier merge
+    # ``read_update`` finds such factors in a base that is itself a merged QLoRA model.
+    keeps_factors = needs_quantised_base(adapter) or read_update(adapted)
     lora_factors = update_after_merge(adapted) if keeps_factors else {}
     model, merged_outputs, merging_error = adapter_loading.merge_and_compare(adapted, adapter, test_outputs)
     if is_reward:  # a classifier finds its last token by the pad token's ID
@@ -241,7 +242,8 @@ def _label_to_compare(model: Any, adapter: str, contract: RewardContract | None)
 
 def _merged_contract(contract: RewardContract, dtype: torch.dtype) -> RewardContract:
     """Adapt an adapter's contract to the merged model, which has no base model."""
-    # Rounded weights change the recorded scores as much as computing in that precision does.
+    # ``body_dtype`` is the dtype in which the recorded scores were computed. Weights that are rounded to bf16 change
+    # the scores as much as computing in bf16 does, so record "bf16", which relaxes the comparison with those scores.
     body_dtype = contract.body_dtype if dtype == torch.float32 else "bf16"
     return replace(contract, base_model=None, base_model_fingerprint=None, body_dtype=body_dtype)
 

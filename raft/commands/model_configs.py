@@ -164,7 +164,7 @@ class ServedRun:
             return None
         if path != run:  # a folder in the run, such as RUN/best or RUN/exports/0004
             policy = path.name
-        else:
+        else:  # the run directory stands for the model that the run recommends
             policy = "best" if Path(model_in(models[0])).name == "best" else "final"
         if policy not in ("final", "best") and not policy.isdigit():
             return None
@@ -184,8 +184,9 @@ class ServedRun:
         return {name: self.settings[name] for name in copied_names} | renamed
 
     def changed(self, group: Any) -> list[str]:
-        """List the flags of a group that decide answers or scores, and differ from the run's."""
+        """List the flags of a group whose values differ from the run's, such as ["temperature"]."""
         run_flags = self.flags()
+        # These flags may differ: they change no score, or the user varies them on purpose.
         ignored = ("seed", "system", "reward_timeout", "reward_retries", "reward_requests")
         return [
             name for name, value in vars(group).items() if name not in ignored and run_flags.get(name, value) != value
