@@ -83,9 +83,11 @@ def checked_means(run: OnPolicyRun, sums: Sums) -> Sums:
     Raises:
         UserError: if the probability ratios of the iteration's first step are not 1 within rounding.
     """
+    # The other entries, such as ``loss`` and ``weight``, pass through unchanged.
     metrics = {name: value for name, value in sums.items() if name not in (*PER_TOKEN_METRICS, *EXTREME_METRICS)}
     token_sums = {name: sums[name] for name in PER_TOKEN_METRICS if name in sums}
     metrics |= mean_metrics(token_sums, {name: sums[name] for name in EXTREME_METRICS})
+    # No step has changed the weights since sampling, so the KL must be 0. A skipped step has no KL to check.
     is_first_step = not run.progress.steps_taken
     if is_first_step and metrics["weight"] and metrics["kl_k3"] > MAX_KL_OF_FIRST_STEP[run.config.model.dtype]:
         raise UserError(
@@ -112,7 +114,9 @@ def corrected_for_sampler(
 ) -> tuple[list[TokenRow], dict[str, float]]:
     """Apply truncated importance sampling to vLLM's samples: scale advantages by min(policy / sampler, cap).
 
-    The factor is per token, and positive, so it commutes with the clipping. A ``cap`` of 0 disables the correction.
+    vLLM's probabilities differ slightly from the policy's. If the policy gives a token 0.3 and vLLM gave it 0.2, the
+    token's advantage is multiplied by min(1.5, cap). The factor is positive, so it does not change which tokens are
+    clipped. A ``cap`` of 0 disables the correction.
 
     Returns:
         The corrected rows, and metrics of the difference between the policy's and vLLM's log-probabilities.
@@ -120,7 +124,7 @@ def corrected_for_sampler(
     corrected = [*rows]
     differences = []
     for i, (row, sample) in enumerate(zip(rows, samples, strict=True)):
-        if not sample.logprobs:  # only vLLM reports them
+        if not sample.logprobs:  # not sampled by vLLM, so there is nothing to correct
             continue
         log_ratios = np.array(row.values["old_logprobs"])[row.loss_mask] - sample.logprobs
         differences.append(log_ratios)

@@ -1,6 +1,6 @@
 """The interface of an algorithm, which is the loop's update step, and the switch from one algorithm to another.
 
-``raft.algorithms.online_dpo`` is a short example of an algorithm. docs/architecture.md explains how to add another.
+``raft.algorithms.online_dpo`` is a short example of an algorithm. docs/extending.md explains how to add another.
 
 A run has one *phase* per algorithm. Switching helps because RAFT learns fastest at first, and then loses entropy:
 
@@ -110,7 +110,10 @@ class Phase:
 
 @dataclass(frozen=True)
 class Switch:
-    """Two algorithms that share one optimizer and schedule. It has the ``Algorithm`` members that planning needs."""
+    """Two algorithms that share one optimizer and schedule, taken as one for planning memory, disk space and steps.
+
+    A switch has no ``update``. During training, :class:`Phases` decides which of the two algorithms updates the policy.
+    """
 
     config: AlignConfig
     first: Algorithm
@@ -159,7 +162,10 @@ def algorithms_with_configs(plan: Plan, config: OnPolicyConfig) -> list[tuple[Al
 
 
 def has_stalled(values: Sequence[float], patience: int) -> bool:
-    """Whether none of the last ``patience`` values beats the best earlier value by the fraction ``MIN_CHANGE``."""
+    """Whether none of the last ``patience`` values beats the best earlier value by the fraction ``MIN_CHANGE``.
+
+    With a patience of 2, [10, 8, 10.4] has stalled, because neither 8 nor 10.4 is more than 5% above 10.
+    """
     earlier = values[:-patience]
     if not earlier:
         return False
@@ -172,7 +178,8 @@ def has_stalled(values: Sequence[float], patience: int) -> bool:
 class Phases:
     """The phases of a run, and the rule that starts the second one.
 
-    Their state is in ``progress.memory``, a dict that every checkpoint saves.
+    Their state is in ``progress.memory``, a dict that every checkpoint saves. Its key ``switched_after`` is the last
+    iteration of the first phase, and is absent until the switch.
 
     Attributes:
         rule: the name and the number of ``--switch_when``; None with one phase. ``("iterations", 3)`` switches after 3
@@ -186,7 +193,7 @@ class Phases:
 
     @property
     def current(self) -> Phase:
-        """The phase of the iteration."""
+        """The phase that the current iteration belongs to."""
         has_switched = "switched_after" in self.progress.memory
         return self.all[1] if has_switched else self.all[0]
 

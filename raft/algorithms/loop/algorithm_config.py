@@ -46,15 +46,16 @@ class Needs:
     Attributes:
         ratios: the algorithm uses importance ratios per token, so all samples must come from the current policy.
             It reads the flags of the group ``algorithm``.
-        own_steps: ``--updates_per_iteration`` decides the rows of an optimizer step, not the batch size flags.
+        own_steps: it splits an iteration's rows into ``--updates_per_iteration`` optimizer steps. If false, the batch
+            size flags decide the rows of a step.
         selects: it trains only on the best ``--keep_per_prompt`` responses to each prompt.
         groups: it compares the responses to a prompt, so there must be several.
-        differences: it learns nothing from responses that all have the same reward.
+        differences: it learns only from differences between rewards, so responses with equal rewards teach it nothing.
         pairs: it trains on preference pairs, and reads the flags of the group ``dpo``.
         trains_once: it calls ``run.train`` once per iteration, so the schedule can fit the steps that it takes.
         defaults, lora_defaults: flag defaults that override the table in ``defaults``, without and with ``--use_lora``.
         is_like_raft: it trains with ``Raft.update``, and so has RAFT's defaults, learning-rate search, KL term
-            (anchor), and second try on unsolved prompts.
+            (anchor), and second try on unsolved prompts. ``selects`` is wider: raft++ selects, but has its own loss.
     """
 
     ratios: bool = True
@@ -95,17 +96,17 @@ NEEDS = {
 
 
 def needs_of(names: str) -> list[Needs]:
-    """Return the needs of the algorithm in ``--algorithm``, or of both in a switch."""
+    """Return the needs of each algorithm in ``--algorithm``: one entry for "raft", and two for "raft,grpo"."""
     return [NEEDS.get(name, Needs()) for name in names.split(",")]
 
 
 def is_like_raft(names: str) -> bool:
-    """Whether ``--algorithm`` names a single algorithm, which is RAFT or declares ``Needs.is_like_raft``."""
+    """Whether the whole run is like RAFT (``Needs.is_like_raft``): true for "raft", but false for "raft,grpo"."""
     return "," not in names and starts_like_raft(names)
 
 
 def starts_like_raft(names: str) -> bool:
-    """Whether the first algorithm in ``--algorithm`` is RAFT or declares ``Needs.is_like_raft``."""
+    """Whether the run's first algorithm is like RAFT: true for both "raft" and "raft,grpo"."""
     return needs_of(names)[0].is_like_raft
 
 
@@ -136,6 +137,7 @@ def keep_argument() -> str:
 
 def num_kept(text: str, strategy: str) -> int:
     """Parse ``--keep_per_prompt``, and check it against ``--collection_strategy``."""
+    # A number has at most nine digits, so it is always below ALL.
     require(bool(re.fullmatch(r"[1-9]\d{0,8}|all", text)), f"--keep_per_prompt: got {text}, expected N >= 1 or all.")
     require(
         text == "1" or strategy != "top",
@@ -261,7 +263,7 @@ class RaftConfig(Group):
 
     @property
     def k(self) -> int:
-        """Responses sampled for each one that is trained on."""
+        """The paper's k: responses sampled for each one that is kept."""
         if self.top_reward_percentage is not None:
             return round(1 / self.top_reward_percentage)
         return self.num_samples_per_prompt or 8
@@ -273,12 +275,12 @@ class RaftConfig(Group):
 
     @property
     def num_prompts(self) -> int:
-        """Prompts per iteration."""
+        """Prompts per iteration: b, or b*k with ``--collection_strategy top``."""
         return self.raft_batch_size * self.k if self.collection_strategy == "top" else self.raft_batch_size
 
     @property
     def samples_per_prompt(self) -> int:
-        """Responses sampled for each prompt of an iteration."""
+        """Responses sampled for each prompt: k, or 1 with ``--collection_strategy top``."""
         return 1 if self.collection_strategy == "top" else self.k
 
 
@@ -330,7 +332,10 @@ class AlgorithmConfig(Group):
 
     @property
     def switch_rule(self) -> tuple[str, int]:
-        """The parsed ``--switch_when``: "5" is ("iterations", 5), "entropy:3" is ("entropy", 3), "solved" has N = 2."""
+        """The parsed ``--switch_when``: the rule's name, and its number of iterations.
+
+        "5" is ("iterations", 5), "entropy:3" is ("entropy", 3), and "solved" is ("solved", 2).
+        """
         text = self.switch_when or ""
         if re.fullmatch(r"[1-9]\d*", text):
             return "iterations", int(text)
@@ -362,7 +367,7 @@ class AlgorithmConfig(Group):
 
     def for_phase(self, name: str) -> AlgorithmConfig:
         """Return the flags for the algorithm ``name``, which is one of the two in a switch."""
-        if not needs_of(name)[0].ratios:  # the other flags of this group are for policy gradients
+        if not needs_of(name)[0].ratios:  # such as raft: the flags are meant for the other phase, so reset them
             return AlgorithmConfig(algorithm=name)
         unset: dict[str, Any] = dict.fromkeys(SWITCH_FLAGS)
         return replace(self, algorithm=name, **unset)

@@ -48,8 +48,8 @@ _ANSWER_LAST_WORDS = {"expected", "output", "result", "response", "completion", 
 
 
 def has_learned_reward(flags: Mapping[str, Any]) -> bool:
-    """Whether a part of the reward is learned, and is not a checker."""
-    return RATER in learned_sources_by_name(flags, "reward").values()  # a rater gives a score, and no verdict
+    """Whether the reward includes a *rater*: a learned source, such as a reward model, that gives no verdict."""
+    return RATER in learned_sources_by_name(flags, "reward").values()
 
 
 def scaled_budget(budget: float, initial_length: float) -> float:
@@ -71,7 +71,11 @@ def reason_against_anchor(flags: Mapping[str, Any]) -> str | None:
 
 
 def describe_anchor(flags: Mapping[str, Any], *, is_default: bool) -> str | None:
-    """Describe the anchor of a run of RAFT, or say why a run that may need one has none."""
+    """Describe the anchor of a run of RAFT, or say why a run that may need one has none.
+
+    Args:
+        is_default: the anchor was left to the defaults. If the user has turned it off, there is nothing to explain.
+    """
     coefficient, budget = flags["kl_loss_coefficient"], flags["kl_budget"]
     if coefficient:
         intro = f"anchor: the loss holds the model near its start (--kl_loss_coefficient {coefficient:g}"
@@ -121,8 +125,9 @@ def reason_to_move_far(reward: RewardConfig, acting: ActingConfig, prompts: Sequ
     """Inspect the checkers and the columns that they read, to decide on the anchor.
 
     Returns:
-        Why the model may have to move far, in which case it gets no anchor. "" if the checkers test conditions, so
-        that it gets one. None if the question does not apply: the run has no checker, or has episodes with tools.
+        * A reason, such as "rule:math knows the right answer": the model may have to move far, and gets no anchor.
+        * "": the checkers test conditions, so the model gets the anchor.
+        * None: the checkers do not decide, because the run has none, or has episodes with tools.
     """
     sources = map(kind_of, valid_specs(vars(reward), "reward"))
     checkers = [source for source in sources if source.correct_score is not None]
@@ -138,12 +143,12 @@ def _classify(checker: Kind, prompts: Sequence[Prompt]) -> _Classified:
     spec = checker.spec
     if (spec.kind, spec.target) == ("rule", "json") and not spec.options.get("column"):
         return _Classified(_CheckerType.OTHER, "rule:json asks for a new form of answer")
-    declares_reference = has_reference(spec)  # None if unknown
+    declares_reference = has_reference(spec)  # True or False for a rule that declares it, and otherwise None
     if declares_reference:
         return _Classified(_CheckerType.REFERENCE, f"rule:{spec.target} knows the right answer")
-    if declares_reference is not None:
+    if declares_reference is not None:  # the rule declares that it has no reference
         return _Classified(_CheckerType.CONDITIONS)
-    if spec.kind not in ("function", "rule"):
+    if spec.kind not in ("function", "rule"):  # such as a server, which does not say which columns it reads
         return _Classified(_CheckerType.OTHER, f"{spec.name} may know the right answers")
 
     # The checker has no declaration. Find the columns of the data that it names, and see what they contain.
@@ -175,7 +180,8 @@ def _is_named_as_answer(column: str) -> bool:
 def _is_condition(column: str, prompts: Sequence[Prompt]) -> bool:
     """Whether a column only repeats what its prompt asks for, such as the words to use.
 
-    Words that all prompts share do not count: a prompt that lists every label does not reveal the right label.
+    The value "river" is a condition in "Write a poem with the word river". The value "positive" is not a condition if
+    every prompt asks "Is this positive or negative?": words that nearly all prompts share do not count.
     """
     prompt_words = [_words(*(turn["content"] for turn in prompt.messages)) for prompt in prompts]
     shared_words = boilerplate(prompt_words)

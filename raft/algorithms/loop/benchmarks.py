@@ -77,7 +77,7 @@ def is_lm_eval_task(text: str) -> bool:
 
 
 def benchmark_name(text: str) -> str:
-    """Name a benchmark after its file, without the folder and the suffixes."""
+    """Name a benchmark after its file: "data/sums.jsonl.gz" becomes "sums"."""
     return Path(text.removeprefix("raft:")).name.partition(".")[0]
 
 
@@ -118,7 +118,7 @@ class Benchmarks:
     Args:
         template: the model's chat template. Without it, questions are not tokenised.
         seen: digests of the prompts that the model is trained on. Such questions are skipped.
-        needs_new: refuse a file if all its questions are skipped.
+        needs_new: if all questions of a file are skipped, raise UserError. If false, leave that benchmark out.
 
     Attributes:
         questions: the prompts of each file, by the benchmark's name.
@@ -203,7 +203,8 @@ class Benchmarks:
                 bootstrap_iters=0,
                 log_samples=False,
             )["results"]
-        # A metric's key is "METRIC,FILTER", such as "acc,none" or "exact_match,strict-match".
+        # lm-eval's keys are "METRIC,FILTER". For the task gsm8k, "acc,none" becomes "skills/gsm8k_acc", and
+        # "exact_match,strict-match" becomes "skills/gsm8k_exact_match_strict-match". Other keys are not metrics.
         return {
             f"skills/{task}_{key.removesuffix(',none').replace(',', '_')}": float(value)
             for task, metrics in results.items()

@@ -3,7 +3,7 @@
 Most wrong responses are nearly correct, and sampling again mostly repeats them. An *exit* is a likely token that the
 policy did not sample. A *branch* is a response's prefix up to that position, followed by the exit. For example, if the
 policy wrote "2+2=5" and "4" was also likely, then "2+2=4" is a branch. Each round of the search decodes greedily from
-the likeliest branches that no response starts with yet.
+the likeliest branches that no response starts with yet. The resulting response is the branch's *continuation*.
 
 The *checker* is the reward that says whether a response is correct.
 
@@ -33,7 +33,7 @@ MAX_LENGTH_RATIO, MIN_TOKENS = 4, 32
 
 
 def are_too_long(samples: Sequence[Sample]) -> bool:
-    """Whether three quarters of an iteration's first responses are so long that a search would find no branch."""
+    """Whether a search would be futile, because three quarters of the first tries exceed ``LONG_RESPONSE`` tokens."""
     responses = first_tries(samples)
     num_long = sum(len(sample.response_tokens) > LONG_RESPONSE for sample in responses)
     return num_long >= 0.75 * len(responses)
@@ -86,8 +86,9 @@ class Branch:
     usual_length: int
 
     def mark(self, sample: Sample) -> None:
-        """Mark a sample as the continuation of this branch, and add the prefix's log-probability to its exits."""
+        """Mark a sample as the continuation of this branch."""
         sample.is_retry, sample.branched_at = True, len(self.beginning) - 1
+        # The decoder has summed only the tokens after the prefix. Add the prefix, so that all exits are comparable.
         sample.exits = [exit_._replace(logprob=self.logprob + exit_.logprob) for exit_ in sample.exits]
 
 
@@ -168,9 +169,10 @@ class BranchSearch:
         return [branch for siblings in chosen.values() for branch in siblings]
 
     def _likeliest_branches(self, responses: Sequence[Sample]) -> list[Branch]:
-        """List the likeliest new branches of one prompt's responses, assuming that each ends at their median length.
+        """List the likeliest new branches of one prompt's responses, up to ``MAX_BRANCHES`` and ``MAX_TOKENS``.
 
-        The likeliest exits of long responses are far from their end, so such a prompt gets few branches or none.
+        A branch is expected to end at the responses' median length. If that is 100 tokens, an exit at position 30
+        leaves 70 tokens to decode. Likely exits are early, so a prompt with long responses gets few branches or none.
         """
         usual_length = median_low(len(sample.response_tokens) for sample in responses)
         explored = [tuple(sample.response_tokens) for sample in responses]
@@ -209,7 +211,8 @@ def discard_by_length(continuations: Sequence[Sample], params: SamplingParams, m
 
     Args:
         params: the run's sampling parameters. By default, a continuation may run up to their length limit.
-        must_end: earlier samples. If the policy has finished one of them, its prompt's continuations must finish too.
+        must_end: the iteration's earlier samples, if the run discards cut-off responses. If one of the policy's has
+            ended before the length limit, then a continuation for the same prompt is discarded if it reaches the limit.
     """
     finished = (sample for sample in must_end if sample.source == POLICY and sample.finish_reason != "length")
     prompts_that_end = {sample.prompt_index for sample in finished}
@@ -225,7 +228,7 @@ def _length_fault(sample: Sample, params: SamplingParams, *, prompt_must_end: bo
     """Return the reason to discard a continuation for its length, or None."""
     length = len(sample.response_tokens)
     if sample.finish_reason == "eos":
-        return "branch too short" if length <= params.min_tokens else None
+        return "branch too short" if length <= params.min_tokens else None  # the length includes the EOS
     if sample.finish_reason != "length":  # a stop string has ended it
         return None
     if length < params.max_tokens:  # it was cut off at the lower limit of greedy_params, so it probably loops

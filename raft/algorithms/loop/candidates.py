@@ -6,7 +6,8 @@ environment. A prompt's ``tail`` is the end of its rendered text, which may alre
 a start of the response that the data supplies. A ``Draw`` identifies a sampling call, and seeds its samples.
 
 Start at :func:`load_candidates`. It returns one :class:`Candidates` for each value of the flag. A file of responses
-becomes the sampler :class:`WrittenResponses`.
+becomes the sampler :class:`WrittenResponses`. The class ``Candidate`` of ``raft.rewards`` is unrelated: it is any
+response that a reward scores.
 """
 
 import json
@@ -96,7 +97,11 @@ class Candidates:
         return candidates
 
     def _encoded(self, sample: Sample, prompt: Prompt, max_tokens: int) -> Sample:
-        """Give a sample the policy's prompt and tokens. A response with more than ``max_tokens`` is cut off."""
+        """Give a sample the policy's prompt and tokens. A response with more than ``max_tokens`` is cut off.
+
+        A response that cannot be encoded, such as one with a malformed tool call, is *aborted*: it gets no tokens, and
+        counts as cut off.
+        """
         tokens, loss_mask = list[int](), list[bool]()
         aborted = MALFORMED if has_malformed_call(sample) else sample.aborted
         try:
@@ -127,7 +132,7 @@ def _with_adapted_thoughts(sample: Sample, prompt: Prompt) -> Sample:
         sample = replace(sample, response=_response_to_train(sample, has_prefill))
 
     lacks_thoughts = not has_prefill and split_thoughts(sample.response) is None
-    if lacks_thoughts and unclosed_thoughts_in(prompt.tail):  # the template closes the thoughts before such an answer
+    if lacks_thoughts and unclosed_thoughts_in(prompt.tail):  # "42" is parsed as "<think></think>42"
         return replace(sample, as_sampled=THINK + END_THINK + sample.response)
     return replace(sample, as_sampled=None)
 
@@ -194,8 +199,9 @@ def load_candidates(
     name_counts = Counter(name_and_target(text)[0] for text in config.pool.candidates)
     for text in config.pool.candidates:
         name, target = name_and_target(text)
-        if name_counts[name] > 1 and text.startswith("llm:"):  # one model with other options, such as max_tokens=64
-            name = re.split("[/:=]", text)[-1]  # the last option's value, such as "64"
+        # Two sources may differ only in their options: "llm:model,max_tokens=64" and "llm:model,max_tokens=256".
+        if name_counts[name] > 1 and text.startswith("llm:"):
+            name = re.split("[/:=]", text)[-1]  # the last option's value: "64" and "256"
         name = recorded_names.get(text, name)
         require(name != POLICY and name not in sources, f"{FLAG}: the name {name} is taken; write NAME={target}.")
         if names_file(target):
@@ -230,13 +236,15 @@ def _sampler_options(config: OnPolicyConfig) -> SamplerOptions:
     timeout = reward.reward_timeout
     if not _user_set_timeout(config):  # the default suits a scorer, and a teacher writes for longer
         timeout = SamplerOptions().remote.timeout
+    # The 1 is the number of responses per request.
     remote = RemoteSettings(timeout, reward.reward_retries, 1, reward.reward_requests)
     return SamplerOptions(loading, remote=remote, is_guest=True, length_flags=given_length_flags(config))
 
 
 def _user_set_timeout(config: OnPolicyConfig) -> bool:
     """Whether the user set ``--reward_timeout``."""
-    # A run's config.yaml without ``origins`` makes every flag look chosen, even these two, which users rarely set.
+    # A run's config.yaml lists all flags. Without its ``origins``, which say who set each one, all look like choices.
+    # Two flags that users rarely set reveal that case. Then only a timeout other than the default counts as chosen.
     every_flag_looks_chosen = is_choice(config, "reward_requests") and is_choice(config, "adam_epsilon")
     if every_flag_looks_chosen:
         return config.reward.reward_timeout != RewardConfig.default("reward_timeout")
@@ -325,7 +333,7 @@ class WrittenResponses(Sampler):
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :meth:`Sampler.sample`."""
-        written = [
+        written = [  # (prompt index, response, finish reason)
             (index, text, "eos") for index, prompt in enumerate(prompts) for _, text in self._responses_to(prompt)
         ]
         return text_samples(written, prompts, draw, self.identity)
@@ -382,7 +390,8 @@ class WrittenResponses(Sampler):
 def with_answered_prompts_first(prompts: Sequence[Prompt], samplers: Iterable[Sampler], seed: int) -> list[Prompt]:
     """Reorder prompts so that the run's seeded shuffle yields those with written responses first.
 
-    A short run might otherwise never reach them.
+    A short run might otherwise never reach them. For example, if the shuffle draws the indices 2, 0, 1, then a prompt
+    with a written response moves to index 2.
     """
     files = [sampler for sampler in samplers if isinstance(sampler, WrittenResponses)]
     if not files:
@@ -426,7 +435,7 @@ def _prompt_and_response(row: object, source: str, *, is_json: bool) -> tuple[ob
 
 
 def _parse_prompt(prompt: object, source: str) -> Sequence[Message]:
-    """Parse a prompt cell. A table stores messages as text, but a plain question can also look like a list."""
+    """Parse a prompt cell. The text '[{"role": "user", "content": "Hi"}]' is messages, but "[1, 2]" is a question."""
     if isinstance(prompt, str) and not _is_dialogue(parse_nested(prompt)):
         return [user(prompt)]
     return parse_messages(parse_nested(prompt), source, "prompt")

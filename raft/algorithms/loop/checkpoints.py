@@ -5,8 +5,9 @@
 * An *export*, such as ``best/`` or ``final/``, is the policy in the format of transformers or peft.
 
 ``raft.engine.keeper`` writes the checkpoints and ``best/``. This module adds what only the on-policy loop has: the
-journal, checkpoints inside an iteration, and writing in the background. The *backlog* is the queue of those writes.
-It *defers* them if a thread writes in the background. A *default checkpoint* is one that the user has not asked for.
+journal, checkpoints inside an iteration, and writing in the background. The *backlog* is the queue of all writes. If
+``backlog.defers``, a thread runs them later, and otherwise each runs at once. A *default checkpoint* is one that the
+user has not asked for.
 """
 
 from collections.abc import Callable, Iterator, Mapping
@@ -53,7 +54,7 @@ def minutes_between_checkpoints(flags: RaftConfig, num_trained: int) -> float | 
     The default is about one minute per GiB of checkpoint, so a small model gets a checkpoint after every iteration.
     """
     if flags.save_every_minutes is not None:
-        return flags.save_every_minutes or None
+        return flags.save_every_minutes or None  # 0 means never
     if flags.save_every_n_iterations is not None:
         return None
     return usual_minutes(num_trained)
@@ -64,7 +65,8 @@ class Checkpoints:
     """The part of a run that saves and restores its engines and its progress, and exports the policy.
 
     Attributes:
-        recorded: the last iteration whose update is complete, and whose metrics are reported.
+        recorded: the last iteration whose update is complete, and whose metrics are reported. While iteration 5 samples
+            its responses, ``progress.iteration`` is 5 and ``recorded`` is 4.
         export_versions: maps each export that this process wrote to its (iteration, optimizer steps).
         seen: the prompts that the policy has trained on, which are saved with checkpoints and exports.
         sample_bytes: the disk space that the samples of all iterations need.
@@ -143,7 +145,8 @@ class Checkpoints:
         progress.reconsider_stopping(self.config.stopping)
         # Inside an iteration, the weights that sampled its responses are gone, so the journal must have every result.
         is_within_iteration = progress.steps_taken > 0
-        # In a complete journal, a missing result is an error, and is not computed again.
+        # In a complete journal, a missing result is an error, and is not computed again. Only ``raft.runs.upgrade``
+        # sets "needs_journal" to false, for a checkpoint that resumes without its journal.
         self.journal.complete = is_within_iteration and state.get("needs_journal", True)
         if distributed.is_main():
             self.directory.forget_after(progress.iteration)  # deletes the files of later iterations
@@ -186,13 +189,13 @@ class Checkpoints:
     def export(self, name: str) -> None:
         """Save the policy for transformers, or its adapter for peft, to the folder ``name`` of the run directory."""
         path = self.directory.path
-        if name != "final":
+        if name != "final":  # such as exports/000002
             self._export(name)
         elif self.directory.backlog.defers:  # if this write fails, the end of the run tries again
             with Extra("writing final/ in the background", is_joint=True).attempt() as attempt:
                 self._export(name)
             self.keeper.attempts[name] = attempt
-        else:
+        else:  # final/ must be written now, even if that means deleting default checkpoints and best/
             write_freeing_space(path, partial(self._export, name))
             # The keeper may have skipped best/ for lack of time or space. Then best/ can share the files of final/.
             should_have_best = self.keeper.is_at_best and self.keeper.policy.keeps_best
@@ -208,10 +211,10 @@ class Checkpoints:
         with self.progress.timed("saving"):
             same_version = [other for other, other_version in self.export_versions.items() if other_version == version]
             reusable = [other for other in same_version if self._is_written(other)]
-            if not reusable:
+            if not reusable:  # write the weights; ``complete`` then adds the record of seen prompts to the folder
                 base_model = self.config.model.model_name_or_path
                 export_later(backlog, policy, self.tokenizer, path, base_model=base_model, complete=self._seen_writer())
-            elif name not in reusable:
+            elif name not in reusable:  # another export has these weights, so reuse its files
                 with failing_together():
                     if distributed.is_main():
                         backlog.add(export_again, self.directory.path / reusable[0], path)
@@ -219,7 +222,7 @@ class Checkpoints:
 
     def _is_written(self, name: str) -> bool:
         """Whether the export ``name`` exists, once any pending optional write of it has finished."""
-        if name not in self.keeper.attempts:
+        if name not in self.keeper.attempts:  # the write was not optional, so a failure would have ended the run
             return True
         return not self.keeper.has_failed(name) and distributed.broadcast((self.directory.path / name).is_dir())
 

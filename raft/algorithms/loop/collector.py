@@ -11,7 +11,8 @@ A *phase* is the current algorithm with its settings. A ``Draw`` identifies a sa
 A *checker* is a reward that says whether a response is correct. A response is *cut off* if it reaches the length limit.
 
 The *second try* first decodes *branches*: a wrong response's prefix, followed by an *exit*, which is a likely token
-that the policy did not sample. Then it samples the remaining unsolved prompts with few-shot examples.
+that the policy did not sample. Then it samples the remaining unsolved prompts with few-shot examples. A *retry* is the
+wider term: a second try, or a later round's response to a prompt whose earlier responses have failed.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -148,7 +149,7 @@ class Collector:
         self._resolve_cut_off(config, samples)
         if self._discards_bad_responses:
             self.progress.memory[_SKIPS_LOW_TIES_KEY] = True
-            skip_low_ties(config, self.scorer.rewards, samples)
+            skip_low_ties(config, self.scorer.rewards, samples)  # such as a prompt's responses that all score 0
         return samples
 
     def _second_tries(self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample]) -> list[Sample]:
@@ -157,11 +158,13 @@ class Collector:
         params = config.sampling.for_training()
         special = SpecialTokens.from_tokenizer(template.tokenizer, params.stop) if template else SpecialTokens()
         search = BranchSearch(samples, params, second_try.max_prompt_length, special)
-        must_end = samples if avoids_cut_off(config, self.progress) else ()  # see discard_by_length
+        # If the run discards cut-off responses, a branch must finish if an earlier response to its prompt has finished.
+        must_end = samples if avoids_cut_off(config, self.progress) else ()
         scoring_needs_device = self.measures.uses_kl_penalty or learned_sources_by_name(vars(config.reward), "reward")
 
         all_samples = [*samples]
         branches = search.next_round(all_samples)
+        # Keep the sampler ready between the rounds, unless scoring needs the device for forward passes.
         with self._sampler_kept_ready(config) if branches and not scoring_needs_device else nullcontext():
             while branches:
                 has_next_round = search.rounds_left > 0
@@ -172,7 +175,7 @@ class Collector:
                 self._resolve_cut_off(config, all_samples)
                 branches = search.next_round(all_samples)
             all_samples += self._few_shot_tries(phase, second_try, all_samples)
-        return all_samples[len(samples) :]
+        return all_samples[len(samples) :]  # only the second tries
 
     def _sample_branches(
         self,
@@ -286,7 +289,8 @@ class Collector:
             k = len(response_numbers)
             # Seed each response as fixed sampling would, so that both strategies get the same responses.
             draw = replace(draw, numbers=seed_ids(config, [*prompts], response_numbers))
-        is_retry = bool(earlier) and strategy != "dynamic"  # dynamic sampling takes new prompts
+        # A later round samples the same prompts again, except with dynamic sampling, which takes new prompts.
+        is_retry = bool(earlier) and strategy != "dynamic"
         return self._sample_policy(phase, prompts, k, draw, is_retry=is_retry)
 
     def _sample_policy(
@@ -305,8 +309,9 @@ class Collector:
             if on_ended:
                 draw = replace(draw, on_ended=lambda sample: on_ended(replace(sample, is_retry=is_retry)))
             samples = _renumbered(self.sampler.sample(list(prompts.values()), k, params, draw), list(prompts))
-        if not is_retry:  # a retry may cover only prompts on which even a working tool fails
-            check_calls(samples, draw)  # stops the run if a tool is broken
+        # Stop the run if a tool is broken. Retries are not checked: even a working tool may fail on all their prompts.
+        if not is_retry:
+            check_calls(samples, draw)
         sampled_with = config.sampling.sampled_with(config.model.model_name_or_path)
         return [replace(sample, is_retry=is_retry, sampled_with=sampled_with) for sample in samples]
 

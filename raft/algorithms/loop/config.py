@@ -359,7 +359,7 @@ class OnPolicyConfig(CommandConfig):
 
     @property
     def discards_wrong(self) -> bool:
-        """Whether responses that a checker rejects are discarded. By default, only selecting algorithms do so."""
+        """Whether responses that a checker rejects are discarded. By default, raft does so, but grpo does not."""
         applies = self.needs.selects or bool(self.discard.discard_wrong)
         return applies and self.discard.discards_wrong(self.raft.collection_strategy)
 
@@ -375,12 +375,12 @@ class OnPolicyConfig(CommandConfig):
 
     @property
     def is_anchored(self) -> bool:
-        """Whether the loss has RAFT's KL term, the anchor. With two phases, only the second has a KL term."""
+        """Whether the loss has RAFT's KL term, the anchor. Only ``raft align`` with a single phase can have it."""
         return False
 
     @property
     def other_models(self) -> dict[str, tuple[str, str]]:
-        """The models in training that do not start from the policy's weights: ``{name: (flag, path)}``."""
+        """The other trained models that have their own initial weights, such as a critic: ``{name: (flag, path)}``."""
         return {}
 
     defaults: ClassVar[tuple[Default, ...]] = ON_POLICY
@@ -460,22 +460,25 @@ class AlignConfig(OnPolicyConfig):
             check_unchanged(self.step, algorithm, expected="raft")
         if not needs.pairs:
             check_unchanged(self.dpo, algorithm, expected=f"--algorithm {ONLINE_DPO}")
-        if needs.pool:  # it accepts all flags of the groups ``guidance`` and ``pool``
+        if needs.pool:  # such as raft, which accepts all flags of the groups ``guidance`` and ``pool``
             return
-        exempt: tuple[str, ...]
+        exempt: tuple[str, ...]  # the flags of those groups that the algorithm accepts
         if needs.ratios:  # such as grpo
             expected = "raft: importance weights need samples of the current policy"
             exempt = ()
         else:  # such as online-dpo, which can train on guided responses and on those of other models
             expected = "raft"
             exempt = ("candidates", "candidates_per_prompt", *vars(self.guidance))
-        if self.pool.second_try == "false":
+        if self.pool.second_try == "false":  # any algorithm may be told to skip the second try
             exempt = (*exempt, "second_try")
         for group in (self.guidance, self.pool):
             check_unchanged(group, algorithm, expected=expected, exempt=exempt)
 
     def phases(self) -> tuple[AlignConfig, AlignConfig]:
-        """Split the config of ``--algorithm FIRST,SECOND`` by algorithm. Only FIRST uses rejection sampling's flags."""
+        """Split the config of ``--algorithm FIRST,SECOND`` into one config for each algorithm.
+
+        FIRST keeps the flags for selecting responses, such as the discard rules. SECOND gets their defaults.
+        """
         flags = self.algorithm
         first, second = map(flags.for_phase, flags.algorithm.split(","))
         rate = self.training.learning_rate if flags.switch_learning_rate is None else flags.switch_learning_rate
@@ -506,6 +509,7 @@ class AlignConfig(OnPolicyConfig):
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
+        """Name the settings of the demo that conflict with the user's algorithm or ``--top_reward_percentage``."""
         ignored: set[str] = set()
         if not needs_of(given.get("algorithm", "raft"))[0].selects:
             ignored |= ONLY_FOR_RAFT
@@ -546,7 +550,7 @@ def _overruled_step_settings(given: Given) -> set[str]:
     search_settings = {"target_step", "learning_rate"}  # in a search, the file's rate is only the first one
     is_raft = starts_like_raft(given.get("algorithm", "raft"))
     if given.origin("algorithm") == "user" and not is_raft:  # such as --algorithm grpo: only RAFT searches for a rate
-        return search_settings if given["target_step"] else set()
+        return search_settings if given["target_step"] else set()  # with target_step 0, the file's rate is fixed
 
     # A run's config.yaml also lists RAFT's default rate, which suits neither another algorithm nor a new --use_lora.
     if not _has_default_search_of_run(given):
@@ -558,7 +562,7 @@ def _overruled_step_settings(given: Given) -> set[str]:
 
 def _has_default_search_of_run(given: Given) -> bool:
     """Whether the config file is a run's config.yaml, with RAFT's default ``target_step`` and first rate."""
-    # A run saves all flags, also these two, which users rarely set.
+    # A run saves all flags. A hand-written file hardly ever has both of these two.
     is_saved_by_run = all(given.origin(name) == "file" for name in ("adam_epsilon", "changed_inputs"))
     has_default_values = given["target_step"] == TARGET_STEP and given.get("learning_rate") in FIRST_RATE.values()
     return is_saved_by_run and has_default_values

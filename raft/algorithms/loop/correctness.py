@@ -47,7 +47,7 @@ def min_correct_reward(discard_below: float | None, rewards: Rewards) -> float:
         return -math.inf
     if all(reward.source.is_penalty for reward in rewards.sources):  # a penalty is 0 at best
         return 0.0
-    return 1.0
+    return 1.0  # such as a function that returns 0 or 1
 
 
 def pass_at_k(samples: Sequence[Sample], n: int, threshold: float, *, has_checkers: bool = False) -> dict[str, float]:
@@ -80,7 +80,7 @@ def _is_wrong(sample: Sample, threshold: float) -> bool:
 
 
 def is_solution(sample: Sample) -> bool:
-    """Whether a response is correct, and may be trained on."""
+    """Whether a response is a *solution*: correct, and not discarded, so that it may be trained on."""
     return bool(sample.correct) and not sample.discarded
 
 
@@ -90,13 +90,17 @@ def solved_prompts(samples: Iterable[Sample]) -> set[int]:
 
 
 def unsolved_prompts(samples: Sequence[Sample]) -> dict[int, Prompt]:
-    """Find the prompts that have a wrong response, and no correct one from any source."""
+    """Find the prompts that have a wrong response, and no solution from the policy or from a teacher."""
     wrong = {sample.prompt_index: sample.prompt for sample in samples if sample.correct is False}
     return {number: wrong[number] for number in sorted(wrong.keys() - solved_prompts(samples))}
 
 
 def unsolved_record(iteration: int, samples: Sequence[Sample]) -> dict[str, Any] | None:
-    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker."""
+    """List the keys of the ``solved`` prompts, and a row for each ``unsolved`` one. None without a checker.
+
+    Unlike in :func:`solved_prompts`, a correct response that the policy has sampled counts even if it was discarded.
+    A teacher's response or a branch that is correct but discarded is ignored.
+    """
     groups: dict[str, list[Sample]] = defaultdict(list)
     for sample in samples:
         is_teacher_or_branch = sample.source != POLICY or sample.branched_at is not None

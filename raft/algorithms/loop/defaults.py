@@ -12,6 +12,7 @@ A condition, or a value that must be computed, is a function of ``flags``:
 
 * ``flags["temperature"]`` is the user's value, or else the default so far.
 * ``flags.given`` has only the flags that the user has set.
+* ``flags.fixed`` names the flags that no row may change: the user's, and those inherited from a run that is repeated.
 * ``flags.facts`` has measurements of the data and the model, such as ``weight_size``.
 
 A *checker* is a reward that verifies correctness. A checker of *conditions* accepts any text that meets them, such as
@@ -97,14 +98,15 @@ def _user_omits(flag: str) -> Derived:
 
 # Learning rates
 
-with_lora = user_sets("use_lora")
-uses_lora = Derived("--use_lora", "use_lora", lambda flags: flags.get("use_lora"))  # also if LoRA is the default
+with_lora = user_sets("use_lora")  # only if the user has set the flag
+uses_lora = Derived("--use_lora", "use_lora", lambda flags: flags.get("use_lora"))  # also if LoRA is on by default
 
 
 def rate_scale(flags: Mapping[str, Any]) -> float:
     """Return the factor for the learning rate that gives these LoRA flags the step size of the default LoRA flags.
 
-    A step of Adam changes the merged weights in proportion to alpha, whatever the rank. rsLoRA adds sqrt(rank).
+    A step of Adam changes the merged weights in proportion to alpha, whatever the rank. So twice the default alpha
+    gives 0.5. With rsLoRA, a step also grows with sqrt(rank).
     """
     if not flags.get("use_lora"):
         return 1.0
@@ -199,7 +201,7 @@ def describe_step_size(
     is_default_rate = any(
         math.isclose(first_rate, rate * scale * lora_scale)
         for rate in FIRST_RATE.values()
-        for scale in (1, target_step / TARGET_STEP)
+        for scale in (1, target_step / TARGET_STEP)  # the rate of the default --target_step, or of this one
     )
     # A run's config.yaml has both settings, so a rate in a file counts as the user's only if it is not a default.
     is_edited = rate_origin in ("file", "default_run") and not is_default_rate
@@ -244,6 +246,7 @@ def _keeps_one_or_all(flags: Flags) -> bool:
     reads=" ".join(["algorithm use_lora kl_num_responses kl_coefficient", *TASK_FLAGS, *TEACHER_FLAGS]),
 )
 def _learned_reward(flags: Flags) -> bool:
+    """Whether a learned reward gives this run the anchor. The user's anchor flags outweigh any reason against it."""
     if not _raft.function(flags):
         return False
     wants_anchor = flags.given.get("kl_budget") or flags.given.get("kl_loss_coefficient")
@@ -254,16 +257,21 @@ def _learned_reward(flags: Flags) -> bool:
 
 @derived("RAFT on checkers of conditions", reads=_CHECKER_FLAGS, facts="reason_to_move_far")
 def _checks_conditions(flags: Flags) -> bool:
+    """Whether the checkers give this run the anchor."""
     return _checkers_decide_anchor(flags) and not _why_no_anchor(flags)
 
 
 @derived("RAFT on other checkers", reads=_CHECKER_FLAGS, facts="reason_to_move_far")
 def _other_checkers(flags: Flags) -> bool:
+    """Whether this run with checkers gets no anchor, as with rule:math."""
     return _checkers_decide_anchor(flags) and bool(_why_no_anchor(flags))
 
 
 def _checkers_decide_anchor(flags: Flags) -> bool:
-    """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided on the anchor."""
+    """Whether this is RAFT with checkers, and neither the user nor a learned reward has decided on the anchor.
+
+    The fact ``reason_to_move_far`` is None without checkers or with tools, "" for conditions, and otherwise a reason.
+    """
     is_set = flags["kl_loss_coefficient"] or "kl_loss_coefficient" in flags.fixed or "kl_budget" in flags.fixed
     is_decided = is_set or has_learned_reward(flags)
     return is_like_raft(_algorithm(flags)) and not is_decided and flags.facts["reason_to_move_far"] is not None
@@ -294,7 +302,8 @@ def _iterations_for_all_prompts(flags: Flags) -> int:
 def _eval_interval(flags: Flags, training_per_held_out: int) -> int:
     """Return the iterations between evaluations that give at least this many training responses per held-out one.
 
-    ``held_out_share`` is the number of responses in an evaluation, divided by the number in an iteration.
+    ``held_out_share`` is the number of responses in an evaluation, divided by the number in an iteration. With 256 and
+    128 responses it is 2, so 4 training responses per held-out one need an interval of 8 iterations.
     """
     return int(max(flags["eval_every_n_iterations"], math.ceil(flags.facts["held_out_share"] * training_per_held_out)))
 
@@ -348,7 +357,7 @@ def _no_reward_model(flags: Flags) -> bool:
 
 @derived("--discard_below none", reads="discard_below")
 def _no_discard_threshold(flags: Flags) -> bool:
-    return flags.get("discard_below", 0) is None
+    return flags.get("discard_below", 0) is None  # only an explicit none counts, and not an absent flag
 
 
 @derived("your data", reads=_FILE_FLAGS)

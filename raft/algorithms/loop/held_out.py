@@ -100,8 +100,7 @@ class Evaluation:
             reward source in the first evaluation.
         sampler: answers the held-out prompts. With tools or an environment, it is the agent that plays episodes.
         unaided: the same model without tools or an environment. It answers the questions of benchmarks.
-        rivals: receives the new samples, and returns other responses to the same prompts. A judge that compares
-            responses ranks each sample against its rival.
+        rivals: receives the new samples, and returns their rivals.
         model: returns a context manager that yields the torch model, for the tasks of lm-eval. It is None if the
             sampler has no local model.
         stored_in: a run that started from this model, whose first held-out responses may be reused.
@@ -260,7 +259,11 @@ def _describe_detectable_gain(samples: Sequence[Sample]) -> str:
 
 
 def _doubts_about_rewards(rewards: Rewards) -> dict[str, str]:
-    """Describe unreliable reward models and judges, as metrics for the verdict to quote."""
+    """Describe unreliable reward models and judges, as metrics for the verdict to quote.
+
+    A *doubt* is a warning about a source's quality, worded to follow its name. A reward model's ``contract`` is the
+    record of its training. The model is *at chance* if that record shows no better accuracy than guessing.
+    """
     doubts = []
     for reward in rewards.sources:
         if doubt := quality_warning(reward.source.contract):
@@ -284,8 +287,8 @@ class Evaluator:
         first_samples: the held-out responses from before training, if a judge compares new responses with them.
         on_recorded: called on rank 0 with the iteration, once the files of its evaluation are written.
         seen: tells which held-out prompts the policy has been trained on.
-        why_worse: called on rank 0 with the iteration, samples and metrics of each evaluation. A reason that it
-            returns keeps the policy out of ``best/``.
+        why_worse: called on rank 0 with the iteration, samples and metrics of each evaluation. It returns the reason
+            why the policy is worse than the initial one, or None. A reason keeps the policy out of ``best/``.
     """
 
     config: OnPolicyConfig
@@ -329,7 +332,8 @@ class Evaluator:
         with self.engine.as_exported():
             samples, metrics = self._measure()
         metrics |= self._seen_metrics() | _doubts_about_rewards(self.scorer.rewards)
-        if isinstance(self.config, AlignConfig) and self.config.is_anchored:  # --resume may change the budget
+        # Log the anchor's KL budget with every evaluation, because --resume may change it.
+        if isinstance(self.config, AlignConfig) and self.config.is_anchored:
             metrics["held_out/kl_budget"] = self.config.algorithm.kl_budget
         metrics |= token_usage.new_metrics("held_out_")
 
@@ -368,7 +372,7 @@ class Evaluator:
         seen_indices = self.seen.among(self.prompts, self.progress.cursor)
         if seen_indices:
             metrics["held_out/seen_prompts"] = " ".join(map(str, seen_indices))
-        if self.seen.unknown and self.progress.at_the_start:
+        if self.seen.unknown and self.progress.at_the_start:  # the initial model has no complete record of its prompts
             metrics["held_out/unknown_training"] = self.seen.unknown
         if seen_indices:
             metrics["held_out/num_seen"] = len(seen_indices)
@@ -417,9 +421,9 @@ class Evaluator:
     def _rivals(self, samples: Sequence[Sample]) -> Sequence[Sample]:
         """Return the held-out responses from before training, for a judge that compares responses.
 
-        Such a judge gives only ranks, so it needs a fixed opponent to show whether the policy improves.
+        Such a judge gives only ranks, so it needs fixed rivals to show whether the policy improves.
         """
-        # The first evaluation is its own opponent, and its samples are kept for the later ones.
+        # The samples of the first evaluation are their own rivals, and are kept for the later evaluations.
         is_first_call = self.progress.at_the_start and samples[0].sample_id == 0  # samples for pass@k have later IDs
         if is_first_call:
             self.first_samples = samples
@@ -473,6 +477,7 @@ class StoredResponses:
         note(f"reusing its responses in {self.run / _FIRST_RESPONSES}")
         tokenizer = sampler.template.tokenizer
         generated = [GeneratedResponse.from_json([sample.response_tokens, sample.finish_reason]) for sample in stored]
+        # Rebuild the samples from their tokens, 1 per prompt, just as the sampler would after decoding.
         samples = make_samples(dict(enumerate(prompts)), generated, 1, params.for_model(tokenizer), tokenizer)
         return [with_calls_parsed(sample, sampler.template) for sample in samples]
 

@@ -1,9 +1,11 @@
 """Compute the metrics of a run's samples. docs/metrics.md lists them.
 
 A *retry* is a response that was sampled because earlier ones to its prompt had failed. Means cover only the other
-responses, the *first tries*, because retries would give hard prompts more weight. A discarded sample counts in a mean
-reward only if it has kept a ``low_reward``, as after ``--discard_below``. ``Sample.known_reward`` is whichever of
-``reward`` and ``low_reward`` a sample has.
+responses, the *first tries*, because retries would give hard prompts more weight. A *second try* is one kind of retry:
+a variant of a wrong response, or a response after few-shot examples.
+
+A discarded sample has no ``reward``. It counts in a mean reward only if it has kept that value as its ``low_reward``,
+as after ``--discard_below``. ``Sample.known_reward`` is whichever of the two a sample has.
 
 A *checker* is a reward that gives a *verdict*: correct or wrong. *Judges* score responses only for the report.
 *Skills* are the results of benchmarks and pass@k. The score ``log_ratio`` is log(policy / reference) of a response.
@@ -105,6 +107,7 @@ def episode_metrics(samples: Sequence[Sample], prefix: str = "episodes/") -> dic
 
 def _ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
     """Measure how much reward ranking can gain over random selection: see ``raft.functional.selection``."""
+    # Selection can also choose a retry, so the best reward includes them. The other metrics use only first tries.
     best_of_n = selection.best_of_n_mean(_rewards_or_nan(samples), [sample.prompt_index for sample in samples])
     samples = _no_retries(samples)
     rewards = _rewards_or_nan(samples)
@@ -128,6 +131,7 @@ def _ranking_metrics(samples: Sequence[Sample]) -> dict[str, float]:
 
 
 def _no_retries(samples: Sequence[Sample]) -> list[Sample]:
+    """Drop the retries. Unlike ``first_tries``, keep the responses of other samplers, such as a teacher."""
     return [sample for sample in samples if not sample.is_retry]
 
 
@@ -183,7 +187,7 @@ def held_out_text(metrics: Mapping[str, Any], samples: Sequence[Sample], judges:
 
 
 def skill_format(name: str, largest: float) -> str:
-    """Choose the format of a benchmark's values: a percentage for an accuracy."""
+    """Choose the format of a benchmark's values, given the ``largest`` of them: a percentage for an accuracy."""
     return ".3f" if name.endswith(("perplexity", "bits_per_byte")) or largest > 1 else ".1%"
 
 
@@ -193,7 +197,10 @@ def reward_is_verdict(samples: Sequence[Sample]) -> bool:
 
 
 def repeats_verdict(graded: Iterable[tuple[bool | None, float | None]]) -> bool:
-    """Whether the verdict determines the reward in these (verdict, reward) pairs."""
+    """Whether the verdict determines the reward in these (verdict, reward) pairs.
+
+    That is so for (True, 1.0) and (False, 0.0), but not if (True, 0.8) occurs too.
+    """
     distinct_pairs = {(correct, reward) for correct, reward in graded if reward is not None}
     verdicts = {correct for correct, _ in distinct_pairs}
     has_one_reward_per_verdict = len(distinct_pairs) == len(verdicts)
@@ -222,7 +229,8 @@ def source_metrics(samples: Sequence[Sample], prefix: str = "") -> dict[str, flo
             scores = [row[name] for row in rows if name in row and math.isfinite(row[name])]
             metrics[f"{prefix}{group}/{name}_mean"] = _mean(scores)
             metrics[f"{prefix}{group}/{name}_std"] = _std(scores)
-    logged = [sample.logs.get("metrics", {}) for sample in first_samples]  # by the user's reward functions
+    # The values that the user's reward functions have logged for each sample, such as {"num_steps": [3, 5]}.
+    logged = [sample.logs.get("metrics", {}) for sample in first_samples]
     for name in dict.fromkeys(name for row in logged for name in row):
         metrics[f"{prefix}logged/{name}"] = _mean([_mean(row[name]) for row in logged if name in row])
     failures = count_failures(sample.failures for sample in samples if not sample.is_second_try)

@@ -48,8 +48,7 @@ class PolicyMetrics:
         batching: turns token rows into batches.
         reference: the frozen reference policy, on every rank for a KL penalty and otherwise on rank 0. None if
             disabling the policy's adapters gives the reference policy.
-        context: maximum sequence length of the policy.
-        held_out: the file and line of each held-out row: see :func:`load_reference_texts`.
+        context, held_out: passed to :func:`load_reference_texts`.
 
     Attributes:
         texts: the tokenised texts on which to measure perplexity.
@@ -119,7 +118,10 @@ class PolicyMetrics:
 
 
 def with_positions(row: TokenRow) -> TokenRow:
-    """Add the position of each token in its response, from 0, which :class:`SampledFrom` needs."""
+    """Add each token's position in its response: [0, 0, 0, 1, 2] for a prompt of two tokens and a response of three.
+
+    :class:`SampledFrom` needs the positions to exclude the end tokens before ``--output_min_length``, as sampling does.
+    """
     start = row.loss_mask.index(True) if any(row.loss_mask) else len(row.tokens)
     positions = [max(0, i - start) for i in range(len(row.tokens))]
     return replace(row, values={**row.values, RESPONSE_POSITION: positions})

@@ -54,7 +54,7 @@ class Progress:
 
     iteration: int = 0
     cursor: int = 0  # prompts used before the current iteration
-    asked: int = 0  # the last iteration for which on_iteration was called
+    asked: int = 0  # the last iteration after which the user's on_iteration was asked whether to stop
     best_iteration: int = 0
     best_rewards: list[float | None] = field(default_factory=list)  # the best policy's held-out reward per prompt
     best_prompts: list[str] = field(default_factory=list)  # the digests of those prompts
@@ -81,7 +81,7 @@ class Progress:
 
     @property
     def position(self) -> int:
-        """The current iteration."""
+        """The current iteration. ``RunProgress`` calls it a position, because offline trainers count steps instead."""
         return self.iteration
 
     @property
@@ -149,7 +149,10 @@ class Progress:
         return decision
 
     def _change_since_best(self, samples: Sequence[Sample], prompt_digests: list[str]) -> tuple[float, float] | None:
-        """Return the 95% interval of the mean change in reward since the best policy, compared prompt by prompt."""
+        """Return the 95% interval of the mean change in reward since the best policy, compared prompt by prompt.
+
+        The result is None if too few prompts have both rewards, as in the first evaluation.
+        """
         best_rewards = self.best_rewards
         if self.best_prompts and self.best_prompts != prompt_digests:  # a resume has changed the held-out prompts
             best_by_prompt = dict(zip(self.best_prompts, best_rewards, strict=True))
@@ -195,7 +198,10 @@ class Progress:
         self.seconds[activity] = self.seconds.get(activity, 0.0) + time.perf_counter() - start - nested_seconds
 
     def new_seconds(self, *activities: str) -> dict[str, float]:
-        """Return the seconds of these activities that are not logged yet, as metrics. Default: all but loading."""
+        """Return the seconds that these activities have taken since they were last logged, and mark them as logged.
+
+        An example is ``{"seconds/sampling": 12.5}``. Without arguments, all activities but loading are included.
+        """
         totals = {name: self.seconds[name] for name in activities or self.seconds if name != "loading"}
         increments = {name: total - self.seconds_told.get(name, 0.0) for name, total in totals.items()}
         self.seconds_told |= totals
@@ -295,16 +301,16 @@ def estimate_last_iteration(config: OnPolicyConfig, progress: Progress, keeper: 
 
 
 def describe_time_limit(config: OnPolicyConfig, progress: Progress, num_prompts: int) -> str:
-    """Say how much of the data fits into ``--max_minutes``, after the first and the last iteration. Else return ""."""
+    """Say how much of the data fits into ``--max_minutes``. Return "" except after the first and the last iteration."""
     minutes, planned, last = config.raft.max_minutes, config.raft.num_raft_iteration, last_iteration(config, progress)
     if minutes is None or progress.iteration not in (1, last):
         return ""
     prefix = f"--max_minutes {minutes:g}:"
-    if progress.iteration < last:
-        num_reached = min(num_prompts, progress.cursor * last)  # the cursor has the prompts of one iteration
+    if progress.iteration < last:  # a forecast after iteration 1, so the cursor counts the prompts of one iteration
+        num_reached = min(num_prompts, progress.cursor * last)
         return f"{prefix} enough for about {last} iterations, with {num_reached} of {num_prompts} prompts"
     prompts_used = f"{min(num_prompts, progress.cursor)} of {num_prompts} prompts"
-    if last == planned:
+    if last == planned:  # the time was enough for --num_raft_iteration
         return f"{prefix} all {last} iterations were started in time, with {prompts_used}"
     remedy = "To continue: --resume with a higher --max_minutes"
     overhead_minutes = (progress.seconds.get("loading", 0.0) + progress.seconds.get("evaluation", 0.0)) / 60
@@ -347,7 +353,7 @@ def why_nothing_to_train(config: OnPolicyConfig, progress: Progress, num_steps: 
         if progress.is_stopped_by_callback:
             remedy = "start a new run from its model"
         return f"{prefix} was stopped ({progress.stopped['reason']}). To continue: {remedy}"
-    if 0 <= config.training.max_steps <= num_steps:
+    if 0 <= config.training.max_steps <= num_steps:  # a negative --max_steps means no limit
         reason, flag = f"has reached step {num_steps}, its last", "max_steps"
     elif progress.iteration >= config.raft.num_raft_iteration:
         reason, flag = f"has reached iteration {progress.iteration}, its last", "num_raft_iteration"

@@ -78,7 +78,7 @@ NUM_PIECES = 16  # pieces to hash per file, above MAX_FULL_BYTES
 NUM_STREAMED_ROWS = 100  # rows to hash of a stream, which may never end
 SILENT_SECONDS = 2.0  # a rank that cannot start waits this long for the others before it says why
 
-_checked_config: Any = None  # a training command must not repeat the check that the command line has made
+_checked_config: Any = None  # the config that has passed check_processes, so that a second call with it does nothing
 
 
 @dataclass(frozen=True)
@@ -127,7 +127,12 @@ def report_failure(error: Exception) -> None:
 
 
 def _join_group(failure: str | None, timeout: float) -> None:
-    """Join the process group, and raise UserError on all ranks if any rank passes a ``failure``."""
+    """Join the process group, and raise UserError on all ranks if any of them cannot start.
+
+    Args:
+        failure: why this rank cannot start; None if it can.
+        timeout: in seconds.
+    """
     distributed.initialize(timeout / 60)
     nodes.check_software()
     if first_failure := next(filter(None, distributed.all_gather(failure)), None):
@@ -138,6 +143,7 @@ def _check_run_directory(flags: RunConfig, command: str) -> None:
     """Check that all nodes share the run directory. On resume, each rank's own ``--output_dir`` must be that run."""
     path = Path(distributed.broadcast(flags.output_dir or new_run_path(command)))
     from_rank_0(partial(refuse_unwritable, path, "--output_dir"))
+    # A new run uses only rank 0's --output_dir, so all ranks compare the same value, None.
     nodes.check_nodes(path, {"output_dir": None if flags.resume == "false" else Path(flags.output_dir or "")})
 
 
@@ -193,7 +199,10 @@ def _command_mismatch(_: str, expected: str, actual: str, where: str) -> str:
 
 
 def _origin_mismatch(flag: str, expected: bool, actual: bool, where: str) -> str:
-    """Describe a flag that only one rank got. Even with equal values, the run would adapt only the default."""
+    """Describe a flag that one rank was given, and another has left at its default.
+
+    Even equal values are refused, because the run may later change a default, but never a value that was given.
+    """
     given, default = ("rank 0", where) if expected else (where, "rank 0")
     return f"--{flag}: {given} got this flag, but {default} did not. Run the same command on all nodes."
 
@@ -201,7 +210,7 @@ def _origin_mismatch(flag: str, expected: bool, actual: bool, where: str) -> str
 def _contents_mismatch(key: str, expected: _Input | None, actual: _Input | None, where: str) -> str:
     """Describe how the input of the rank ``where`` differs from rank 0's, which is ``expected``."""
     flag = key.split()[0]
-    if expected is None or actual is None:
+    if expected is None or actual is None:  # only one of the ranks has this input, such as a second --reward
         return nodes.setting_mismatch_error(
             flag.removeprefix("--"), expected and expected.text, actual and actual.text, where
         )
@@ -238,7 +247,7 @@ def file_fingerprint(path: str, flag: str) -> Fingerprint:
 
 
 def _flatten_settings(settings: Mapping[str, Any], prefix: str) -> Iterator[tuple[str, str]]:
-    """Yield (dotted key, JSON value) for nested settings, and skip the keys that hold local paths."""
+    """Flatten nested settings, so that {"a": {"b": 1}} yields ("a.b", "1"). Skip the keys that hold local paths."""
     for key, value in sorted(settings.items()):
         if isinstance(value, dict) and value:
             yield from _flatten_settings(value, f"{prefix}{key}.")
@@ -254,7 +263,7 @@ def data_fingerprint(dataset_path: str, flag: str) -> Fingerprint:
         parts[f"split{suffix}"] = split
         paths = files_of(name, flag)
         digest_bytes = _choose_digest(paths)
-        for path in paths:
+        for path in paths:  # a file in a directory is named by its relative path, and a single file "digest"
             part = os.path.relpath(path, name) if path != name else "digest"
             parts[part + suffix] = _digest_data_file(path, digest_bytes)
     return parts
@@ -303,7 +312,7 @@ def model_fingerprint(name: str, flag: str, base: str | None = None) -> Fingerpr
 
 
 def _missing_offline(cached: Path) -> Fingerprint:
-    """Name the weights and the tokenizer of a model on the hub if this rank neither has them nor can download them."""
+    """List the files that an offline rank lacks in its cache of a hub model, such as ``{"tokenizer": NOT_CACHED}``."""
     weights = ["model.safetensors"]
     if (cached / INDEX).is_file():
         weights = sorted(set(text_files.read_json_object(cached / INDEX).get("weight_map", {}).values()))

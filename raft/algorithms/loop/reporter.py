@@ -2,7 +2,7 @@
 
 An endpoint is a model that the run calls over HTTP, such as an LLM judge. A ``Demand`` maps each endpoint's
 (flag, model) to its usage: the ``requests``, the input tokens (``read``) and the output tokens (``written``).
-``forecast`` takes pairs of a demand and the number of times that it occurs.
+``forecast((a, 10), (b, 3))`` describes the total of 10 times the demand ``a`` and 3 times the demand ``b``.
 
 The *write queue* (``directory.backlog``) runs jobs in order, in a thread if the run writes in the background.
 """
@@ -99,15 +99,16 @@ def forecast_of_run(
         iteration, evaluation: the requests and tokens of the first iteration and the first evaluation, by endpoint.
         num_held_out: the number of prompts in an evaluation.
     """
-    # From the second evaluation on, a judge that ranks responses compares each with the initial one, in both orders.
+    # From the second evaluation on, a judge that ranks responses compares each held-out response with the one from
+    # before training, in both orders. No such request has been sent yet, so estimate them from the training requests.
     ranking_flags = {spec.flag for spec in config.reward.specs() if spec.compares}
     comparisons = Demand()
     for (flag, model), usage in iteration.items():
         if flag in ranking_flags and usage["requests"]:
             num_requests = 2 * num_held_out
             scale = num_requests / usage["requests"]
-            # A comparison has 2 responses, and a training request has k. Assume that the instructions and the prompt
-            # are as long as 2 responses, so the input shrinks from k + 2 to 4 response lengths.
+            # Assume that the instructions and the prompt are as long as 2 responses. A training request adds k
+            # responses, and a comparison adds 2. With k = 8, a comparison therefore reads 4/10 as many tokens.
             length_ratio = min(1, 4 / (config.raft.k + 2))
             read, written = round(scale * length_ratio * usage["read"]), round(scale * usage["written"])
             comparisons[flag, model] = Counter(requests=num_requests, read=read, written=written)
@@ -123,14 +124,14 @@ def forecast_of_probe(config: OnPolicyConfig, trial: Demand, num_responses: int,
         num_held_out: the number of held-out prompts, before ``--num_eval_prompts`` limits them.
     """
     raft, held_out = config.raft, config.held_out
-    # The responses of the run's training and of its evaluations, as multiples of the trial's.
+    # A scale is a number of responses divided by the trial's: 640 training responses and a trial of 64 give 10.
     train_scale = raft.raft_batch_size * raft.k / num_responses
     if raft.max_minutes is None:
         subject = "The whole run"
         train_scale *= raft.num_raft_iteration
         eval_scale = min(num_held_out, held_out.num_eval_prompts or num_held_out) / num_responses
         eval_scale *= _num_evaluations(config, raft.num_raft_iteration)
-    else:  # only the run can tell its length
+    else:  # the number of iterations is unknown, so forecast one iteration without evaluations
         subject, eval_scale = "Each iteration", 0.0
 
     # Rewards also score the extra responses for pass@k. Judges score training responses only with --judge_samples.
