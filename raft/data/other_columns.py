@@ -342,8 +342,9 @@ def _with_parts(row: Row, parts: Iterable[_PromptPart]) -> tuple[Row, list[str],
         added += columns
     if added:
         first, last = questions[0], questions[-1]
-        messages[first] = user("\n\n".join([*before, messages[first]["content"]]))
-        messages[last] = user("\n\n".join([messages[last]["content"], *after]))
+        # The first message may also hold the tools, the prefill and the settings of the template.
+        messages[first] = messages[first] | user("\n\n".join([*before, messages[first]["content"]]))
+        messages[last] = messages[last] | user("\n\n".join([messages[last]["content"], *after]))
         row = replace(row, messages=tuple(messages))
     return row, added, already_present
 

@@ -41,6 +41,13 @@ READINGS = {
         {"prompt": "Q", "chat_template_kwargs": {"a": 1}}, "prompt", {},
         lambda row: ("chat_template_kwargs" in row.messages[0], row.extra["chat_template_kwargs"]), (True, {"a": 1}),
     ),
+    "settings and context": (
+        {"question": "Q", "context": "C", "chat_template_kwargs": {"a": 1}}, "prompt", {},
+        lambda row: (contents(row), row.messages[0].get("chat_template_kwargs")), (["C\n\nQ"], '{"a": 1}'),
+    ),
+    "tools and context": (
+        {"question": "Q", "context": "C", "tools": [TOOL]}, "prompt", {}, parameters, {"type": "object"},
+    ),
     "truth value": ({"question": "Q", "answer": True}, "conversation", {}, contents, ["Q", "True"]),
     "response first": ({"question": "Q", "answer": "A", "response": "R"}, "conversation", {}, contents, ["Q", "R"]),
     "reference": ({"question": "Q", "context": "C"}, "prompt", {"reference_columns": ["context"]}, contents, ["Q"]),
