@@ -6,8 +6,8 @@
 The command resolves the settings as the run would, and ``raft.stages.planning`` estimates the sizes.
 
 A *stage* is a command that trains, such as ``sft`` or ``align``. A *phase* is an activity with its own peak of memory,
-such as sampling or training. The plan's *verdict* says whether that peak fits. A *remedy* is a change of flags that
-saves memory.
+such as sampling or training. The plan's *verdict* on the highest peak is "fits", "tight" or "does not fit". A *remedy*
+is a change of flags that saves memory.
 """
 
 import json
@@ -61,7 +61,7 @@ def main(config: Any) -> None:
     num_processes = options.num_processes or distributed.world_size()
     machine = this_machine(Path(config.run.output_dir or "output_models"), num_processes, memory)
     if memory and not (machine.on_gpu or options.use_cpu):  # plan for a GPU that this machine lacks, as on a login node
-        machine = replace(machine, on_gpu=True, libraries=0)
+        machine = replace(machine, on_gpu=True, libraries=0)  # Python's libraries take no GPU memory
         config = with_flags(config, {"dtype": config.model.dtype.replace("auto", "bf16")})
     stage_name = next(name for name, config_class in STAGES.items() if isinstance(config, config_class))
     check_lora(config, stage_name)
@@ -83,15 +83,15 @@ def main(config: Any) -> None:
             config = _apply_offline_data_defaults(config, machine)
 
         # Estimate the sizes with the flags that the run would choose, and look for remedies if they do not fit.
-        chosen = _announce_memory_flags(config, machine)
-        parts = describe_run(with_flags(config, chosen), machine)
+        memory_flags = _announce_memory_flags(config, machine)
+        parts = describe_run(with_flags(config, memory_flags), machine)  # the run's models and forward passes
         plan = estimate(parts, machine)
         for advice in filter(None, (forward_pass.advice for forward_pass in parts.passes)):
             print(advice)
         needs_advice = plan.verdict(machine) != "fits" and not options.json
         remedies = tried_remedies(config, machine, plan, _plan_for) if needs_advice else []
     if options.json:
-        print(json.dumps(as_json(plan, machine) | {"chosen": chosen}))
+        print(json.dumps(as_json(plan, machine) | {"chosen": memory_flags}))
     else:
         print(describe(plan, machine, remedies, has_lora=config.lora.use_lora))
 
@@ -115,7 +115,7 @@ def _announce_memory_flags(config: Any, machine: Machine) -> dict[str, Any]:
         if choice.flags:
             print(f"the run chooses {choice}")
         return dict(choice.flags)
-    chosen, _ = choose_for_cpus(config, machine)
+    chosen, _needed_bytes = choose_for_cpus(config, machine)
     if limit := chosen.get("micro_batch_tokens"):
         print(f"the run limits its micro-batches to {limit} tokens")
     if chosen.get("gradient_checkpointing"):
@@ -124,7 +124,7 @@ def _announce_memory_flags(config: Any, machine: Machine) -> dict[str, Any]:
 
 
 def _plan_for(config: Any, machine: Machine) -> ResourcePlan:
-    """Plan a run with the flags that it would choose; raise UserError if it could not start."""
+    """Plan the run with one remedy applied, for ``tried_remedies``. Raise UserError if that run could not start."""
     chosen = choose_for_gpus(config, machine).flags if machine.on_gpu else choose_for_cpus(config, machine)[0]
     config = with_flags(config, chosen)
     parts = describe_run(config, machine)
@@ -141,9 +141,10 @@ def _assume_worst_case(config: OnPolicyConfig, machine: Machine) -> OnPolicyConf
     prompts, held_out = planned_prompts(config)
     config = apply_run_length_defaults(config, len(prompts), len(held_out))
     config = apply_anchor_defaults(config, prompts)
-    longest = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
-    config = decided(config, needed_by_prompts=max(config.sampling.prompt_max_length, longest))
-    config = assume_longest_responses(config, longest, on_gpu=machine.on_gpu)
+    longest_prompt = max(len(prompt.tokens) for prompt in (*prompts, *held_out))
+    # Raise the default of --prompt_max_length to fit that prompt.
+    config = decided(config, needed_by_prompts=max(config.sampling.prompt_max_length, longest_prompt))
+    config = assume_longest_responses(config, longest_prompt, on_gpu=machine.on_gpu)
     if chooses_response_limit(config):
         limit = config.sampling.output_max_length
         print(f"planning for responses of {limit} tokens, the most that the run chooses without --output_max_length")
@@ -151,7 +152,7 @@ def _assume_worst_case(config: OnPolicyConfig, machine: Machine) -> OnPolicyConf
 
 
 def as_json(plan: ResourcePlan, machine: Machine) -> dict[str, Any]:
-    """Describe the plan for programs."""
+    """Return the plan, its verdicts and the machine as one dict, for ``--json``."""
     verdicts = {"peak": plan.peak, "verdict": plan.verdict(machine), "host_verdict": plan.host_verdict(machine)}
     return asdict(plan) | verdicts | asdict(machine)
 

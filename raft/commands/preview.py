@@ -1,7 +1,7 @@
 """`raft preview`: show what a stage would train on, before training.
 
-Rows go through the functions of training: ``load_rows``, then ``encode_rows`` for sft, ``PairReader.encode``
-for reward, ``encode_preferences`` for dpo and ``encode_prompts`` for align. Only the tokenizer is loaded. Plain texts
+A *stage* is a command that trains: sft, reward, dpo, align or ppo. :func:`encode_data` tokenises the rows with that
+stage's own functions, and :func:`text_lines` shows which tokens have a loss. Only the tokenizer is loaded. Plain texts
 are shown one by one, although ``raft sft`` packs them.
 """
 
@@ -85,7 +85,7 @@ class EncodedRow:
 
     row: Row
     sequences: dict[str, Tokens]
-    extra: dict[str, Any] = field(default_factory=dict)
+    extra: dict[str, Any] = field(default_factory=dict)  # for a prompt: {"columns": the row's other columns}
 
     def as_json(self, index: int, tokenizer: Any) -> dict[str, Any]:
         """Convert to an object of ``--json``."""
@@ -140,7 +140,7 @@ def encode_data(
     """Encode the rows as the stage would; also return the counts of skipped and changed rows."""
     options = config.preview
     kinds, limit = KINDS[options.stage], max_length(options)
-    say = note if options.json else lambda line: print(visible(line))
+    say = note if options.json else lambda line: print(visible(line))  # with --json, messages go to stderr
 
     # Read the rows.
     task = Task.of(config)
@@ -154,7 +154,7 @@ def encode_data(
     # Adapt the prompts or the template as the stage does.
     if "prompt" in kinds:
         data = replace(data, rows=task.as_asked(data.rows))  # adds the system message and the tools
-        # Without --max_length the limit is "open": it rises to fit the prompts.
+        # Without --max_length, the limit rises to fit the prompts. The model's context (``room``) does not cap it here.
         task = replace(task, prompt_max_length=limit, is_limit_open=not options.max_length)
         limit = task.prompt_limit(data, template, room=sys.maxsize)
     elif options.stage != "reward":
@@ -165,11 +165,12 @@ def encode_data(
         encoders["reward"] = partial(_encode_reward_pairs, reader=reader)
     encode = encoders.get(options.stage, _encode_prompts)
 
-    # As in training, the default limit rises to what the longest rows need.
+    # For sft, reward and dpo, raise the default limit as training does: tokenise the longest rows in full, and make
+    # room for them within the model's context.
     is_limit_automatic = "prompt" not in kinds and not options.max_length and options.overlong != "drop"
-    if is_limit_automatic and (longest := rows_to_measure(data.rows, limit)):
+    if is_limit_automatic and (longest_rows := rows_to_measure(data.rows, limit)):
         with suppress(UserError):  # raised if all long rows are skipped; any other error is raised again below
-            measured, _counts = encode(longest, template, NO_LIMIT, options)
+            measured, _counts = encode(longest_rows, template, NO_LIMIT, options)
             lengths = (len(sequence.token_ids) for row in measured for sequence in row.sequences.values())
             limit = max(limit, needed_length(lengths, _context_length(options) or template.tokenizer.model_max_length))
     encoded_rows, counts = encode(data.rows, template, limit, options)
@@ -181,7 +182,8 @@ def _fit_template_to_rows(
 ) -> ConversationTemplate:
     """Adapt the template to the data as SFT and DPO do.
 
-    Its thinking mode follows the rows. An added special token that occurs in the messages becomes an ordinary token.
+    Without ``--chat_template_kwargs``, the rows decide the template's thinking mode, such as ``enable_thinking``. An
+    added special token that occurs in the messages becomes an ordinary token.
     """
     if not options.chat_template_kwargs and (settings := thinking_settings_for(rows, template)):
         say(why_thinking_follows_data(settings))
@@ -197,7 +199,10 @@ def _fit_template_to_rows(
 
 
 def max_length(options: PreviewOptions) -> int:
-    """Return the token limit per row. For sft, reward and dpo, the default is capped at the model's context."""
+    """Return ``--max_length``, or the stage's default before the data raises it.
+
+    For sft, reward and dpo, that default is capped at the model's context.
+    """
     limit = options.max_length or MAX_LENGTH[options.stage]
     if options.max_length or options.stage in ("align", "ppo"):
         return limit
@@ -224,12 +229,12 @@ def _encode_reward_pairs(
     rows: Sequence[Row], template: ConversationTemplate, limit: int, options: PreviewOptions, reader: PairReader
 ) -> tuple[list[EncodedRow], Tally]:
     pairs, counts = reader.encode(rows, max_length=limit, overlong=options.overlong)
-    if not reader.pools:  # a decoder: drop the pairs whose prompt was truncated away
+    if not reader.pools:  # the model is a decoder, not an encoder: drop the pairs whose prompt was truncated away
         pairs = without_lost_prompts(pairs, counts, limit)
     encoded_rows = []
     for pair in pairs:
         assert pair.row is not None, "encoding keeps each pair's row"
-        sides = zip(("chosen", "rejected"), pair.rows, pair.starts, strict=True)
+        sides = zip(("chosen", "rejected"), pair.rows, pair.starts, strict=True)  # a start: where the response begins
         sequences = {
             name: Tokens(row.tokens, [i >= start for i in range(len(row.tokens))]) for name, row, start in sides
         }
@@ -336,7 +341,11 @@ class Piece:
 
 
 def pieces_of(sequence: Tokens, template: ConversationTemplate) -> list[Piece]:
-    """Split the text of a sequence where the loss mask changes and at each control token."""
+    """Split the text of a sequence where the loss mask changes and at each control token.
+
+    For example, ``<|im_start|>assistant Hi<|im_end|>`` has four pieces if the loss starts at "Hi": a control token,
+    context, trained text and a trained control token.
+    """
     tokenizer = template.tokenizer
     control = {tokenizer.convert_tokens_to_ids(token) for token in template.texts.control_tokens}
     group_keys = [  # a control token also gets its position, so that two in a row stay separate
@@ -354,7 +363,7 @@ def pieces_of(sequence: Tokens, template: ConversationTemplate) -> list[Piece]:
 
 
 def painted(pieces: Sequence[Piece], *, uses_colour: bool) -> Text:
-    """Format pieces with colours or markers, so that control tokens differ from text that looks like them."""
+    """Format pieces with colours, or else with markers: ``⟦trained text⟧`` and ``‹control token›``."""
     from rich.text import Text
 
     painted = Text()
@@ -438,7 +447,7 @@ class PreviewConfig(CommandConfig):
 
     @classmethod
     def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
-        """Derive the settings that such a file implies, so that the rows are read as in training."""
+        """Derive the settings that a config file of ``raft align`` implies, so that rows are read as in its run."""
         implied = implied_settings(cls, files, values, trains=values.get("stage") == "sft")
         return {"stage": values.get("stage", "align"), **implied} if implied else {}
 

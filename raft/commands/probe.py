@@ -8,6 +8,9 @@ the two, and writes the files. The steps are:
    could train on.
 3. *Worked examples*: a search for few-shot examples, to show how far prompting gets without training.
 4. *Proposals*: the recommended next command (its ``step``: align, sft or probe) with its flags and reasons.
+
+The probe saves the user's own settings as align.yaml. The printed command reads that file and adds the proposed flags,
+as in ``raft align --config DIRECTORY/align.yaml --temperature 1.3``.
 """
 
 import fnmatch
@@ -105,42 +108,47 @@ def _proposals(results: ProbeResults, known_responses: KnownResponses | None) ->
     proposal = propose_raft(findings, results.trials, config, examples)
     if examples:
         proposal = with_worked_examples(proposal, examples, str(results.examples_file), findings, config)
-    probed = config.model.model_name_or_path
-    if proposal.step == "align" and "sampling_examples" not in proposal.flags and not names_model(probed):
-        # An endpoint cannot be trained. It can only be a teacher, whose responses are candidates for the user's model.
+    probed_model = config.model.model_name_or_path
+    if proposal.step == "align" and "sampling_examples" not in proposal.flags and not names_model(probed_model):
+        # The probe has sampled from something that cannot be trained, such as an endpoint. The command therefore has a
+        # placeholder for the model to train, which may learn from the endpoint's responses (--candidates).
         flags = {**proposal.flags, "model_name_or_path": "YOUR_MODEL"}
         if config.needs.pool:  # the algorithm selects from a pool of responses, as RAFT does
-            flags["candidates"] = [*config.pool.candidates, probed]
+            flags["candidates"] = [*config.pool.candidates, probed_model]
         proposal = replace(proposal, flags=flags)
     return with_known_responses(proposal, known_responses, config)
 
 
 def _proposal_json(proposal: Proposal, command: str | None, config: ProbeConfig) -> dict[str, Any]:
-    """Return the keys of probe.json for a proposal. For a run, ``flags`` also repeats the main probed settings."""
+    """Return the keys of probe.json for a proposal.
+
+    For ``raft align`` without worked examples, ``flags`` has the main probed settings, overridden by the proposed ones.
+    """
     verdict = {key: getattr(proposal, key) for key in ("kind", "step", "sentence", "remedy", "cautions")}
-    probed: dict[str, Any] = {}
+    tried: dict[str, Any] = {}  # the settings that the probe has sampled with
     if proposal.step == "align" and "sampling_examples" not in proposal.flags:
-        probed = {
+        tried = {
             "num_samples_per_prompt": config.raft.k,
             "temperature": config.sampling.temperature,
             "output_max_length": config.sampling.output_max_length,
             "num_raft_iteration": config.raft.num_raft_iteration,
         }
         if config.raft.top_reward_percentage is not None:  # it cannot be combined with --num_samples_per_prompt
-            probed["top_reward_percentage"] = None
+            tried["top_reward_percentage"] = None
         if config.algorithm.switch_temperature is not None:  # --temperature would replace its default
-            probed["switch_temperature"] = config.algorithm.switch_temperature
-    return {"verdict": verdict, "command": command, "flags": {**probed, **proposal.flags}, "reasons": proposal.reasons}
+            tried["switch_temperature"] = config.algorithm.switch_temperature
+    return {"verdict": verdict, "command": command, "flags": {**tried, **proposal.flags}, "reasons": proposal.reasons}
 
 
 def _output_directory(config: ProbeConfig) -> Path:
     """Choose the output directory. It may hold an earlier probe's files, which are replaced, but no other files."""
-    run = config.run.output_dir
-    if run and Path(run).name in ("", ".."):  # such a path has no name to append to
-        run = os.path.abspath(run)
-    next_to_run = f"{Path(run)}_probe" if run else None
+    run_dir = config.run.output_dir
+    if run_dir and Path(run_dir).name in ("", ".."):  # "." and ".." have no name to which "_probe" could be appended
+        run_dir = os.path.abspath(run_dir)
+    next_to_run = f"{Path(run_dir)}_probe" if run_dir else None
     directory = Path(distributed.broadcast(config.probe.probe_dir or next_to_run or new_run_path("probe")))
     refuse_unwritable(directory, "--probe_dir")
+    # An interrupted write leaves NAME.part. examples-????????.jsonl is a set of worked examples under its own name.
     names = [path.name.removesuffix(".part") for path in entries(directory)] if directory.is_dir() else []
     probe_files = {*FILES, *fnmatch.filter(names, "examples-????????.jsonl")}
     is_earlier_probe = RESULT in names and probe_files.issuperset(names)
@@ -160,8 +168,8 @@ def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any
         names_task: also include the data and the reward, even if they are defaults, so that ``raft sft`` can use them.
     """
     all_given = given_settings(config)
-    given = all_given.only(lambda flag: not all_given.is_inherited(flag))
-    # The "default run" is the bundled example that raft align runs if no flag names another task.
+    given = all_given.only(lambda flag: not all_given.is_inherited(flag))  # omit the values that a stored run derived
+    # Omit what came from raft:default, the bundled demo, if raft align will read that file again by itself.
     settings = dict(given.without_default_run(AlignConfig.replaces_default_run))
     if names_task:  # raft sft has no default run and derives no reward, so the file must name the task
         task = {"dataset_path": named(config.raft.dataset_path), "reward": config.reward.reward}
@@ -173,7 +181,7 @@ def _settings(config: ProbeConfig, *, names_task: bool = False) -> dict[str, Any
     if "model_name_or_path" in settings and names_model(settings["model_name_or_path"]):
         settings["model_name_or_path"] = model_in(settings["model_name_or_path"])  # a run becomes its final/ or best/
     omitted = {*vars(config.probe), "overwrite_output_dir", "resume"}  # the printed command must not replace a run
-    if config.run.output_dir and entries(Path(config.run.output_dir)):
+    if config.run.output_dir and entries(Path(config.run.output_dir)):  # the directory is not empty
         omitted.add("output_dir")
     return {flag: value for flag, value in settings.items() if flag not in omitted}
 
@@ -190,7 +198,7 @@ def _command(proposal: Proposal, config: ProbeConfig, directory: Path) -> str | 
 
 
 def _flag_words(value: Any) -> list[str]:
-    """Write a setting as the words after its flag."""
+    """Write a setting as the words after its flag: 0.7 gives ["0.7"], None gives ["none"], and True gives no word."""
     if isinstance(value, list):
         return [*map(str, value)]
     if value is True:
@@ -204,6 +212,7 @@ def write_settings(path: Path, config: ProbeConfig, *, names_task: bool = False)
 
 
 def _worked_examples_json(results: ProbeResults, prober: Prober) -> dict[str, Any]:
+    """Describe the best example set for probe.json. ``raft evaluate`` matches its "origin" against a task."""
     worked = results.worked_examples
     if worked is None:
         return {"file": None, "skipped": results.search.skipped}

@@ -1,7 +1,8 @@
 """The worked (few-shot) examples of `raft probe`: search for the best set, and find it again for `raft evaluate`.
 
-The first model with these examples is the *prompt to beat*, a baseline that needs no training. probe.json records the
-model, the reward and the rows that the examples come from. This *provenance* decides whether the examples match a task.
+The untrained model with these examples before each prompt is a baseline that training should beat. Messages call it the
+*prompt to beat*. probe.json records the model, the reward and the rows that the examples come from. From this
+*provenance*, `raft evaluate` tells whether the examples match its first model and its task.
 
 A *trial* is a set of scored responses under one setting, and ``trials.main`` has those with the run's settings. An
 example comes from one of two *pools*: the model's best responses there, or the data's own answers that pass the reward
@@ -66,7 +67,7 @@ def search_examples(
     config, num_probed = prober.config, len(trials.main.groups)
     if reason := _reason_to_skip(config, prompts[:num_probed]):
         return ExampleSearch(reason)
-    # Each test prompt is decoded up to 4 times: without examples and with each set.
+    # Sample no more responses than the main trial. A test prompt needs up to 4: one without examples, and one per set.
     num_test_prompts = min(num_probed, len(trials.main.samples) // 4, MOST_PROMPTS)
     if num_test_prompts < MIN_PAIRS:  # too few for a paired significance test
         return ExampleSearch(f"a probe needs at least {MIN_PAIRS} prompts with 4 responses each for that")
@@ -80,16 +81,17 @@ def search_examples(
 
     # Test the sets on prompts that are not themselves examples.
     example_prompts = {repr(sample.prompt.messages) for examples in sets for sample in examples.samples}
-    # Probed prompts come last: most of them are ones that the model failed, which would exaggerate the gain.
-    others = [
+    # Probed prompts come last. Some solved ones have become examples, so the rest are harder than average, which would
+    # exaggerate the gain.
+    test_prompts = [
         prompt
         for prompt in (*prompts[num_probed:], *prompts[:num_probed])
         if repr(prompt.messages) not in example_prompts
     ]
-    if len(others) < MIN_PAIRS:
+    if len(test_prompts) < MIN_PAIRS:
         return ExampleSearch(f"fewer than {MIN_PAIRS} other training prompts remain to try them on")
     without_judges = replace(prober, judges=Rewards([]))
-    return _try_sets(without_judges, sets, others[:num_test_prompts])
+    return _try_sets(without_judges, sets, test_prompts[:num_test_prompts])
 
 
 def _reason_to_skip(config: ProbeConfig, prompts: Sequence[Prompt]) -> str:
@@ -121,7 +123,7 @@ def _not_held_out(prober: Prober, samples: Sequence[Sample]) -> list[Sample]:
 
 
 def _num_sets(trials: Trials) -> int:
-    """Return how many sets to try: one fewer if prompts outweigh responses, because each set repeats the prefill."""
+    """Return how many sets to try: 3, or 2 if most tokens are prompt tokens, because each set repeats the prefill."""
     samples = trials.main.samples
     num_sampled = sum(len(sample.response_tokens) for sample in samples)
     num_encoded = sum(len(samples[indices[0]].prompt.tokens) for indices in trials.main.groups.values())
@@ -129,11 +131,15 @@ def _num_sets(trials: Trials) -> int:
 
 
 def _build_sets(prober: Prober, pools: dict[str, list[Sample]], longest: Prompt, count: int) -> list[ExampleSet]:
-    """Build the example sets, alternating between the sources. Each set prefers examples that no earlier set used."""
+    """Build up to ``count`` example sets, each of which fits before the ``longest`` prompt.
+
+    With both pools, the sets have up to 4 examples from the data, 8 from the model, and 4 more from the data. Each set
+    prefers examples that no earlier set used.
+    """
     sets: list[ExampleSet] = []
     for size, source in zip(_SET_SIZES[:count], cycle(pools)):
         pool, chosen = pools[source], ExampleSet(source, ())
-        for sample in pool[: 2 * size]:
+        for sample in pool[: 2 * size]:  # twice as many as needed, because some may be too long
             larger = ExampleSet(source, (*chosen.samples, sample))
             if len(chosen.samples) < size and _fits(prober, larger, longest):
                 chosen = larger
@@ -201,7 +207,7 @@ def find_examples(config: EvaluateConfig, task: Task, data: Dataset, rewards: Re
         return None
 
     # Take the first file that matches the task. If none does, report why the first one failed.
-    rows = _by_digest(config, [*training, *data.held_out])
+    row_by_digest = _by_digest(config, [*training, *data.held_out])
     refusals = []
     for file, provenance in saved.items():
         try:
@@ -209,9 +215,9 @@ def find_examples(config: EvaluateConfig, task: Task, data: Dataset, rewards: Re
                 provenance.get("reward") == _reward_identity(config, rewards),
                 "the reward differs from that of its probe",
             )
-            has_all_rows = {*provenance["rows"]}.issubset(rows)
+            has_all_rows = {*provenance["rows"]}.issubset(row_by_digest)
             require(has_all_rows, "the prompts or columns of its examples differ from the data")
-            _refuse_held_out(file, [rows[key] for key in provenance["rows"]], data.held_out, task)
+            _refuse_held_out(file, [row_by_digest[key] for key in provenance["rows"]], data.held_out, task)
             return file, Guide.load(None, str(file))
         except UserError as error:
             refusals.append(f"not using {file}: {error}")
@@ -220,7 +226,7 @@ def find_examples(config: EvaluateConfig, task: Task, data: Dataset, rewards: Re
 
 
 def _refuse_held_out(file: Path, rows: Sequence[Row], held_out: Sequence[Row], task: Task) -> None:
-    """Raise UserError if the examples contain a held-out prompt. Their source ``rows`` supply the system messages."""
+    """Raise UserError if a held-out prompt is among the examples in ``file``, or among the ``rows`` they came from."""
     template = task.reading.template
     example_digests = seen_prompts.union(seen_prompts.digests_of_rows(rows, template), seen_in_examples(str(file)))
     count = sum(seen_prompts.were_seen([row.messages for row in held_out], template, example_digests))
@@ -256,19 +262,21 @@ def _rows_of_run(task: Task, runs: Sequence[Path]) -> list[Row]:
 def _by_digest[R: (Row, Prompt)](config: AlignConfig, rows: Iterable[R]) -> dict[str, R]:
     """Key the rows by a digest of their messages and column values.
 
-    SFT renames columns, so a column's name is part of the digest only if the reward reads that column.
+    SFT renames columns, so a column's name is part of the digest only if the reward reads that column. For example,
+    a row keeps its digest if its unread column "solution" is renamed to "response".
     """
     is_read = cache(partial(reward_reads, config.reward))
 
     def key(row: Row | Prompt) -> str:
-        cells: dict[str, str] = {name: digest([value]) for name, value in row.extra.items() if value is not None}
-        cells_of_reward = {name: cells[name] for name in filter(is_read, cells)}
-        return digest([row.messages, sorted({*cells.values()}), cells_of_reward])
+        digests: dict[str, str] = {name: digest([value]) for name, value in row.extra.items() if value is not None}
+        digests_of_read_columns = {name: digests[name] for name in filter(is_read, digests)}
+        return digest([row.messages, sorted({*digests.values()}), digests_of_read_columns])
 
     return {key(row): row for row in rows}
 
 
 def _model_identity(text: str) -> str:
+    """Return a name for comparing models: the absolute path of a local one, or else its hub name or address."""
     path = Path(model_in(located(text)))
     return str(path.resolve()) if path.is_dir() else without_passwords(text)
 

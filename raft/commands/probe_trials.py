@@ -8,7 +8,8 @@ the temperature or the length limit, omit the help, or score the responses that 
 *Help* is the text of ``--sampling_system`` and ``--sampling_examples``, which a ``Guide`` adds to a prompt for sampling
 only. ``prompt.context`` has the prompt's tokens with the help, and ``prompt.tokens`` has them without it.
 
-An *agent* runs the tools or the environment of a task, and is None if the task has neither.
+An *agent* runs the tools or the environment of a task, and is None if the task has neither. *Judges* are scorers that
+only measure responses: unlike rewards, they do not affect training.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -74,7 +75,7 @@ from raft.rollout.samples import POLICY, Sample
 LONGER = 4  # truncated responses are continued up to N times the length limit
 MAX_CONTINUED = 32  # at most N truncated responses are continued
 MAX_DATA_PROMPTS = 64  # the data's own responses are scored in at most N rows
-MAX_COLUMNS = 6  # and in at most N columns
+MAX_COLUMNS = 6  # at most N columns of the data are scored as responses
 
 
 @dataclass
@@ -126,18 +127,18 @@ class Prober:
     def _scored(self, responses: Sequence[Sample], params: SamplingParams) -> Trial:
         """Number the new responses, and apply the rewards, the discard rules and the held-out judges."""
         config = replace(self.config, rounds=RoundsConfig())  # a trial has no extra rounds of sampling
-        is_first, name = not self.num_sampled, f"probe/{self.num_sampled}"
+        is_first_trial, name = not self.num_sampled, f"probe/{self.num_sampled}"
         samples = [replace(sample, source=POLICY, sample_id=i) for i, sample in enumerate(responses, self.num_sampled)]
         self.num_sampled += len(samples)
         require(bool(samples), f"{MODEL_FLAG}: {config.model.model_name_or_path} gave no response.")
-        if is_first:
+        if is_first_trial:
             check_calls(samples)  # raises if a tool is broken
         candidates = [response.as_candidate() for response in samples]
         with _before_first_step(config):
-            scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first)
-            assign_rewards(samples, scored, None, config.raft)
+            scored = self.rewards.score(candidates, name=name, scales=self.scales, strict=is_first_trial)
+            assign_rewards(samples, scored, None, config.raft)  # None: no log-ratios, and so no KL penalty
             apply_discard_rules(samples, candidates, scored, config, f"{name}/discard")
-            apply_judges(self.judges, samples, candidates, f"{name}/judges", strict=is_first)
+            apply_judges(self.judges, samples, candidates, f"{name}/judges", strict=is_first_trial)
         self.scales = dict(scored.scales)
         if exclusions := scored.exclusions():
             note(exclusions)
@@ -173,7 +174,7 @@ def run_trials(config: ProbeConfig) -> tuple[Prober, Trials, list[Prompt]]:
         main_usage = answer_cache.take_demand()  # the use of HTTP endpoints so far; this resets the count
         run_usage = [*reporter.forecast_of_probe(config, main_usage, len(main.samples), len(held_out))]
         trials = Trials(main)
-        if not sampler.is_recorded:  # responses from a column cannot be sampled with other settings
+        if not sampler.is_recorded:  # the sampler generates responses, and does not just read them from a column
             trials = _add_comparisons(prober, main, prompts, without_help, lengths.continued_response)
 
     # Score the data's own responses, and search for holes: worthless texts that score like the best responses.
@@ -208,7 +209,7 @@ def _load_rewards_and_judges(
     config: ProbeConfig, agent: Agent | None, prompts: Sequence[Prompt]
 ) -> tuple[Rewards, Rewards]:
     """Load the rewards and the held-out judges, and check that they and the discard rules suit the prompts."""
-    rewards, judges = load_scorers(config, None)
+    rewards, judges = load_scorers(config, None)  # None: the reward models share no base model with a policy
     rewards = agent.connect(rewards, judges) if agent else rewards
     for scorers in (rewards, judges):
         scorers.check_prompts(prompts)
@@ -249,7 +250,7 @@ def _before_first_step(config: ProbeConfig) -> AbstractContextManager[Any]:
 
 
 def _may_check_correctness(config: ProbeConfig, main: Trial) -> bool:
-    """Whether the reward marks responses as correct or wrong, has a threshold, or has at most two values."""
+    """Whether the reward seems to be pass or fail: it grades responses, has a threshold, or has at most two values."""
     is_checked = any(sample.correct is not None for sample in main.samples)
     num_rewards = len({reward for reward in main.rewards if not np.isnan(reward)})
     return is_checked or config.discard.discard_below is not None or num_rewards <= 2
@@ -285,7 +286,8 @@ def _add_comparisons(
     config, sampling = prober.config, prober.config.sampling
     budget = len(main.samples)  # in responses of the run's length
 
-    # If many responses were truncated, continue some of them, with about a quarter of the budget.
+    # If many responses were truncated, continue some of them, with about a quarter of the budget. Each counts as LONGER
+    # responses, so a budget of 256 continues 16 responses and leaves 192.
     longer = None
     can_continue = sampling.output_min_length < sampling.output_max_length < extended_limit
     has_many_cut_off = len(main.cut_off) > FEW_CUT_OFF * len(main.samples)
@@ -298,15 +300,15 @@ def _add_comparisons(
     # Spend the rest on another temperature and, if the prompts have help, on the same prompts without it.
     has_help = bool(prompts[0].guided)
     budget_per_trial = budget // 2 if has_help else budget
-    count = max(1, min(len(prompts), MOST_PROMPTS, budget_per_trial))
-    n = max(1, min(main.num_per_prompt, budget_per_trial // count))
+    num_tried = max(1, min(len(prompts), MOST_PROMPTS, budget_per_trial))
+    n = max(1, min(main.num_per_prompt, budget_per_trial // num_tried))
     temperature = _other_temperature(config, main)
-    other = prober.trial(f"at temperature {temperature:g}", prompts[:count], n if temperature else 1, temperature)
-    unaided = prober.trial("without the help", without_help[:count], n, sampling.temperature) if has_help else None
+    other = prober.trial(f"at temperature {temperature:g}", prompts[:num_tried], n if temperature else 1, temperature)
+    unaided = prober.trial("without the help", without_help[:num_tried], n, sampling.temperature) if has_help else None
 
     # Decode greedily, unless the other temperature was 0 and covered the same prompts.
     probed = prompts[:MOST_PROMPTS]
-    is_other_greedy = not temperature and count == len(probed)
+    is_other_greedy = not temperature and num_tried == len(probed)
     greedy = other if is_other_greedy else prober.greedy(f"these {len(probed)} prompts", probed)
     return Trials(main, other, unaided, longer, greedy=greedy)
 
@@ -356,10 +358,12 @@ def _score_data(
 ) -> dict[str, Trial]:
     """Score the responses that the data already has, as if a model had written them.
 
-    Returns a trial for each column that may hold responses. The key "" has conversations' last answers, or tool calls.
+    Returns a trial for each column that may hold responses, such as {"solution": ..., "answer": ...}. The key "" is for
+    responses that have no column: the last answers of conversations, or expected tool calls.
     """
     trials = {}
     call_texts = _call_responses(prompts) if checks_calls(config.reward.specs()) else {}
+    # As {column: {prompt index: text}}. Expected tool calls replace the other two kinds of responses.
     responses = call_texts or _conversation_responses(config, prompts) | _column_responses(config, prompts)
     for column, texts in responses.items():
         samples = text_samples([(i, text, "eos") for i, text in texts.items()], prompts, Draw(), column)
@@ -371,7 +375,7 @@ def _score_data(
             what = f"the column {column}" if column else "the last answers"
             note(f"{what} could not be scored as responses: {error}")
             continue
-        assign_rewards(samples, scored, None, None)
+        assign_rewards(samples, scored, None, None)  # without log-ratios or penalties
         trials[column] = Trial(temperature=0.0, max_tokens=0, samples=samples, rewards=scored.rewards)  # not sampled
     return trials
 
@@ -402,6 +406,7 @@ def _column_responses(config: ProbeConfig, prompts: Sequence[Prompt]) -> dict[st
         written = (_as_response(field_at(prompt.extra, column), is_json=is_json) for prompt in prompts)
         texts = {i: text for i, text in enumerate(written) if text}
         is_in_prompt = all(text in prompts[i].messages[-1]["content"] for i, text in texts.items())
+        # Skip empty columns, copies of an earlier column, and unlikely columns that only repeat a part of the prompt.
         if texts and (column in likely or not is_in_prompt) and texts not in columns.values():
             columns[column] = texts
     return dict([*columns.items()][:MAX_COLUMNS])

@@ -45,9 +45,9 @@ MODEL_FILES = (
     "added_tokens.json", "vocab.json", "merges.txt", "chat_template.jinja", "chat_template.json",
     "update/factors.safetensors",
 )  # fmt: skip
-"""Files to delete on the hub. An upload keeps an earlier model's files, which would be loaded with the new model."""
-# Never uploaded: the fp32 weights before rounding, a record with a local path, the hashes of the training prompts (they
-# would let others test whether a text was in the data), and replaced model cards.
+"""Files that an upload deletes on the hub. Otherwise an earlier model's files would be loaded with the new model."""
+# Never uploaded, in this order: the fp32 weights before rounding, a record with a local path, the hashes of the
+# training prompts (they would let others test whether a text was in the data), and replaced model cards.
 _LOCAL_FILES = (EXACT, COPY_FILE, seen_prompts.FILE, EARLIER_CARDS)
 _FILES_WITH_PATHS = ("config.json", TOKENIZER_CONFIG, "adapter_config.json", adapter_settings.RECORD_FILE)
 _TEXT_FILES = ("*.json", "*.jinja", CARD, "Modelfile")
@@ -154,7 +154,7 @@ def model_directory(path: Path, name: str | None) -> Path:
     from raft.models.pretrained import model_in
 
     if name is None:
-        refuse_worse(str(path), "RUN")
+        refuse_worse(str(path), "RUN")  # raises if the run's verdict says that training made the model worse
     for directory in (path / name if name else Path(model_in(str(path))), path):
         if any((directory / file).is_file() for file in ("config.json", "adapter_config.json")):
             return directory
@@ -180,7 +180,7 @@ def _is_on_hub(base: str, adapter: Path) -> bool:
     try:
         HfApi().auth_check(base)
     except (HFValidationError, RepositoryNotFoundError) as error:
-        return isinstance(error, GatedRepoError)
+        return isinstance(error, GatedRepoError)  # a subclass of RepositoryNotFoundError, for a model that does exist
     return True
 
 
@@ -198,7 +198,7 @@ def stage(directory: Path, folder: Path, repository: str) -> None:
         (folder / name).write_text(text, encoding="utf-8")
     if contract := RewardContract.load(str(directory)):
         base = contract.base_model and _base_of(directory)  # the hub's name instead of a local path
-        replace(contract, examples=(), base_model=base).save(folder)  # its examples are held-out pairs
+        replace(contract, examples=(), base_model=base).save(folder)  # omit the examples, which are the user's data
     for file in directory.rglob("*"):
         relative = file.relative_to(directory)
         has_cleaned_copy = str(relative) in (*texts, CONTRACT)
@@ -247,7 +247,10 @@ def user_texts(directory: Path, folder: Path) -> dict[str, str]:
 
 
 def _occurs(value: Any, staged: str) -> bool:
-    """Whether a text, an item of a list, or the name of a setting in JSON is in the staged files."""
+    """Whether any part of a setting occurs in ``staged``, the joined text of the files to upload.
+
+    A list occurs if one of its items does. A JSON text such as '{"enable_thinking": false}' occurs if its key does.
+    """
     if isinstance(value, list | dict):
         return any(_occurs(part, staged) for part in value)
     if not (value and isinstance(value, str)):
@@ -258,7 +261,7 @@ def _occurs(value: Any, staged: str) -> bool:
 
 
 def _stays_local(name: str) -> bool:
-    """Whether a file or folder must not be uploaded: it is hidden, another program's own, or in ``_LOCAL_FILES``."""
+    """Whether a file or folder must not be uploaded: it is hidden, left by another program, or in ``_LOCAL_FILES``."""
     is_hidden = name.startswith(".") and name != ".gitattributes"  # such as .env or .git
     return is_hidden or is_leftover(name) or any(map(Path(name).match, _LOCAL_FILES))
 
@@ -267,10 +270,11 @@ def _without_paths(file: Path) -> str:
     """Return the text of a JSON settings file without the local paths from which its model was loaded."""
 
     def public(value: Any) -> Any:
+        """Drop entries such as "_name_or_path": "/home/me/model", also from nested mappings."""
         if not isinstance(value, dict):
             return value
-        paths = [key for key, text in value.items() if _PATH_KEY.fullmatch(key) and _PATH.fullmatch(str(text))]
-        return {key: public(part) for key, part in value.items() if key not in paths}
+        path_keys = [key for key, text in value.items() if _PATH_KEY.fullmatch(key) and _PATH.fullmatch(str(text))]
+        return {key: public(part) for key, part in value.items() if key not in path_keys}
 
     settings = text_files.read_json_object(file)
     cleaned = public(settings)
@@ -291,5 +295,6 @@ def _with_hub_base(card: str, directory: Path) -> str:
     header = re.match(r"(?s)---\n.*?\n---", card)  # the YAML front matter
     if not (base and header):
         return card
+    # Replace PATH in the lines "base_model: PATH" and "- base_model:adapter:PATH".
     metadata = re.sub(r"(?m)^(base_model: |- base_model:adapter:)\S.*", lambda line: line[1] + base, header[0])
     return metadata + card[header.end() :]

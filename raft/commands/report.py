@@ -172,7 +172,7 @@ def _drift(config: DriftToolConfig) -> None:
     from raft.runs.run_directory import RunDirectory
 
     run = Path(config.run.run_dir)
-    last = 0
+    last = 0  # the last iteration that has samples
     while samples_file(run, last + 1).is_file():
         last += 1
     if not last:
@@ -215,7 +215,8 @@ def _watch(config: WatchConfig) -> None:
 class LivePage:
     """The page of some runs, rebuilt when their records change.
 
-    Large runs take seconds to read, so rebuilding is throttled to ``MAX_TIME_FRACTION`` of the time.
+    Large runs take seconds to read, so rebuilding is throttled to ``MAX_TIME_FRACTION`` of the time. After a build of
+    2 seconds, the page stays unchanged for 40 seconds.
     """
 
     def __init__(self, runs: Sequence[str]) -> None:
@@ -225,7 +226,7 @@ class LivePage:
         self._next_time = 0.0  # the page is not rebuilt before this time
 
     def version(self) -> str:
-        """Return the version of the page that :meth:`build` returns now. The browser polls it to see changes."""
+        """Return the version on disk, or that of the last build while rebuilding is throttled. The browser polls it."""
         return self._version_on_disk() if time.monotonic() >= self._next_time else self._version
 
     def build(self) -> bytes:

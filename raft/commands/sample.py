@@ -50,7 +50,8 @@ def main(config: SampleConfig) -> str:
     prompts, k = _iteration_prompts(_encode_prompts(task, data, sampler, config), step)
     k = sampler.responses_per_prompt(prompts, k)
 
-    # The guide adds a system message or examples that only sampling sees. ``context`` has them, ``tokens`` does not.
+    # Add --sampling_system and --sampling_examples, which only sampling sees. They lengthen ``prompt.context`` but not
+    # ``prompt.tokens``, so the limit on an episode's prompt grows by the difference.
     prompts = [guide.applied(prompt, sampler.template) for prompt in prompts]
     prompt_limit = max(config.sampling.prompt_max_length, *(len(prompt.tokens) for prompt in prompts))
     prompt_limit += max(len(prompt.context) - len(prompt.tokens) for prompt in prompts)
@@ -61,7 +62,7 @@ def main(config: SampleConfig) -> str:
         samples = with_episodes(sampler, agent, prompt_limit).sample(prompts, k, config.sampling.for_training(), draw)
         check_calls(samples, draw)  # raises if a tool is broken
     if not samples:
-        shutil.rmtree(journal, ignore_errors=True)  # so that the same command asks again
+        shutil.rmtree(journal, ignore_errors=True)  # otherwise a restart would read the empty result from the journal
         raise UserError(f"{MODEL_FLAG}: {model_name} gave no response.")
     if distributed.is_main():
         _write_samples(config, samples, output, is_local_model=sampler.template is not None)
@@ -94,7 +95,7 @@ def _task(config: SampleConfig, agent: Agent | None) -> Task:
     task, percentage = Task.of(config, agent), config.step.held_out_percentage
     if percentage and len(task.rows({"prompt"}, max_rows=2, say=lambda _: None).rows) < 2:
         percentage = 0.0
-    # A default percentage is "open": the size of the data may raise it, as in a run.
+    # As in a run, a small file may raise the percentage if the user has not set it (``is_split_open``).
     is_default_split = bool(percentage) and not is_given(config, "validation_split_percentage")
     return replace(task, eval_dataset_path=None, validation_split_percentage=percentage, is_split_open=is_default_split)
 
@@ -123,10 +124,12 @@ def _encode_prompts(task: Task, data: Dataset, sampler: Sampler, config: SampleC
 def _iteration_prompts(prompts: Sequence[Prompt], step: SampleOptions) -> tuple[list[Prompt], int]:
     """Return the iteration's prompts, and the number of responses per prompt."""
     k = step.num_samples_per_prompt
-    # The strategy "top" ranks samples across prompts, so it takes k times as many prompts and one response to each.
+    # The strategy "top" ranks samples across prompts. With a batch size of 4 and k = 8, it takes 32 prompts with one
+    # response each, where the other strategies take 4 prompts with 8 responses each.
     per_prompt = 1 if step.collection_strategy == "top" else k
     if step.raft_batch_size is None:
         return [*prompts], per_prompt
     count = step.raft_batch_size * k // per_prompt
+    # Skip the prompts of earlier iterations, in the shuffled order of a run with this seed.
     indices = draw_prompts(len(prompts), seed=step.seed, cursor=(step.iteration - 1) * count, count=count)
     return [prompts[i] for i in indices], per_prompt

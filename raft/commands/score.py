@@ -7,7 +7,9 @@ JSON object with the accuracy.
 - A *stored sample* is a row that `raft sample` or a run wrote. It has a ``sample_id``, and keeps its prompt's columns
   under the key "columns".
 - An *episode* is a response of several turns, such as with tool calls.
-- A *checker* is a reward that marks a response as correct or wrong, usually against the column "answer".
+- A *checker* is a reward that marks a response as correct or wrong, usually against the column "answer". The loader
+  reads {"prompt": "2+2?", "answer": "4"} as a conversation that ends with "4". Here that answer is scored only if no
+  row has a real response: see :func:`with_responses`.
 - A *pairwise judge* (``rewards.compares``) scores a response only against a second one, its *rival*.
 """
 
@@ -140,8 +142,8 @@ def _without_stored_calls(row: Row) -> Row:
 def with_responses(rows: list[Row], *, takes_lists: bool = False) -> list[Row]:
     """Append each row's response column to its prompt as the assistant's turn, unless no row has a response.
 
-    A row whose cell is empty gets an empty response. Otherwise its column "answer" would count as the response, and
-    the reference answer would be scored.
+    For example, {"prompt": "2+2?", "response": "5", "answer": "4"} ends with "5". If "response" is null in that row,
+    the row ends with an empty response, so that the reference answer "4" is not scored in its place.
 
     Args:
         takes_lists: whether a list without strings counts as one response, as for ``rule:json`` and ``rule:calls``.
@@ -201,18 +203,19 @@ def candidates(row: Row) -> list[Candidate]:
     if row.chosen is not None and row.rejected is not None:
         return Candidate.from_pair(row)
 
-    # Read a conversation like a stored sample, which also restores a real one's tokens and tool calls.
-    *prompt, answer = row.messages
-    columns = row.extra.get("columns")
-    stored: dict[str, Any] = {
+    # Give a conversation the keys of a stored sample, so that ``Sample.from_json`` can read it. If the row is a stored
+    # sample already, that also restores its tokens and tool calls.
+    *prompt, last_turn = row.messages
+    columns = row.extra.get("columns")  # the columns of a stored sample's prompt
+    sample_fields: dict[str, Any] = {
         "prompt": prompt,
-        "response": answer["content"],
+        "response": last_turn["content"],
         "response_tokens": [*(row.response_tokens or ())],
     }
-    stored["columns"] = {**row.extra, **columns} if isinstance(columns, dict) else row.extra
+    sample_fields["columns"] = {**row.extra, **columns} if isinstance(columns, dict) else row.extra
     # In a file that raft did not write, a column "episode" is the user's, and not the turns of a sample.
     extra = row.extra if "sample_id" in row.extra else {**row.extra, "episode": None}
-    return [Sample.from_json({**extra, **stored}, row.source).as_candidate()]
+    return [Sample.from_json({**extra, **sample_fields}, row.source).as_candidate()]
 
 
 def as_rivals(responses: list[Candidate]) -> list[Candidate]:
@@ -254,15 +257,17 @@ def _is_stored_sample(columns: Mapping[str, Any]) -> bool:
 def with_columns(written: dict[str, Any], row: Row) -> dict[str, Any]:
     """Add the input row's other columns to its output row.
 
-    A column whose name clashes with an output key is renamed. The results of an earlier ``raft score`` are dropped.
+    A column of the user's whose name clashes with an output key is renamed: "score" becomes "original_score". If an
+    earlier ``raft score`` wrote the row, its results are dropped instead.
     """
     columns = {name: cell for name, cell in row.extra.items() if cell is not None and name not in row.columns}
     reserved = {*written}
-    if _is_stored_sample(columns):  # keep only its texts and numbers, without earlier results
+    if _is_stored_sample(columns):  # keep the sample's texts and numbers, but not its lists, mappings or results
         scalars = {name: cell for name, cell in columns.items() if isinstance(cell, str | int | float)}
         columns = {name: cell for name, cell in scalars.items() if name not in RESULTS}
     elif "score" in columns and columns.get("verdict") in ("correct", "wrong", "unscored"):
-        reserved |= {"verdict", "failures"}  # rename an earlier checker's results, which would seem to be new
+        # A checker has graded this row before. Rename its results, which would otherwise seem to be the new reward's.
+        reserved |= {"verdict", "failures"}
     if _is_earlier_output(row, columns.get("source")):
         columns = {name: cell for name, cell in columns.items() if name not in (*RESULTS, "source")}
     return with_free_names(columns, reserved) | written
@@ -298,7 +303,10 @@ def _pair_results(rewards: Rewards, scored: Scored, index: int) -> dict[str, Any
 
 
 def describe_accuracy(rewards: Rewards, responses: Sequence[Candidate], scored: Scored) -> str | None:
-    """Count the correct responses, the mistakes, and the responses to prompts that cannot be checked at all."""
+    """Sum up the checkers' verdicts in a line such as "7 of 10 responses are correct (70.0%)"; None without verdicts.
+
+    The line goes on with the kinds of mistakes, and with the number of responses that could not be checked.
+    """
     if not (total := len(scored.correct)):
         return None
 

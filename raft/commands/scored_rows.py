@@ -38,7 +38,10 @@ def samples_by_iteration(run: Path) -> Iterator[list[Sample]]:
 
 
 def scored_samples(file: Path) -> Iterator[list[Sample]]:
-    """Read the output of ``raft score`` as groups that may be paired: each scored pair, then all single responses."""
+    """Read the output of ``raft score`` as lists, within each of which ``raft pairs`` looks for pairs.
+
+    Each preference pair in the file is a list of its own. All single responses together form the last list.
+    """
     singles = []
     for where, row in _rows_of(file):
         if "chosen_score" in row:
@@ -80,7 +83,7 @@ def _sample(row: dict[str, Any], text_key: str, score_key: str, where: str) -> S
             actual = f"{key} {brief(row[key])}" if key in row else f"no field {key}"
             raise UserError(f"{where}: found {actual}, expected {', '.join(types)} as raft score writes them.")
 
-    # Translate the row to the keys of a run's samples.jsonl. There, low_reward is the reward of a discarded sample.
+    # Translate the row to the keys of a run's samples.jsonl. Clear low_reward, an earlier reward of a discarded sample.
     fields = {"response": row[text_key], "reward": row[score_key], "low_reward": None}
     fields["columns"] = row.get("columns") or row
     if text_key != "response":  # one side of a pair
@@ -104,15 +107,15 @@ def contradicted(samples: Sequence[Sample]) -> list[list[int]]:
 
 def _contradict(samples: Sequence[Sample]) -> bool:
     """Whether the samples of one prompt were graded against contradicting references."""
-    # They were if the same response is once correct and once wrong.
+    # First sign: the same response, such as "4", is correct in one row and wrong in another.
     checked = [sample for sample in samples if sample.correct is not None]
     correct_texts = {(sample.response, sample.finish_reason) for sample in checked if sample.correct}
     if any((sample.response, sample.finish_reason) in correct_texts for sample in checked if not sample.correct):
         return True
 
-    # They also were if the correct responses have references that are not equivalent.
+    # Second sign: correct responses have references that are not equivalent, such as "4" and "5".
     correct = [sample for sample in checked if sample.correct]
-    if not checked and {sample.known_reward for sample in samples} == {0, 1}:  # a reward of 1 means correct
+    if not checked and {sample.known_reward for sample in samples} == {0, 1}:  # no verdicts, so 1 stands for correct
         correct = [sample for sample in samples if sample.known_reward]
     cells = [sample.prompt.extra.get("answer") for sample in correct]
     answers = {str(cell) for cell in cells if isinstance(cell, str | int | float)}

@@ -101,31 +101,32 @@ def _select(config: SelectConfig) -> str:
     for i in chain.from_iterable(contradicted(samples)):
         samples[i] = replace(samples[i], reward=None, low_reward=None, discarded=CONTRADICTION)
 
-    prompts = [_prompt_key(sample, is_single_file=len(files) == 1) for sample in samples]
+    prompt_keys = [_prompt_key(sample, is_single_file=len(files) == 1) for sample in samples]
     strategy, batch_size = step.collection_strategy, step.raft_batch_size or len(samples)
     per_prompt = num_kept(step.keep_per_prompt, strategy)
 
     # Apply the discard rules that compare samples with each other. They change the samples in place.
-    if config.discard.discard_unfinished is None:  # without the flag, the samples decide
+    if config.discard.discard_unfinished is None:  # without the flag, it depends on how many responses are finished
         _discard_cut_off(samples, rows)
         if not all(map(_is_from_run, rows)):
-            # A group without a finished response gets its cut-off ones back. A far worse finished one is discarded.
-            resolve_cut_off(samples, prompts, strategy, batch_size, per_prompt)
+            # Restore the cut-off responses where all competing responses are cut off. Discard a finished response that
+            # scores far worse than its cut-off competitors.
+            resolve_cut_off(samples, prompt_keys, strategy, batch_size, per_prompt)
     if config.discard.discards_wrong(strategy):
         if strategy == "top":  # all responses compete with each other
             _discard_ties(samples, rows, groups=[None] * len(samples), kept_per_group=batch_size)
         else:
-            _discard_ties(samples, rows, groups=prompts, kept_per_group=per_prompt)
+            _discard_ties(samples, rows, groups=prompt_keys, kept_per_group=per_prompt)
 
     # Select the best of the rest. Duplicates are dropped within a prompt, or with the flag across all prompts.
     texts = [sample.text for sample in samples]
     selected = select(
         strategy,
         rewards_of(samples),
-        prompts,
+        prompt_keys,
         batch_size * per_prompt,
         np.random.default_rng([step.seed, step.iteration]),
-        texts=texts if step.deduplicate_responses else [*zip(prompts, texts, strict=True)],
+        texts=texts if step.deduplicate_responses else [*zip(prompt_keys, texts, strict=True)],
         per_prompt=per_prompt,
     )
     write_jsonl(output, (_as_selected(rows[i], samples[i]) for i in selected))
@@ -142,7 +143,7 @@ def _is_from_run(row: dict[str, Any]) -> bool:
 
 def _prompt_key(sample: Sample, *, is_single_file: bool) -> str:
     """Return a key that is equal for the samples that compete for selection."""
-    # An environment may add another text to each episode of a prompt, so an episode's ID counts instead.
+    # An environment may add a different text to each episode of a prompt, so episodes are grouped by the prompt's ID.
     prompt = sample.prompt.prompt_id if sample.episode and sample.prompt.prompt_id else sample.prompt.messages
     # The index separates two draws of the same prompt in an iteration. It is comparable only within one file.
     return json.dumps([prompt, sample.prompt_index if is_single_file else None])
@@ -159,7 +160,10 @@ def _as_selected(row: dict[str, Any], sample: Sample) -> dict[str, Any]:
 
 
 def _discard_cut_off(samples: Sequence[Sample], rows: Sequence[dict[str, Any]]) -> None:
-    """Discard the cut-off responses, if the model usually ends its responses. A run's rows keep that run's decision."""
+    """Discard the cut-off responses, if the model usually ends its responses.
+
+    A row from a run is not decided again: it is discarded here only if that run discarded it for such a reason.
+    """
     num_finished = sum(not is_cut_off(sample) for sample in samples)
     model_ends_responses = ends_responses(num_finished, len(samples), is_raw=False)
     for sample, row in zip(samples, rows, strict=True):
@@ -183,7 +187,8 @@ def _discard_ties(
         if _is_from_run(row) and row.get("discarded") == LOW_TIE and not sample.discarded:
             sample.discarded, sample.low_reward, sample.reward = LOW_TIE, sample.reward, None
         score = math.nan if row.get("score") is None else row["score"]
-        # A penalty's best score is 0. Adding 1 keeps that score from counting as low, as in a run.
+        # A reward that only subtracts points has 0 as its best score. Shift that to 1, as a run does, so that a tie of
+        # flawless responses does not count as low.
         scores.append(score + 1 if row.get("is_penalty") is True else score)
     discard_low_ties(samples, scores, groups, kept_per_group)
 
@@ -207,7 +212,7 @@ def _read_scored_sample(row: dict[str, Any], where: str, config: SelectConfig) -
     reward = score - (config.step.missing_eos_penalty if reached_limit else 0.0)
     if not reason:
         return replace(sample, reward=reward, low_reward=None, discarded=None)
-    if reason.startswith((BELOW, WRONG)):  # as in a run, the reward of a bad response still counts in the mean
+    if reason.startswith((BELOW, WRONG)):  # discarded for its low score, which is kept as in a run
         return replace(sample, reward=None, low_reward=reward, discarded=reason)
     return replace(sample, reward=None, low_reward=None, discarded=reason)
 
@@ -257,13 +262,13 @@ def _pairs(config: PairsConfig) -> str:
 
 def _choose_pairs(samples: Sequence[Sample], generator: np.random.Generator | None) -> PairSelection:
     """Pair the best response to each prompt with its worst one, or with a random worse one if there is a generator."""
-    # A file of pairs cannot hold an empty response, unless it has tool calls (``called``).
+    # Treat an empty response without tool calls (``called``) as unscored, because a file of pairs cannot hold it.
     rewards = [sample.known_reward if sample.response.strip() or sample.called else None for sample in samples]
-    prompts = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
+    prompt_keys = [json.dumps(sample.prompt.messages, sort_keys=True) for sample in samples]
     # A response that was cut off during its reasoning must not beat one with an answer.
-    rewards_to_rank = rewards_for_pairs([*map(_with_only_messages, samples)], prompts, rewards)
+    rewards_to_rank = rewards_for_pairs([*map(_with_only_messages, samples)], prompt_keys, rewards)
     texts = [sample.text if sample.called else sample.response for sample in samples]  # ``text`` includes the calls
-    return select_pairs(rewards_to_rank, prompts, texts, generator)
+    return select_pairs(rewards_to_rank, prompt_keys, texts, generator)
 
 
 def _with_only_messages(sample: Sample) -> Sample:

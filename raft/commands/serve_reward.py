@@ -59,7 +59,7 @@ def main(config: ServeRewardConfig) -> None:
     )
     with listen(config.server.host, config.server.port) as sock:
         print(f"serving {', '.join(names)} at {address(sock)}", flush=True)
-        # uvicorn raises the signal again after its shutdown; here it is the normal way to stop.
+        # uvicorn raises the signal again after its shutdown. Ignore that repeat, so that the command exits normally.
         for signal_number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signal_number, lambda *_: None)
         settings = uvicorn.Config(
@@ -109,7 +109,8 @@ def impatient_protocol() -> Any:
             super().connection_lost(exc)
 
         def _update_timer(self) -> None:
-            # uvicorn creates ``cycle``, its state of a request and response, when all headers have arrived.
+            # Stop the timer while a request is being served, and start it while the server waits for headers. uvicorn
+            # creates ``cycle``, its state of a request and response, when all headers have arrived.
             if self.cycle is not None and not self.cycle.response_complete:
                 self._cancel_timer()
             elif self._header_timer is None:

@@ -114,7 +114,7 @@ class SampleConfig(CommandConfig):
     def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
         """Derive the settings that a config file of ``raft align`` implies, so that the prompts match its run's."""
         implied = Given(implied_settings(cls, files, values, trains=False), "file")
-        # With such a file, skip the rows that its run holds out, even without --raft_batch_size.
+        # ``implied`` is empty without such a file. With one, skip its run's held-out rows, even without a batch size.
         if implied and "validation_split_percentage" not in values:
             implied.add({"validation_split_percentage": _RUN_SPLIT_PERCENTAGE}, "default")
         return implied
@@ -124,7 +124,8 @@ class SampleConfig(CommandConfig):
         """Hold out the same prompts as a run, and sample only one response per prompt if decoding is greedy."""
         defaults: dict[str, Any] = {}
         if given.get("environment"):
-            defaults["dataset_path"] = OWN_PROMPTS
+            defaults["dataset_path"] = OWN_PROMPTS  # the environment supplies the prompts
+        # Bundled prompts have their own held-out set: raft:sums has raft:held_out_sums. Other data gives None.
         defaults["eval_dataset_path"] = held_out_of(given.get("dataset_path") or defaults.get("dataset_path", ""))
         if given.get("temperature") == 0 and given.get("collection_strategy") != "top":
             defaults["num_samples_per_prompt"] = 1

@@ -1,11 +1,14 @@
 """The flags of ``raft probe``, ``raft plan`` and ``raft evaluate``, which all extend the flags of a training run.
 
-The class methods are hooks of the flag parser, which ``raft.core.settings.CommandConfig`` describes. Each setting has
-an *origin* (``raft.core.flags.Origin``). Two origins matter here: "run" is a value that comes from a stored run, and
-"inherited" is a length limit that this run derived itself, so that an evaluation may raise it.
+The class methods are hooks of the flag parser, which ``raft.core.settings.CommandConfig`` describes. A ``Given`` is a
+dict of settings that also records where each came from, its *origin* (``raft.core.flags.Origin``). The values that an
+evaluation takes from a stored run have one of two origins:
 
-A ``Given`` is a dict of settings with their origins. The *probe* samples responses without training, to predict whether
-training will help. An *endpoint* is a model on a server, written ``llm:URL``.
+* "inherited": a length limit that the stored run chose by itself. The evaluation may raise such a limit.
+* "run": any other value, such as the user's ``--output_max_length 200`` for that run.
+
+The *probe* samples responses without training, to predict whether training will help. An *endpoint* is a model on a
+server, written ``llm:URL``.
 
 ``raft evaluate`` takes its data, rewards and sampling settings from the first of these that exists:
 
@@ -46,16 +49,17 @@ from raft.stages.sft_config import SFTConfig
 
 _EVAL_GROUPS = ("evaluate", "model", "reading", "lora", *EVALUATED)
 _EVAL_FLAGS = ("dataset_path", "seed", "candidates", "algorithm", "switch_when")
-"""With ``_EVAL_GROUPS``, the settings that decide an evaluation.
+"""An evaluation takes from a config file all flags of ``_EVAL_GROUPS``, and these flags of other groups.
 
-Candidates and discard rules keep columns out of the prompts, and the algorithm has a default temperature.
+Some training flags matter too: a column that ``--candidates`` or a discard rule reads is kept out of the prompts, and
+the default temperature depends on the algorithm.
 """
 _TRAINING_FLAGS = (
     *("gradient_checkpointing", "vllm_importance_sampling_cap", "overwrite_output_dir", "report_to", "skip"),
     *("lora_r", "lora_alpha", "lora_dropout", "lora_target_modules", "use_rslora", "use_dora", "init_lora_weights"),
 )
 """Flags that affect only training, in groups that an evaluation and a probe also use."""
-_LOADING_FLAGS = ("deepspeed", "offload_reward_model")  # they also decide how reward models are loaded
+_LOADING_FLAGS = ("deepspeed", "offload_reward_model")  # training flags that also affect loading reward models
 _DATA_FLAGS = {"dataset_path", "eval_dataset_path"}
 _REWARD_FLAGS = {"reward", "reward_model_or_path"}
 # Without a reward, raft evaluate can still check whether a server gives the same responses as the run's model.
@@ -64,8 +68,8 @@ _COMPARED_PROMPTS = 100  # the prompts of that check
 _COMPARED_TOKENS = 64  # its limit on responses, if the run has none
 
 
-MOST_PROMPTS = 256  # the most prompts that a probe tries by default, and always in its comparisons
-MIN_PROMPTS = 16
+MOST_PROMPTS = 256  # caps the default of --probe_prompts, and the prompts of each comparison trial
+MIN_PROMPTS = 16  # a probe takes fewer extra responses per prompt in order to reach this many prompts
 STAGES = {"sft": SFTConfig, "reward": RewardModelingConfig, "dpo": DPOConfig, "align": AlignConfig, "ppo": PpoRunConfig}
 
 
@@ -104,6 +108,7 @@ class ProbeOptions(Group):
         """Return the number of prompts to try, and the number of responses to each.
 
         By default, the probe samples no more responses than one iteration of the run, which has ``batch_size * k``.
+        For example, a batch size of 64 with k = 8 gives (32, 16), and a batch size of 16 with k = 4 gives (16, 4).
         """
         budget = batch_size * k
         # Estimating a prompt's pass rate takes 8 responses, but a small budget must still cover MIN_PROMPTS prompts.
@@ -313,7 +318,7 @@ class EvaluateConfig(AlignConfig):
         if run is None:
             return files, flags
         is_only_model = len(flags["models"]) == 1
-        initial = initial_model_of(run, restores=is_only_model)
+        initial = initial_model_of(run, restores=is_only_model)  # restores: recreate a merged model that was deleted
         task_files = flattened(relocated_config(run)).get("task")  # only an SFT run has them
         if is_only_model and initial:
             flags = _with_initial_model(flags, run, initial)
@@ -329,9 +334,9 @@ class EvaluateConfig(AlignConfig):
     @classmethod
     def used_in_file(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
         """Remove the settings of a config file that only concern training. Unknown keys stay, to be refused."""
-        used = {name: group for group, name in flags_of(cls) if group in _EVAL_GROUPS or name in _EVAL_FLAGS}
+        used_flags = {name: group for group, name in flags_of(cls) if group in _EVAL_GROUPS or name in _EVAL_FLAGS}
         all_flags = {pair for other in (cls, PpoRunConfig, SFTConfig, DPOConfig) for pair in flags_of(other)}
-        return own_settings(settings, used, all_flags)
+        return own_settings(settings, used_flags, all_flags)
 
     @classmethod
     def flat(cls, settings: Mapping[str, Any]) -> dict[str, Any]:
@@ -344,10 +349,10 @@ class EvaluateConfig(AlignConfig):
     @classmethod
     def dependent_defaults(cls, given: Mapping[str, Any]) -> dict[str, Any]:
         """Default to the settings of a run among the models. Without a run or a config file, evaluate all rows."""
-        if run := _run_with_settings(given):
+        if run := _run_with_settings(given):  # the run supplies all settings
             defaults = Given(_settings_from_run(run, given), "run")
             defaults.add(_derived_limits([run / "config.yaml"]), "inherited")
-        else:
+        else:  # the user's files or flags name the task, and a run with the same data supplies only a few defaults
             defaults = Given(AlignConfig.dependent_defaults(given), "default")
             defaults.add(_settings_for_same_data(given), "run")
             defaults.add(_derived_limits(given.get("config", ())), "inherited")
@@ -366,7 +371,7 @@ class EvaluateConfig(AlignConfig):
 
     @classmethod
     def ignored_in_default_run(cls, given: Mapping[str, Any]) -> set[str]:
-        """Ignore all of ``default_run`` if a run among the models supplies the settings, and otherwise nothing."""
+        """Ignore the bundled demo raft:default if a run among the models supplies the settings."""
         return flag_names(cls) if _run_with_settings(given) else set()
 
     unused: ClassVar[tuple[str, ...]] = (
@@ -399,15 +404,16 @@ def run_started_from(model: str, models: Sequence[str]) -> Path | None:
 
 
 def has_own_response_limit(config: EvaluateConfig, model: str) -> bool:
-    """Whether a run has chosen ``--output_max_length`` for this model, so that the model needs no trial responses.
+    """Whether a run has chosen ``--output_max_length`` for this model, so that its response length needs no measuring.
 
-    That holds for the run itself and for its initial model, but not for other models in the same evaluation.
+    If a run trained model A with a limit of 200, that limit suits the run and A, but not a third model B.
     """
     if origin_of(config, "output_max_length") not in ("run", "inherited"):
         return False
     runs = filter(None, (run_of(model), run_started_from(model, config.models)))
     if any(settings_of(run).get("output_max_length") == config.sampling.output_max_length for run in runs):
         return True
+    # Without the run among the models, its config file may still name this model as the initial one.
     is_named_in_file = origin_of(config, "model_name_or_path") in ("file", "default_run")
     return is_named_in_file and model == config.model.model_name_or_path
 
@@ -476,6 +482,7 @@ def _derived_limits(files: Sequence[str | Path]) -> dict[str, Any]:
     for file in files:
         settings = flattened(load_yaml(located(str(file), "--config")))
         if "max_new_tokens" in settings:  # no run writes this alias, so the user has edited the file
+            # An empty record of origins makes all limits in this file the user's.
             settings = {**settings, "output_max_length": settings["max_new_tokens"], ORIGINS_KEY: ""}
         relevant = {name: settings[name] for name in defaults if name in settings}
         limits.add(with_recorded_origins(relevant, defaults, "file"))
@@ -538,11 +545,11 @@ def _sft_run_overrides(run: Path, task_files: Sequence[str], flags: Mapping[str,
         task_settings |= flattened(load_yaml(located(path, "--config")))
     settings = EvaluateConfig.flat(relocated_config(run))
 
-    # Combine the column renames of the task and of the run. An evaluation needs no column "response".
+    # Combine the --columns of the task and of the run, as {new name: column in the file}. Only SFT needs "response".
     renamed = column_renames([*flag_strings(task_settings.get("columns")), *flag_strings(settings.get("columns"))])
     reference = answer_column(task_settings)
     if reference and renamed.get("answer") == reference:
-        # SFT renamed this column to "answer", but the checker still reads it under its original name.
+        # For example, SFT had answer=solution, but the checker reads "solution". Add solution=solution to keep both.
         renamed.setdefault(reference, reference)
     settings["columns"] = [f"{name}={column}" for name, column in renamed.items() if name != "response"]
 
@@ -555,7 +562,7 @@ def _sft_run_overrides(run: Path, task_files: Sequence[str], flags: Mapping[str,
     if recorded_limit and not task_settings.keys() & {"output_max_length", "max_new_tokens"}:
         settings["output_max_length"] = recorded_limit
 
-    if _sets_data(flags):
+    if _sets_data(flags):  # the limits that were meant for the run's data do not apply to other data
         settings |= {"num_rows": None, "num_eval_prompts": None, "prompt_max_length": ANY_LENGTH}
     if "dataset_path" in flags:  # evaluated as a whole, unless the user splits it
         settings["eval_dataset_path"] = None if "validation_split_percentage" in flags else flags["dataset_path"]

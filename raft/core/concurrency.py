@@ -83,7 +83,7 @@ def is_interrupted() -> bool:
 
 
 MAX_PROCESSES = 8  # more forks would wait for the parent, which reads all their results
-MIN_PARTS_PER_FORK = 4  # per fork; with fewer parts, starting a fork does not pay off
+MIN_PARTS_PER_FORK = 4  # with fewer parts, starting a fork does not pay off
 
 
 def map_in_forks[T](work: Callable[[Any], T], parts: Sequence[Any]) -> Iterator[T]:
@@ -102,9 +102,10 @@ def map_in_forks[T](work: Callable[[Any], T], parts: Sequence[Any]) -> Iterator[
         pipes: list[Connection] = []
         with suppress(OSError):  # no memory for another process
             for fork in range(num_forks):
+                # With 3 forks, fork 0 gets the parts 0, 3, 6 and so on. Leaving ``stack`` kills the forks.
                 pipes.append(_start_fork(work, parts[fork::num_forks], pipes, stack))
         for i, part in enumerate(parts):
-            received = []  # a list, because the result itself may be None
+            received = []  # [result], or [] if the fork sent none. None cannot mark that case, as it may be a result
             with suppress(EOFError, OSError, IndexError):  # the fork has died, or has never started
                 received.append(pipes[i % num_forks].recv())
             yield received[0] if received else work(part)
@@ -117,7 +118,8 @@ def _start_fork[T](
     receiver, sender = Pipe(duplex=False)
     stack.enter_context(receiver)
     with sender, warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)  # about other threads: the fork needs none of their locks
+        # Python warns of forking while other threads run, but the child needs none of their locks.
+        warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
         if pid == 0:  # in the child, which never returns
             _work_in_fork(work, parts, sender, [*earlier_pipes, receiver])
@@ -196,7 +198,7 @@ def await_if_coroutine(result: Any, timeout: float | None = None) -> Any:
         except asyncio.CancelledError as error:
             has_timed_out = timer is not None and loop.time() + 0.001 >= timer.when()  # a timer may fire 1 ms early
             return None, CallTimedOut() if has_timed_out else error
-        except SystemExit as error:  # it would end the loop
+        except SystemExit as error:  # sys.exit() in the user's code must not stop the shared event loop
             return None, error
         finally:
             if timer:
@@ -251,7 +253,7 @@ class Worker:
     def close(self) -> None:
         """End the thread after its current job; a later job gets a new thread."""
         if self._jobs is not None:
-            self._jobs.put(None)
+            self._jobs.put(None)  # tells _serve to return
         self._jobs = None
 
     __del__ = close  # a discarded worker ends its thread

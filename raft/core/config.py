@@ -1,8 +1,9 @@
 """The groups of flags that several commands share: model, LoRA, training, run directory and preference loss.
 
 Each class is a section of ``--help``, with its docstring as the title. ``argument(default, help, ...)`` declares a
-flag. Its ``on_resume`` says whether a resumed run may change the flag, and by default it may not. With
-``resolved_at_start``, a resumed run reuses the value that the original run chose for ``auto``.
+flag. By default, a resumed run may not change a flag. ``on_resume`` allows a change: always ("free"), if the rows per
+optimizer step stay the same ("rows_per_step"), or for later iterations ("next_iteration"). With ``resolved_at_start``,
+a resumed run reuses the value that the original run chose for ``auto``.
 """
 
 from typing import Any, Literal, Protocol
@@ -112,7 +113,10 @@ class LoraConfig(Group):
 
     @property
     def changes_base(self) -> bool:
-        """Whether the initial adapters are subtracted from the base model, which is then not the reference policy."""
+        """Whether initialisation moves a part of the base weights into the adapters.
+
+        Disabling the adapters then does not give the original model, so it cannot serve as the reference policy.
+        """
         return self.init_lora_weights in ("pissa", "olora")
 
 
@@ -307,6 +311,7 @@ class PreferenceLossConfig(Group):
 
     @property
     def _given(self) -> dict[str, float]:
+        """The options of the loss that have a value. None stands for the default in ``DEFAULTS``."""
         flags = {"beta": self.beta, "label_smoothing": self.label_smoothing, "simpo_gamma": self.simpo_gamma}
         return {name: value for name, value in flags.items() if value is not None}
 

@@ -24,7 +24,7 @@ KeyPath = tuple[str, ...]  # the place of a key in a file, such as ("training", 
 MAX_BYTES = 1 << 18  # PyYAML is slow, and this is fifty times the size of any command's settings
 _MERGE_TAG = "tag:yaml.org,2002:merge"  # the tag of the key <<
 _NO_BREAK_SPACE_AFTER_KEY = re.compile(r"(?m)^( *\w+:)\xa0")  # as in text that was copied from a web page
-# A path is an item of a comma-separated list. It may follow "NAME=", and ":SUFFIX" may follow it.
+# Finds both files in "a.jsonl,b.jsonl", and only "rewards.py" in "length=rewards.py:score".
 _POSSIBLE_PATH = re.compile(r"(?:^|(?<=[,=]))[^,=:]+(?=[,:]|$)")
 _PREFIXES = ("raft", "rule", "llm")  # as in raft:sums; never a path, even if a folder has such a name
 
@@ -37,7 +37,7 @@ def flags_of(config_class: Any) -> Iterator[tuple[str, str]]:
 
 
 def flattened(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the settings of a file without their groups."""
+    """Return the settings of a file without their groups: {"training": {"max-steps": 1}} gives {"max_steps": 1}."""
     groups = (value if isinstance(value, Mapping) else {key: value} for key, value in settings.items())
     return {_flag_name(name): value for group in groups for name, value in group.items()}
 
@@ -46,6 +46,8 @@ def own_settings(
     settings: Mapping[str, Any], ours: Mapping[str, str], others: Collection[tuple[str, str]]
 ) -> dict[str, Any]:
     """Remove the settings that only other commands have. Unknown keys stay, so that the parser rejects them.
+
+    For ``raft evaluate``, {"learning_rate": 1e-5, "seed": 1, "typo": 2} becomes {"seed": 1, "typo": 2}.
 
     Args:
         settings: the contents of a config file.
@@ -137,7 +139,7 @@ def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
     if not isinstance(root, yaml.MappingNode):
         kind = "list" if isinstance(root, yaml.SequenceNode) else "single value"
         raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")
-    lines = dict(_key_lines(root, path, (), set()))
+    lines = dict(_key_lines(root, path, (), set()))  # at the root, the key path is empty and no node has been visited
     return _construct(loader, root, path), lines
 
 
@@ -163,7 +165,10 @@ def _construct(loader: yaml.SafeLoader, root: yaml.Node, path: str | Path) -> di
 
 
 def _key_lines(node: yaml.Node, file: str, path: KeyPath, seen: set[int]) -> Iterator[tuple[KeyPath, int]]:
-    """Yield every key's path and line; reject repeated keys, which PyYAML would silently overwrite."""
+    """Yield every key's path and line, such as (("training", "seed"), 3). ``seen`` has the IDs of visited nodes.
+
+    Reject repeated keys, which PyYAML would silently overwrite.
+    """
     import yaml
 
     if id(node) in seen:  # an alias; it may even point at its own parent

@@ -1,8 +1,11 @@
 """Decide the settings that the user has left open, from a table of rules and from measurements.
 
-A *rule* is a :class:`Default`, and a *fact* is a measurement, such as the model's context length. :func:`decide` is the
-only code that applies rules. The parser calls it without facts. A stage passes each fact to :func:`decided` as soon as
-the fact is measured, because a later measurement needs the earlier settings::
+A *rule* is a :class:`Default`, such as "with ``--use_lora``, the learning rate is 5e-5". A *fact* is a measurement,
+such as the model's context length. All rules are applied by :func:`decide`, which has two main callers:
+
+* :func:`derive` serves the parser. It applies the rules that need only flags, and returns a dict of defaults.
+* :func:`decided` serves a stage. It applies the rules that need the given facts, and returns a new config. A stage
+  passes each fact as soon as it is measured, because a later measurement needs the earlier settings::
 
     config = decided(config, context=2048)
 
@@ -40,7 +43,7 @@ class Flags(ChainMap[str, Any]):
     """The values that a rule can read: the user's flags, and then the defaults so far.
 
     Attributes:
-        fixed: the flags that are not open, including the defaults inherited from a stored run that is repeated.
+        fixed: the flags whose rules are skipped. Unlike ``given``, it includes defaults inherited from a stored run.
     """
 
     facts = Facts()
@@ -100,8 +103,8 @@ class Default:
     def is_decided_by(self, facts: Facts) -> bool:
         """Whether :func:`decide` handles this rule when it is called with these facts.
 
-        With facts, the rule must need at least one of them, and no other fact. Without facts, the rule must have a
-        condition, and need no fact.
+        With facts, the rule must need at least one of them, and no other fact: a rule that needs "context" is handled
+        by a call with that fact, and by no other call. Without facts, the rule must have a condition, and need no fact.
         """
         if facts:
             return bool(self.facts) and self.facts <= facts.keys()
@@ -110,12 +113,13 @@ class Default:
     def follows(self, changed: set[str], flags: Flags) -> bool:
         """Whether a change of the ``changed`` flags can change this rule's outcome.
 
-        The rule must read one of them, and its conditions that read neither a changed flag nor a fact must hold.
+        The rule must read a changed flag, and must not be ruled out by a condition on unchanged flags. For example, a
+        rule for runs with LoRA that reads ``lora_alpha`` follows a change of that flag only if ``use_lora`` is on.
         """
-        other_conditions = (
+        unaffected_conditions = (
             condition for condition in self.when if changed.isdisjoint(condition.reads.split()) and not condition.facts
         )
-        return not self.reads.isdisjoint(changed) and all(condition.function(flags) for condition in other_conditions)
+        return not self.reads.isdisjoint(changed) and all(test.function(flags) for test in unaffected_conditions)
 
 
 class Decision(NamedTuple):
@@ -148,13 +152,13 @@ def decide(
         if rule.is_decided_by(facts) and rule.flag not in fixed and all(map(holds, rule.when)):
             value = rule.value.function(flags) if isinstance(rule.value, Derived) else rule.value
             decisions[rule.flag] = Decision(value, rule.message(flags, value) if rule.message else "")
-            if not facts:  # a rule that needs facts must not see the result of another such rule
+            if not facts:  # let later rules read this value. Rules that need facts do not see each other's results
                 defaults[rule.flag] = value
     return decisions
 
 
 def derive(rules: Iterable[Default], given: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the defaults that follow from the given flags."""
+    """Return the defaults that follow from the given flags alone: without current values, facts or fixed flags."""
     return {flag: decision.value for flag, decision in decide(rules, given, {}, Facts(), ()).items()}
 
 
@@ -164,9 +168,9 @@ def unconditional_defaults(rules: Iterable[Default]) -> dict[str, Any]:
 
 
 def default_in(run: Mapping[str, Any], rules: Sequence[Default], flag: str, declared: Any) -> Any:
-    """Return the default of ``flag`` for a run whose flags are ``run``, or ``declared`` if no rule applies.
+    """Return the default that ``--help`` shows for ``flag``, in a run that has the flags ``run``.
 
-    For a default that needs a measurement, return its description.
+    That is ``declared`` if no rule applies. If the rule needs a measurement, it is a text such as "that of the policy".
     """
     given = {name: value for name, value in run.items() if name != flag}
     flags = Flags(given, derive(rules, given))
@@ -202,12 +206,14 @@ def with_defaults(config: Any, recorded: Mapping[str, Any], **facts: Any) -> Any
     """Apply the parser's derived defaults to a config built in Python. A resumed run keeps its ``recorded`` values.
 
     Args:
-        facts: measurements for the rules that extend a flag's value. These rules apply even if the user set the flag.
+        recorded: the flat settings of the run that is resumed; empty for a new run.
+        facts: measurements for the rules that extend a flag's value, as the columns that rewards read extend
+            ``--reference_columns``. These rules apply even if the user set the flag.
     """
     given, current = given_settings(config), flat_settings(config)
 
-    # Derive the defaults that follow from the user's choices. An inherited learning rate counts as a choice here,
-    # because it too must turn off RAFT's search for a learning rate.
+    # Derive the defaults that follow from the user's choices. ``choices`` is ``given`` without inherited values. Put
+    # back an inherited learning rate, because like a chosen one it must turn off RAFT's search for a learning rate.
     choices = choices_in(config)
     if "learning_rate" in given:
         choices["learning_rate"] = current["learning_rate"]

@@ -38,7 +38,7 @@ class Build:
     Attributes:
         torch: the newest tested release of torch that has this build.
         driver: the minimum version of NVIDIA's driver.
-        kernels: the compute capabilities of its kernels, by CPU architecture.
+        kernels: the compute capabilities of its kernels, such as 86 for 8.6, by CPU architecture.
     """
 
     name: str
@@ -73,14 +73,14 @@ class Gpus:
     fault: str = ""
 
     def builds(self) -> list[Build]:
-        """List the builds that have kernels for all cards."""
+        """List the builds that have kernels for all cards, newest first, even if the driver is too old for them."""
         machine = "aarch64" if platform.machine() == "aarch64" else "x86_64"
         return [
             build for build in BUILDS if all(has_kernels(build.kernels[machine], card) for card in self.capabilities)
         ]
 
     def build(self) -> Build | None:
-        """Return the newest build that fits cards and driver."""
+        """Return the build to install: the first of :meth:`builds` that the driver supports."""
         return next((build for build in self.builds() if self.driver is None or self.driver >= build.driver), None)
 
     def remedy(self) -> str:
@@ -98,7 +98,10 @@ class Gpus:
 
 
 def has_kernels(kernels: Sequence[int], capability: int) -> bool:
-    """Whether a GPU can run any of these kernels: those of its major version, up to its own minor version."""
+    """Whether a GPU can run any of these kernels: those of its major version, up to its own minor version.
+
+    For example, a GPU of capability 86 runs the kernels for 80 and 86, but not those for 75, 89 or 90.
+    """
     if capability in THOR:
         return not THOR.isdisjoint(kernels)
     if capability in INTEGRATED_CAPABILITIES:
@@ -144,7 +147,8 @@ def _query_nvidia_smi() -> Gpus:
         return Gpus()
     options = ["--format=csv,noheader"]
     visible = os.environ.get("CUDA_VISIBLE_DEVICES", "")
-    # CUDA lists the fastest GPU first, so its indices may differ from nvidia-smi's. If in doubt, query all GPUs.
+    # Query only the visible GPUs if nvidia-smi names them as CUDA does: by UUID ("GPU-..."), or by index in PCI order.
+    # By default CUDA lists the fastest GPU first, so its indices may differ from nvidia-smi's.
     if visible.startswith("GPU-") or (visible and os.environ.get("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"):
         options.append(f"--id={visible}")
     for fields in ("driver_version,compute_cap", "driver_version"):  # old versions of nvidia-smi lack compute_cap
@@ -165,7 +169,7 @@ def problem() -> str | None:
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", module=r"torch\.cuda")  # torch's own notes on driver and card
         is_available, cuda = torch.cuda.is_available(), torch.version.cuda
-        if is_available:
+        if is_available:  # ``cuda`` is a version such as "13.2", or None for a build without CUDA
             return (_missing_kernels() if cuda else None) or _access_problem()
 
     # torch sees no GPU. That is a problem only if the machine has one that the user has not hidden.

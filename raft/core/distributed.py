@@ -26,7 +26,7 @@ SAME_ERROR_WITHIN_SECONDS = 5
 _timeout = timedelta(seconds=DDP_TIMEOUT)
 _pre_collective_callbacks: list[Callable[[], None]] = []  # of the active before_each_collective() blocks
 _background_groups: list[Any] = []  # holds the process group of make_background_gather(), once it exists
-_num_runs = 0  # part of every key in the store; see renew_counters()
+_num_runs = 0  # part of each counter's key in the store, so that a second run starts afresh; see renew_counters()
 _is_alone = False  # whether the code runs inside alone()
 
 
@@ -51,7 +51,7 @@ def initialize(timeout_minutes: float = DDP_TIMEOUT / 60) -> None:
         dist.init_process_group(process_group_backend(), store=dist.HashStore(), rank=0, world_size=1)
     else:
         os.environ.setdefault("MASTER_PORT", "29500")
-        store = dist.PrefixStore("default_pg", _meet())
+        store = dist.PrefixStore("default_pg", _meet())  # the prefix that torch itself gives its default group
         store.set_timeout(_timeout)
         _check_same_device(store)
         dist.init_process_group(
@@ -185,7 +185,7 @@ def _call_pre_collective_callback() -> None:
 
 
 def max_without_callback(number: int) -> int:
-    """Compute the maximum over ranks without calling the callback of :func:`before_each_collective`, which uses it."""
+    """Like :func:`all_reduce_max`, for use inside a callback of :func:`before_each_collective`, without recursion."""
     if world_size() == 1:
         return number
     maximum = torch.tensor(number)
@@ -280,7 +280,7 @@ def _all_reduce(values: torch.Tensor, operation: Any) -> torch.Tensor:
 
 
 def all_reduce_max(value: int) -> int:
-    """Maximum of a number over ranks."""
+    """Maximum of a Python integer over ranks. For a tensor, use :func:`reduce_max`."""
     if world_size() > 1:
         _call_pre_collective_callback()
     return max_without_callback(value)

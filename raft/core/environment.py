@@ -15,7 +15,7 @@ from raft.core import devices
 from raft.core.errors import UserError
 
 ACCELERATOR_TOOLS = ("nvidia-smi", "xpu-smi", "hl-smi", "npu-smi")
-NOTEBOOK_BACKENDS = {"inline": "matplotlib_inline", "ipympl": "ipympl", "widget": "ipympl"}  # and their packages
+NOTEBOOK_BACKENDS = {"inline": "matplotlib_inline", "ipympl": "ipympl", "widget": "ipympl"}  # the package of each
 HUGE_PAGES = Path("/sys/kernel/mm/transparent_hugepage")
 LONGEST_TIMEOUT = 2_000_000  # seconds; the system counts a timeout in milliseconds, with 31 bits
 
@@ -28,8 +28,9 @@ def set_defaults() -> None:
     logging.getLogger("bitsandbytes.backends.cpu").setLevel(logging.ERROR)
     # Use matplotlib's plain backend if a command inherits a notebook's backend that is not installed here.
     backend = os.environ.get("MPLBACKEND", "")  # such as "inline" or "module://matplotlib_inline.backend_inline"
-    module = NOTEBOOK_BACKENDS.get(backend) or backend.partition("module://")[2].partition(".")[0]
-    if module and find_spec(module) is None:
+    # The package is "matplotlib_inline" for both examples, and "" for a built-in backend such as "pdf".
+    package = NOTEBOOK_BACKENDS.get(backend) or backend.partition("module://")[2].partition(".")[0]
+    if package and find_spec(package) is None:
         os.environ["MPLBACKEND"] = "agg"
     # Without an accelerator, let torch use huge pages: with 4 KiB pages, page faults take a fifth of a step.
     # /dev/kfd is the device of AMD's GPUs.
@@ -75,7 +76,7 @@ def _unfreeze_for_triton() -> None:
 def without_full_gc() -> Iterator[None]:
     """Skip full garbage collections in a block that creates many long-lived objects, such as rows or modules."""
     young, middle, old = gc.get_threshold()
-    gc.set_threshold(young, middle, 10**9)
+    gc.set_threshold(young, middle, 10**9)  # the oldest generation never reaches this threshold
     try:
         yield
     finally:

@@ -59,6 +59,7 @@ _EXPECTED_BY_TYPE = {
     bool: "true or false",
     str: "text (in YAML, put it in quotes)",
 }
+# The flags whose values may contain paths: names such as output_dir or dataset_path, and the listed names.
 _PATH_FLAG_NAME = re.compile(
     r"(_dir|_path|file|files)$|^(reward|judge|discard_rule|runs?|blind|tools|environment|reply|candidates|benchmark)$"
 )
@@ -120,7 +121,8 @@ def argument(
 
     Args:
         metavar: the placeholder of the value in ``--help``. Three forms also widen what the flag accepts: ``JSON``
-            takes a mapping, ``N|word`` takes a number as text, and ``X|inf`` takes infinity.
+            takes a mapping, ``N|word`` (such as ``N|all``) lets a text flag take an integer, and ``X|inf`` takes
+            infinity.
         required: None and empty values are refused once flags and files are read.
         commas: ``a,b`` is two values of a list; False for regular expressions and the like.
         positional: takes the values before the first flag (``raft plot RUN``); at most one flag of a command.
@@ -250,7 +252,7 @@ class Flag:
             return value
         if self.kind is int and _SCIENTIFIC_NOTATION.fullmatch(value):
             return _converter(float).validate_python(value)  # pydantic takes 1000.0 as an int, but not "1e3"
-        return self.choices.get(value, value)
+        return self.choices.get(value, value)  # a choice need not be a text: "4" becomes 4 for Literal[4, 8]
 
     def _as_text(self, value: Any) -> Any:
         """Convert what a text flag also accepts: a path object, a mapping, a number, or a list of data paths."""
@@ -259,10 +261,10 @@ class Flag:
             value = os.fspath(value)
         if isinstance(value, dict) and metavar == "JSON":
             return json.dumps(value, ensure_ascii=False, default=str)
-        if type(value) is int and metavar.split("|")[0] == "N":
+        if type(value) is int and metavar.split("|")[0] == "N":  # YAML's 8 becomes "8" for a flag that takes N|all
             return str(value)
         if self.options.reads == "data" and isinstance(value, list) and all(isinstance(path, str) for path in value):
-            value = ",".join(value)
+            value = ",".join(value)  # ["a.jsonl", "b.jsonl"] becomes "a.jsonl,b.jsonl"
         if isinstance(value, str) and self.names_path:  # no shell expands ~ in a YAML file
             return _HOME.sub(lambda match: os.path.expanduser(match[0]), value)
         return value
@@ -311,7 +313,7 @@ class Group(BaseModel):
         self._validate()
 
     def check(self) -> None:
-        """Raise UserError if flags of the group conflict. This also runs on the defaults."""
+        """Override this to raise UserError if flags of the group conflict. The defaults must pass it too."""
 
     def _validate(self) -> None:
         for name, flag in self.flags().items():
@@ -379,7 +381,7 @@ def _flags_of(group_class: type[Group]) -> dict[str, Flag]:
 
 
 def _options_of(group_class: type[Group], name: str) -> FlagOptions:
-    """Find the declaration of a flag. It is a base class's if a subclass only changes the default."""
+    """Find a flag's ``argument(...)`` call. If a subclass only writes ``lora_r: int = 8``, a base class has it."""
     for base in group_class.__mro__:
         if issubclass(base, Group) and name in base.model_fields and base.model_fields[name].metadata:
             options: FlagOptions = base.model_fields[name].metadata[0]

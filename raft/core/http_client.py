@@ -3,8 +3,9 @@
 httpx2 sends the requests. This module decides which failures are retried and for how long, and which proxy is allowed.
 
 * After a failure, a request makes a few *quick retries*, with exponential backoff.
-* If these fail too, the server counts as *down* or *away*. By default, the client then waits up to ``LONGEST_WAIT``
-  seconds for a server that has answered before. For any other server it gives up, because the address may be wrong.
+* If these fail too, the server counts as *down*. By default, the client then tries again every ``PAUSE_WHILE_AWAY``
+  seconds, for up to ``LONGEST_WAIT`` seconds, if the server has answered before. For any other server it gives up,
+  because the address may be wrong.
 * A rate limit uses up no retries, and has its own budget of ``LONGEST_WAIT`` seconds.
 
 The functions import httpx2 and anyio themselves, because ``raft --help`` imports this module.
@@ -69,12 +70,12 @@ class RemoteSettings:
 
 
 def expect_servers(settings: str, retries: int | None = None) -> None:
-    """Mark exactly the servers in a run's stored settings as having answered before.
+    """Mark the servers whose URLs occur in the text of a run's stored settings as having answered, and no others.
 
     Their addresses are known to be correct, so a resumed run waits for these servers as the original run would.
     """
     _KNOWN_SERVERS.clear()
-    hosts_with_ports = re.findall(r"https?://([^\s/,'\"]+)", settings)
+    hosts_with_ports = re.findall(r"https?://([^\s/,'\"]+)", settings)  # "http://host:8000/v1" gives "host:8000"
     _KNOWN_SERVERS.update(dict.fromkeys(hosts_with_ports, retries))
 
 
@@ -108,7 +109,8 @@ class Unanswered(UserError):
 class TransientError(Exception):
     """A failure that is worth a retry.
 
-    ``pause``: seconds to wait if the server limits the rate of requests; None for other failures.
+    ``pause`` tells the two kinds apart. A number marks a rate limit, and is the wait in seconds that the server asks
+    for, or 0.0 if it names none. None marks any other failure, which uses up a retry.
     """
 
     def __init__(self, message: str, pause: float | None = None) -> None:
@@ -142,7 +144,8 @@ class HttpClient:
         is_known: whether the server has answered another client.
     """
 
-    _repeats_timeouts = True  # whether a request with its own ``retries`` is repeated after a timeout
+    # Whether a call such as request(..., retries=1) also retries a timeout. Paid services do not: it may be billed.
+    _repeats_timeouts = True
 
     def __init__(
         self, address: str, settings: RemoteSettings, *, token: str | None, flag: str, is_known: bool = False
@@ -198,6 +201,7 @@ class HttpClient:
             on_failure(failure)
 
             elapsed = time.monotonic() - start
+            # After a stop signal, give up, unless the request has hardly waited and is still within its quick retries.
             has_waited = max(attempts.rate_limited, elapsed) > WARN_AFTER_SECONDS
             if _must_stop() and (has_waited or attempts.num_failed >= QUICK_RETRIES):
                 raise UserError(f"{attempts.no_response} before the run was stopped: {failure}.") from failure
@@ -227,7 +231,10 @@ class HttpClient:
         if hang_message := self._hang_message():
             raise Unanswered(f"{attempts.no_response} {hang_message}.") from failure
 
-        # ``settings.retries`` is the client's value, ``attempts.retries`` this request's, and None is the default.
+        # ``retries`` can be set for the whole client, as by --reward_retries, or for one request. None is the default.
+        # - Set for neither: make quick retries, and then wait for a server that has answered before.
+        # - Set only for the request: make that many retries, but for at most LONGEST_WAIT seconds.
+        # - Set for the client: make that many retries, or the request's own number, without a time limit or warning.
         client_has_default = self.settings.retries is None
         request_has_default = attempts.retries is None
 
@@ -265,11 +272,11 @@ class HttpClient:
         return self.settings.timeout
 
     def _hang_message(self) -> str | None:
-        """Return the end of an error message if the server hangs. Only subclasses that watch their server can tell."""
+        """Override this to give up on a server that hangs, by returning the end of the error message. None: go on."""
         return None
 
     def _note_silence(self, seconds: float) -> None:
-        """Warn that a request has been running for long. Subclasses that watch their server call this."""
+        """Warn that a request has had no answer for ``seconds``. Only subclasses call this."""
         _print_on_any_rank(
             f"warning: {self.flag}: no answer for {seconds:.0f} s. The model is slow, or it hangs. Still waiting."
         )
@@ -391,7 +398,8 @@ class HttpClient:
         if code in (400, 403, 413, 422) or (code == 500 and UNPARSED in body):  # 403: OpenRouter's moderation
             return Refused(f"{self.flag}: {request} failed with {status}.", body)
         if code in (408, 409, 429) or code >= 500:  # the statuses that OpenAI's own client retries
-            is_busy = code == 429 or "Loading model" in body  # llama.cpp sends no header
+            is_busy = code == 429 or "Loading model" in body  # llama.cpp sends no Retry-After while it loads
+            # A busy server, or any reply with Retry-After, counts as a rate limit. Otherwise the pause is None.
             return TransientError(status, (retry_after or 0.0) if is_busy else retry_after)
         return UserError(f"{self.flag}: {request} failed with {status}.")
 
@@ -477,7 +485,7 @@ def proxy_for(address: SplitResult) -> SplitResult | None:
     Raises:
         UserError: if a proxy applies to the address, but cannot be used for it.
     """
-    settings, host = getproxies_environment(), address.hostname or ""
+    settings, host = getproxies_environment(), address.hostname or ""  # with keys such as "https", "all" and "no"
     kind = next((kind for kind in (address.scheme, "all") if settings.get(kind, "").strip()), None)
     if kind is None or is_loopback(host):
         return None
@@ -503,7 +511,11 @@ def port_of(address: SplitResult) -> int:
 
 
 def _matches_no_proxy(entry: str, host: str, port: int) -> bool:
-    """Whether an entry of ``NO_PROXY`` matches a host."""
+    """Whether an entry of ``NO_PROXY`` matches a host.
+
+    "10.0.0.0/8" matches 10.1.2.3. "example.com" and "*.example.com" both match example.com and api.example.com. An
+    entry such as "example.com:8000" matches only that port.
+    """
     with suppress(ValueError):
         return ip_address(host) in ip_network(entry.strip("[]"), strict=False)
     return entry == "*" or f".{host}".endswith("." + entry.lstrip("*.").removesuffix(f":{port}"))

@@ -25,13 +25,13 @@ def check_available(name: str, kind: Literal["models", "datasets"], where: str) 
         UserError: starting with ``where``.
     """
     caller_uses_hub = "huggingface_hub" in sys.modules  # as in a notebook, whose later downloads must still work
-    reason = unreachable()
-    obstacle = f"the hub cannot be asked for it ({reason})." if reason else cache_problem()
+    why_offline = unreachable()
+    obstacle = f"the hub cannot be asked for it ({why_offline})." if why_offline else cache_problem()
     is_cached = os.path.exists(cache_directory() / f"{kind}--{name.replace('/', '--')}")
     if obstacle and not is_cached:
         hint = nearest_path(name) if Path(name).parent.is_dir() else ""
         raise UserError(f"{where}: {name} does not exist here{hint}, and {obstacle}")
-    if reason and not caller_uses_hub:
+    if why_offline and not caller_uses_hub:
         from huggingface_hub import constants
 
         constants.HF_HUB_OFFLINE = True
@@ -42,16 +42,16 @@ def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | N
     """Download one file of a hub model that loading does not fetch. Return None if it is absent or the request fails.
 
     Args:
-        unless_absent: set this for a file that must not be missed. If the request fails, and the file may exist, the
-            function raises UserError with this text as the remedy.
+        unless_absent: a sentence of advice for the user. With it, None means that the file is absent or forbidden.
+            Any other failure, such as a timeout, raises a UserError that ends with this sentence.
     """
     from huggingface_hub import hf_hub_download
     from huggingface_hub.errors import HFValidationError
 
-    reason = unreachable()
+    why_offline = unreachable()
     try:
-        return Path(hf_hub_download(model, name, local_files_only=reason is not None))
-    except HFValidationError:
+        return Path(hf_hub_download(model, name, local_files_only=why_offline is not None))
+    except HFValidationError:  # not a valid hub name
         return None
     except Exception as error:
         if not is_connection_error(error):
@@ -61,7 +61,7 @@ def download_file(model: str, name: str, *, unless_absent: str = "") -> Path | N
         status = _status_of(error)
         if status in (401, 403, 404) or _cache_knows_of(model, name):  # the file is absent or forbidden
             return None
-        cause = reason or (f"status {status}" if status else "no answer")
+        cause = why_offline or (f"status {status}" if status else "no answer")
         raise UserError(f"{model}: cannot find out whether it has {name} ({cause}). {unless_absent}") from error
 
 
