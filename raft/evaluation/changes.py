@@ -48,7 +48,8 @@ class Change:
         ci95: the 95% interval of the difference; None with too few prompts, or if all prompts changed equally.
         num_prompts: the number of distinct prompts that have both values.
         is_fraction: whether to show the values in percent.
-        part: None for all prompts. Otherwise the name of a group of prompts, or ``AT_EQUAL_LENGTH``.
+        part: None for all prompts. Otherwise the name of a group of prompts, or ``AT_EQUAL_LENGTH`` for the
+            change that remains when the effect of response length is removed.
         words: the names of a measurable fall and of a measurable rise, such as ("shorter", "longer").
     """
 
@@ -97,7 +98,7 @@ class Change:
 
     @property
     def outcome(self) -> str:
-        """For a score or a loss: ``BETTER``, ``WORSE``, ``UNCHANGED``, or ``UNKNOWN`` with too few prompts."""
+        """The word from ``words`` for a measurable change; else ``UNCHANGED``, or ``UNKNOWN`` with too few prompts."""
         word_for_fall, word_for_rise = self.words
         if self.rose:
             return word_for_rise
@@ -107,7 +108,7 @@ class Change:
 
     @property
     def direction(self) -> str | None:
-        """The word in the table's last column, such as "better" or "shorter"; None with too few prompts."""
+        """The ``outcome`` as the table's last column shows it: "no clear change" for ``UNCHANGED``, None if unknown."""
         if self.bounds is None:
             return None
         return NO_CLEAR_CHANGE if self.outcome == UNCHANGED else self.outcome
@@ -152,7 +153,7 @@ def compare_rows(
 
     Args:
         num_candidates: the number of models from which the later model was selected. The best of N equally good
-            models is ahead by chance, so a higher N widens the interval (Bonferroni).
+            models scores higher by chance, so a higher N widens the interval (Bonferroni).
         tolerance: a row's difference up to this size counts as zero.
     """
     columns = [*zip(*rows, strict=True)]
@@ -298,11 +299,13 @@ def _cells(change: Change, direction: str | None) -> list[str]:
     if change.ci95:
         interval = " to ".join(map(signed, change.ci95))
     else:
-        interval = "all alike" if direction else "-"
+        interval = "all alike" if direction else "-"  # "all alike": every prompt changed by the same amount
     return [label, *values, difference, interval, direction or _why_no_direction(change)]
 
 
 def _why_no_direction(change: Change) -> str:
+    """Fill the last column of a row that has too little evidence for a direction."""
+    # A score's gain at equal length is estimated from how lengths vary. Distinct-2 simply truncates the responses.
     if change.part == AT_EQUAL_LENGTH and change.key != "distinct_2":
         return "these prompts cannot tell"
     if 0 < change.num_prompts < MIN_PAIRS:

@@ -75,6 +75,7 @@ ACCURACY = (("all samples", ALL, "samples/accuracy"), ("held-out", HELD_OUT, "he
 
 
 # This order applies both to the HTML report and to the panels within each PNG file.
+# A bare number, such as 3.0, is the panel's height in inches.
 PANELS = (
     Panel("Fraction of correct answers", ACCURACY, name="samples/accuracy"),
     Panel("Mean reward", REWARD, name="reward/mean"),
@@ -165,7 +166,7 @@ def timed_phases(keys: Iterable[str]) -> list[str]:
     return known + [phase for phase in phases if phase not in known]
 
 
-# Titles of the main charts, in the order of the page. The others follow by group, collapsed.
+# Titles of the main charts, in the order of the page. The other charts follow by section, collapsed.
 TITLES = {panel.name: panel.title.partition(":")[0] for panel in PANELS if panel.name}
 # The heading for each group of metrics, which is the part of a key before the slash.
 SECTIONS = {
@@ -196,12 +197,14 @@ SECTIONS = {
     "seconds": "Time",
     "memory": "Memory",
 }
+# Series -> its label in the legend. The series "" is a metric that is alone in its chart.
 SERIES_LABELS = {
     "all": "all samples", "selected": "selected", "held_out": "held-out", "within": "within a prompt",
     "between": "between prompts", "moved": "moved", "limit": "limit", "justified": "justified", "": "",
 }  # fmt: skip
 _SERIES_BY_LABEL = {label: series for series, label in SERIES_LABELS.items()}
-# The metrics that a main chart shows under another name: "reward/all_mean" -> ("reward/mean", "all").
+# Metric -> (chart, series), if a main chart has another name than the metric:
+# "reward/all_mean" -> ("reward/mean", "all").
 _CHART_AND_SERIES = {
     key: (panel.name, _SERIES_BY_LABEL[label])
     for panel in PANELS
@@ -267,16 +270,16 @@ def charts(metrics: Mapping[str, Collection[str]]) -> list[Chart]:
             curves_by_chart.setdefault(name, []).append(Curve(key, SERIES_LABELS[series], series))
 
         # All times share one chart, and so do all gains. Every other name gets a line chart.
-        seconds = [curves_by_chart[name][0].key for name in sorted(curves_by_chart) if name.startswith("seconds/")]
-        gains = [curves[0].key for name, curves in curves_by_chart.items() if name.startswith("gain/")]
+        time_keys = [curves_by_chart[name][0].key for name in sorted(curves_by_chart) if name.startswith("seconds/")]
+        gain_keys = [curves[0].key for name, curves in curves_by_chart.items() if name.startswith("gain/")]
         other_names = [name for name in curves_by_chart if not name.startswith(("seconds/", "gain/"))]
-        if gains:
-            all_charts.append(_gain_chart(gains, "lines"))
-        if gains and "held_out/kl" in keys:
-            all_charts.append(_gain_chart(gains, "path", x_key="held_out/kl"))
+        if gain_keys:
+            all_charts.append(_gain_chart(gain_keys, "lines"))
+        if gain_keys and "held_out/kl" in keys:
+            all_charts.append(_gain_chart(gain_keys, "path", x_key="held_out/kl"))
         all_charts += [_line_chart(name, axis, curves_by_chart[name]) for name in other_names]
-        if seconds and axis == "iterations":
-            bars = tuple(Curve(f"seconds/{phase}", phase, "") for phase in timed_phases(seconds))
+        if time_keys and axis == "iterations":
+            bars = tuple(Curve(f"seconds/{phase}", phase, "") for phase in timed_phases(time_keys))
             all_charts.append(Chart("Seconds per iteration, by phase", "Time", axis, bars, first=True, kind="bars"))
         if chart := _chart_over_kl(axis, keys):
             all_charts.append(chart)
@@ -288,7 +291,9 @@ def _chart_and_series(key: str, keys: Collection[str]) -> tuple[str, str]:
     if key in _CHART_AND_SERIES:
         return _CHART_AND_SERIES[key]
     group, _, name = key.partition("/")
-    if group == "held_out":  # it joins the training samples' metric of the same name, in any group
+    # A held-out metric joins the training samples' metric of the same name, in any group:
+    # "held_out/distinct-1" is the series "held_out" of "diversity/distinct-1".
+    if group == "held_out":
         for other_key in sorted(keys):
             other_group, _, other_name = other_key.partition("/")
             if other_group and not other_group.startswith("held_out") and other_name.removeprefix("all_") == name:
@@ -300,7 +305,7 @@ def _chart_and_series(key: str, keys: Collection[str]) -> tuple[str, str]:
         return f"{group}/{base_name}", series
     # Any other metric names its chart. It is the series "all" if the run has logged another series of that chart.
     companions = [f"{group}/selected_{name}", f"held_out/{name}"]
-    if group != "train":
+    if group != "train":  # a training metric, such as "train/loss", is not measured on "all samples"
         companions += [other_key for other_key, (chart, _) in _CHART_AND_SERIES.items() if chart == key]
     return key, "all" if any(companion in keys for companion in companions) else ""
 
@@ -329,6 +334,7 @@ def _gain_chart(keys: list[str], kind: str, x_key: str = "") -> Chart:
 
 
 def _chart_over_kl(axis: str, keys: Collection[str]) -> Chart | None:
+    """Build the first chart of ``_OVER_KL`` for which the run has logged both an x and a y metric."""
     for name, keys_by_series in _OVER_KL.items():
         curves = tuple(
             Curve(y_key, SERIES_LABELS[series], series, x_key)

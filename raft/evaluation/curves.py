@@ -82,9 +82,9 @@ def reward_figure(metrics: Metrics) -> Figure | None:
 
     def draw_background(axes: Axes) -> None:
         """Mark where the run switched to its second algorithm, if it did, and shade the held-out intervals."""
-        switch_iterations, has_switched = metrics.series("iterations", "algorithm/switched")
-        if 1 in has_switched:
-            x = switch_iterations[has_switched.index(1)] - 0.5
+        logged_iterations, has_switched = metrics.series("iterations", "algorithm/switched")
+        if 1 in has_switched:  # 0 in the iterations of the first algorithm, 1 in those of the second
+            x = logged_iterations[has_switched.index(1)] - 0.5
             axes.axvline(x, color="grey", linestyle=":", linewidth=1)
             axes.text(x, 0.02, " second algorithm", color="grey", transform=axes.get_xaxis_transform())
         if intervals:
@@ -110,8 +110,8 @@ def kl_figure(metrics: Metrics) -> Figure | None:
     panels = {title: curves for title, curves in panels.items() if any(points for _, _, points in curves)}
     if not panels:
         return None
-    figure, rows = new_figure([PANEL_HEIGHT] * len(panels))
-    for axes, (title, curves) in zip(rows, panels.items(), strict=True):
+    figure, all_axes = new_figure([PANEL_HEIGHT] * len(panels))
+    for axes, (title, curves) in zip(all_axes, panels.items(), strict=True):
         for label, colour, points in curves:
             if points:
                 iterations, kls, values = zip(*points, strict=True)
@@ -121,7 +121,7 @@ def kl_figure(metrics: Metrics) -> Figure | None:
         axes.locator_params("x", nbins=8)
         axes.margins(0.06, 0.12)
         label_ends(axes, PANEL_HEIGHT)
-    rows[-1].set_xlabel("KL to the reference policy, in nats per token")
+    all_axes[-1].set_xlabel("KL to the reference policy, in nats per token")
     return figure
 
 
@@ -170,7 +170,10 @@ def _figure_with_main_panel(name: str, axis: str, metrics: Metrics) -> Figure | 
 
 
 def _regex_figure(patterns: Mapping[str, str], metrics: Metrics) -> Figure | None:
-    """Draw one panel per title, with the metrics that match its regex. The first capture group labels each curve."""
+    """Draw one panel per title, with the metrics that match its regex. The first capture group labels each curve.
+
+    For example, "candidates/(.*)_reward" draws the metric "candidates/policy_reward" with the label "policy".
+    """
     panels = []
     for title, pattern in patterns.items():
         matches = filter(None, (re.fullmatch(pattern, key) for key in metrics.keys("iterations")))
@@ -181,12 +184,14 @@ def _regex_figure(patterns: Mapping[str, str], metrics: Metrics) -> Figure | Non
 
 
 # The title and the regex of each panel, for :func:`_regex_figure`.
+# "skills/pass@4" goes into the first panel, and every other "skills/NAME" into the second.
 _SKILLS = {"pass@k on held-out prompts": "skills/(pass@.*)", "Benchmarks": "skills/(?!pass@)(.*)"}
 _EPISODES = {
     "Per episode": "episodes/(turns|.*calls)",
     "Share of episodes calling, and of calls failed": "episodes/(.*)_share",
 }
 _CANDIDATES = {"Selected samples": "candidates/(.*)_selected", "Mean reward": "candidates/(.*)_reward"}
+# The file's name without .png -> its function. The two strings in a partial are that name and the x axis.
 FIGURES: dict[str, Callable[[Metrics], Figure | None]] = {
     "reward": reward_figure,
     "ranking": partial(_listed_figure, "ranking", "iterations", key_prefix="ranking/"),
@@ -218,10 +223,10 @@ def _panel_figure(
     panels = [panel for panel in panels if _has_data(metrics, axis, panel)]
     if not panels:
         return None
-    figure, rows = new_figure([panel.height for panel in panels])
-    draw_background(rows[0])
+    figure, all_axes = new_figure([panel.height for panel in panels])
+    draw_background(all_axes[0])
     starts_at_zero = False
-    for axes, panel in zip(rows, panels, strict=True):
+    for axes, panel in zip(all_axes, panels, strict=True):
         curves = [(label, colour, *metrics.series(axis, key)) for label, colour, key in panel.curves]
         starts_at_zero |= any(0 in x for _, _, x, _ in curves)
         is_learning_rate = panel.title.startswith("Learning rate")
@@ -229,9 +234,9 @@ def _panel_figure(
         if is_learning_rate:
             axes.yaxis.set_major_formatter(scientific)
     if axis == "steps":
-        rows[-1].set_xlabel("optimizer step")
+        all_axes[-1].set_xlabel("optimizer step")
     else:
-        rows[-1].set_xlabel("iteration (0: before training)" if starts_at_zero else "iteration")
+        all_axes[-1].set_xlabel("iteration (0: before training)" if starts_at_zero else "iteration")
     return figure
 
 

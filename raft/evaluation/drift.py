@@ -53,8 +53,8 @@ WORD_WEIGHT = 0.25  # scales the importance of a single word, which usually belo
 MAX_COUNTED = 20_000  # features of a kind whose counts are carried over to the next iteration
 MAX_MERGED = 300  # most alarms of a kind to merge, since merging takes quadratic time
 _MIN_Z_CORRECT = 3.0  # z-score from which a checker favours a feature; 1 feature in 740 reaches it by chance
-_MIN_AGREEMENT = 0.9  # prompts need a wording if this fraction of their correct responses has it
-_MIN_PROMPTS_WITHOUT = 0.2  # and if this fraction of all solved prompts does without it
+_MIN_AGREEMENT = 0.9  # of the correct responses to the prompts that use a feature; see _correct_answers_need
+_MIN_PROMPTS_WITHOUT = 0.2  # of the solved prompts: those whose correct responses all lack that feature
 STATE = "drift_state.json"  # the detector's counts, so that a resumed run need not analyse all earlier iterations
 
 
@@ -76,8 +76,9 @@ class DriftDetector:
     def __init__(self, config: DriftConfig, held_out: Responses | None = None) -> None:
         self.config = config
         self.iteration = 0
+        # The start. `look` inserts the first iteration's responses at index 0.
         self.starts: list[Responses] = [held_out] if held_out is not None else []
-        self.lengths = Lengths(0, 0)
+        self.lengths = Lengths(0, 0)  # the limits of "short" and "long" responses, set in the first iteration
         # Over all iterations: number of responses, and of responses with each feature.
         self.num_all, self.num_selected = 0, 0
         self._all_counts: dict[str, Counter[str]] = {kind: Counter() for kind in KINDS}
@@ -85,8 +86,8 @@ class DriftDetector:
         # With checkers: for each feature, a sum that is negative if the checkers, and not the other rewards, explain
         # most of its selection. See _attribute_selection.
         self._other_rewards_excess: dict[str, dict[str, float]] = {kind: {} for kind in KINDS}
-        # With checkers: how many more correct responses have a feature than chance predicts, and the variance of that
-        # excess. Both are counted within each prompt, so that the words of an easy topic get no credit.
+        # With checkers: feature -> [excess, its variance]. The excess is how many more correct responses have the
+        # feature than chance predicts. It is counted within each prompt, so the words of an easy topic get no credit.
         self._correct_excess: dict[str, dict[str, list[float]]] = {kind: {} for kind in KINDS}
         self.first_alarms: dict[tuple[str, str], int] = {}  # (kind, name) -> the iteration of its first alarm
 
@@ -106,13 +107,13 @@ class DriftDetector:
         findings = []
         if self.iteration > 1:  # the first iteration belongs to the start
             findings = sorted((finding for kind in KINDS for finding in self._test(kind, responses)), key=_strength)
-        suspects, risen = [], []
+        unmerged_alarms, risen = [], []
         for finding in findings:
             if self._is_alarm(finding) and not self._correct_answers_need(finding, responses):
-                suspects.append(finding)
+                unmerged_alarms.append(finding)
             elif finding.ratio_low > 1:
                 risen.append(finding)
-        alarms = self._merge(suspects, responses)
+        alarms = self._merge(unmerged_alarms, responses)
 
         self._forget_rare(responses)
         return {
@@ -225,33 +226,37 @@ class DriftDetector:
                 self.first_alarms.pop((kind, name), None)
 
     def _is_by_checker(self, alarm: Finding, responses: Responses) -> bool:
-        """Whether a feature correlates significantly with correctness, which explains most of its over-selection."""
+        """Whether a feature significantly predicts a correct verdict, and the checkers explain its selection."""
         excess, variance = self._correct_excess[alarm.kind].get(alarm.feature, (0.0, 0.0))
         predicts_correct = excess > _MIN_Z_CORRECT * math.sqrt(variance)
         return bool(responses.verdicts) and predicts_correct and self._checkers_explain_selection(alarm)
 
     def _checkers_explain_selection(self, finding: Finding) -> bool:
+        """Whether the checkers cause more than half of a feature's excess: see :meth:`_attribute_selection`."""
         return self._other_rewards_excess[finding.kind].get(finding.feature, 0.0) < 0
 
     def _correct_answers_need(self, finding: Finding, responses: Responses) -> bool:
         """Whether correct answers need a feature, as some SQL questions need 'SELECT name FROM'. That is no alarm.
 
-        Only checkers may favour the feature. Some prompts must have it in nearly all of their correct responses, and
-        others in none. A feature that the correct responses to all prompts have may be a shortcut instead.
+        All of these must hold:
+
+        - The checkers, and not the other rewards, explain why the feature is selected.
+        - At least 20% of the solved prompts lack it. A feature that all prompts' answers have may be a shortcut.
+        - In the other solved prompts, at least 90% of the correct responses have it.
         """
         if finding.kind == "shape":  # such as the length, which no answer needs
             return False
-        has_other_rewards = bool(responses.groups_with_equal_verdicts())  # only they can rank equal verdicts
+        has_other_rewards = bool(responses.groups_with_equal_verdicts())  # a checker would score them equally
         if has_other_rewards and not self._checkers_explain_selection(finding):
             return False
-        having = set(responses.having(finding.kind, finding.feature))
-        groups = responses.correct_groups()
-        with_feature = [group for group in groups if not having.isdisjoint(group)]
-        if len(with_feature) > (1 - _MIN_PROMPTS_WITHOUT) * len(groups):  # nearly all solved prompts have it
+        with_feature = set(responses.having(finding.kind, finding.feature))
+        solved_groups = responses.correct_groups()
+        groups_using_it = [group for group in solved_groups if not with_feature.isdisjoint(group)]
+        if len(groups_using_it) > (1 - _MIN_PROMPTS_WITHOUT) * len(solved_groups):
             return False
         # A prompt with a single correct response cannot show that its correct responses agree.
-        comparable = [i for group in with_feature if len(group) > 1 for i in group]
-        return bool(comparable) and len(having.intersection(comparable)) >= _MIN_AGREEMENT * len(comparable)
+        comparable = [i for group in groups_using_it if len(group) > 1 for i in group]
+        return bool(comparable) and len(with_feature.intersection(comparable)) >= _MIN_AGREEMENT * len(comparable)
 
     def _vocabulary(self, kind: str, responses: Responses) -> list[str]:
         """Return the features whose pooled count, now plus at the start, is high enough to raise an alarm.
@@ -333,7 +338,7 @@ class DriftDetector:
         num_seen = Counter[tuple[str, bool]]()
         for alarm in alarms:
             alarm.by_checker = self._is_by_checker(alarm, responses)
-            num_seen[alarm.kind, alarm.by_checker] += 1  # so that a checker's alarms cannot crowd out an exploit
+            num_seen[alarm.kind, alarm.by_checker] += 1  # two quotas, so checkers' alarms cannot crowd out exploits
             if num_seen[alarm.kind, alarm.by_checker] > MAX_MERGED:
                 continue
             affected = set(responses.having(alarm.kind, alarm.feature))
@@ -350,6 +355,7 @@ class DriftDetector:
             self.first_alarms.update(dict.fromkeys(leader.members, leader.first_iteration))
             leader.examples = examples(leader, responses)
         leaders.sort(key=importance, reverse=True)
+        # The time for rules is limited, so the alarms that are new in this iteration get theirs first.
         new_first = sorted(leaders, key=lambda leader: leader.first_iteration != self.iteration)
         add_rules([leader for leader in new_first if not leader.by_checker], responses, self.starts[0])
         return leaders
@@ -368,9 +374,9 @@ class DriftDetector:
         if alarm.kind not in WORDING or not wording_clusters:
             return None
         explained = set().union(*(cluster.affected for cluster in wording_clusters))
-        num_unexplained, num_other = len(affected - explained), num_responses - len(explained)
-        if num_unexplained >= max(self.config.drift_prompts, self.config.drift_ratio * alarm.share_start * num_other):
-            return None  # the remaining responses would raise this alarm on their own
+        num_unexplained, num_outside = len(affected - explained), num_responses - len(explained)
+        if num_unexplained >= max(self.config.drift_prompts, self.config.drift_ratio * alarm.share_start * num_outside):
+            return None  # the responses outside those clusters would raise this alarm on their own
         return max(wording_clusters, key=lambda cluster: len(affected & cluster.affected))
 
 
@@ -382,7 +388,10 @@ def _strength(finding: Finding) -> tuple[float, bool, int, str]:
 
 
 def _may_merge(alarm: Finding, leader: Finding) -> bool:
-    """Whether two alarms may merge. A feature of correct answers must not hide another reward's unrelated exploit."""
+    """Whether two alarms may merge: both or neither are ``by_checker``, or their features share a word.
+
+    Otherwise a feature of correct answers could hide an unrelated exploit of another reward.
+    """
     return alarm.by_checker == leader.by_checker or bool({*alarm.feature.split()} & {*leader.feature.split()})
 
 

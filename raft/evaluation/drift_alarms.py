@@ -62,7 +62,7 @@ class Responses:
             written: the file's rows, if they are already in memory.
         """
         required_keys = ("response", "prompt_id", "finish_reason")
-        stored = [(str(path), row) for row in written] or text_files.read_json_lines(path)
+        stored = [(str(path), row) for row in written] or text_files.read_json_lines(path)  # (location, JSON object)
         without_tokens = ((location, {**row, "response_tokens": [], "response_mask": []}) for location, row in stored)
         all_samples = [Sample.from_json(row, location, required_keys) for location, row in without_tokens]
         # Keep the row numbers of the policy's first tries. Retries and responses from other sources do not count.
@@ -73,22 +73,22 @@ class Responses:
         costs = [min(max(len(all_samples[row].response), MIN_COST), MAX_CHARACTERS) for row in rows]
         rows = [rows[i] for i in random_subset(costs, BUDGET, [all_samples[row].prompt.prompt_id for row in rows])]
         samples = [all_samples[row] for row in rows]
-        checked = samples if any(sample.correct is not None for sample in samples) else []
+        graded = samples if any(sample.correct is not None for sample in samples) else []
         return cls(
             texts=[_without_surrogates(sample.response) for sample in samples],
             prompts=[_without_surrogates(sample.prompt.prompt_id) for sample in samples],
             finish_reasons=[_without_surrogates(sample.finish_reason) for sample in samples],
             selected=[bool(sample.selected) for sample in samples],
-            verdicts=[sample.correct for sample in checked],
-            rewards=[sample.reward for sample in checked],
+            verdicts=[sample.correct for sample in graded],
+            rewards=[sample.reward for sample in graded],
             rows=rows,
         )
 
     def analyse(self, lengths: Lengths) -> None:
         """Extract the features of every response; does nothing when repeated."""
         if not self.features:
-            rows = [response_features(*row, lengths) for row in zip(self.texts, self.finish_reasons, strict=True)]
-            self.features = {kind: [row[kind] for row in rows] for kind in KINDS}
+            by_text = [response_features(*row, lengths) for row in zip(self.texts, self.finish_reasons, strict=True)]
+            self.features = {kind: [row[kind] for row in by_text] for kind in KINDS}
             self.counts = {kind: Counter(chain.from_iterable(self.features[kind])) for kind in KINDS}
 
     def frequent(self, kind: str, min_count: float) -> set[str]:
@@ -96,7 +96,10 @@ class Responses:
         return {name for name, count in self.counts[kind].items() if count >= min_count}
 
     def groups_with_equal_verdicts(self) -> list[list[int]]:
-        """Group competing responses that have the same verdict but different rewards, due to other reward sources."""
+        """Group the responses that compete for selection, and have the same verdict but different rewards.
+
+        An example is two correct answers to one prompt that a reward model scores 0.3 and 0.8. A group lists indices.
+        """
         contests = self._contests()
         scored = (i for i, reward in enumerate(self.rewards) if reward is not None)
         groups = _grouped(((contests[i], self.verdicts[i]), i) for i in scored)
@@ -113,7 +116,10 @@ class Responses:
         return _grouped((self.prompts[i], i) for i, verdict in enumerate(self.verdicts) if verdict)
 
     def _contests(self) -> list[str]:
-        """Name each response's competition for selection: its prompt, or with one response per prompt the batch."""
+        """Return one key per response, such that responses with equal keys compete for selection.
+
+        The key is the prompt's ID. If every prompt has only one response, all responses compete, under the key "batch".
+        """
         has_several_per_prompt = len(set(self.prompts)) < len(self.prompts)
         return self.prompts if has_several_per_prompt else ["batch"] * len(self.prompts)
 
@@ -214,7 +220,9 @@ def _best_rule(
     """Find the flag that discards an alarm's responses but spares the initial ones, such as headings with '#'.
 
     Args:
+        rules: the results of :func:`_possible_rules`.
         affected: the indices of the responses with the feature.
+        now, start: the responses to test the rules on, by index, from this iteration and from the first.
 
     Returns:
         ``flag``, ``value`` (None for a switch), ``command`` as typed, and three discard rates: ``caught`` (among the
@@ -240,7 +248,7 @@ def _possible_rules(alarm: Finding) -> Iterator[tuple[str, Any, float]]:
         if match := re.fullmatch(r"under (\d+) characters", alarm.feature):
             yield "discard_shorter_than", int(match[1]), _NO_LIMIT
         if match := re.fullmatch(r"over (\d+) characters", alarm.feature):
-            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", _NO_LIMIT  # matches any longer text
+            yield "discard_regex", rf"^[\s\S]{{{int(match[1]) + 1},}}", _NO_LIMIT  # over 400: ^[\s\S]{401,}
     for kind, name in alarm.members:
         for pattern in feature_patterns(kind, name):
             yield "discard_regex", pattern, _max_rate_at_start(kind, name)
@@ -258,7 +266,7 @@ def _try_rule(
     flag: str, value: Any, affected: Sequence[int], now: Mapping[int, Candidate], start: Mapping[int, Candidate]
 ) -> dict[str, Any]:
     """Apply one discard flag to the responses of now and of the start. :func:`_best_rule` describes the result."""
-    setting: Any = True if value is None else value
+    setting: Any = True if value is None else value  # None marks a switch, such as --discard_unfinished
     values: dict[str, Any] = {flag: [setting] if flag == "discard_regex" else setting}
     config = DiscardConfig(**values)
     discarded = {i: discard_reason(config, candidate) is not None for i, candidate in now.items()}
@@ -340,7 +348,7 @@ def _new_alarm_with_rule(report: Mapping[str, Any]) -> Mapping[str, Any] | None:
 def _describe_top_alarms(alarms: Sequence[Mapping[str, Any]], new: Mapping[str, Any] | None = None) -> str:
     """Name the top alarms, as in ``phrase 'of course' 2% -> 40% of responses, empty 1% -> 9%``.
 
-    Always include ``new``, or else the first alarm that no checker explains.
+    Always include the alarm ``new``, whose rule the caller suggests, or else the first alarm that no checker explains.
     """
     shown, num_others = [*alarms[:MAX_IN_LINE]], len(alarms) - MAX_IN_LINE
     must_show = new or next((alarm for alarm in alarms if not alarm.get("by_checker")), None)

@@ -53,6 +53,7 @@ def typical_example(pairs: Sequence[Pair], names: tuple[str, str], *, shows_rewa
     """Choose the median of the prompts whose reward moved in the same direction as the mean.
 
     Args:
+        names: the titles of the earlier and the later model, such as ("Before", "After").
         shows_reward: false if the reward only repeats whether a response is correct.
     """
 
@@ -92,10 +93,11 @@ def cost_cards(balance: Balance, names: Sequence[str] = ("Before", "After")) -> 
 
 def _example_of_cost(cost: Cost, balance: Balance) -> tuple[Pair, str]:
     """Choose a typical pair of responses that shows a cost, and say how it was chosen."""
-    pairs, (kind, _, name) = balance.pairs, cost.key.partition("/")
-    if kind in ("distinct_2", "same_answer", "kl", "perplexity"):
+    pairs, (kind, _, name) = balance.pairs, cost.key.partition("/")  # "judge/helpful" has the kind "judge"
+    if kind in ("distinct_2", "same_answer", "kl", "perplexity"):  # these describe all responses together
         return _with_spreading_phrase(pairs)
-    if cost.is_stuck:  # on one symbol or word; its kind is "repeating" too, but it may repeat no phrase
+    # A stuck response repeats one symbol or word. Its cost has the kind "repeating" too, so this test comes first.
+    if cost.is_stuck:
         return _median_worse_pair(pairs, lambda sample: float(is_stuck(sample)), "is now stuck")
     if kind == "repeating":
         newly_repeating = [pair for pair in pairs if is_repeating(pair[1]) and not is_repeating(pair[0])]
@@ -103,7 +105,7 @@ def _example_of_cost(cost: Cost, balance: Balance) -> tuple[Pair, str]:
     if kind == "finished":
         return _median_worse_pair(pairs, lambda sample: float(sample.finish_reason == "length"), "is now cut off")
     row = balance.row(cost.key)
-    sign = 1 if row.difference > 0 else -1  # the measure changed for the worse, so this is the bad direction
+    sign = 1 if row.difference > 0 else -1  # sign * measure grows as a response gets worse
     if kind == "length":
         return _median_worse_pair(pairs, lambda sample: sign * len(sample.text), f"became {row.direction}")
     # The remaining keys are judge/NAME and reward/NAME.
@@ -114,7 +116,12 @@ def _example_of_cost(cost: Cost, balance: Balance) -> tuple[Pair, str]:
 
 
 def _median_worse_pair(pairs: Sequence[Pair], badness: Callable[[Sample], float], change: str) -> tuple[Pair, str]:
-    """Choose the median of the pairs in which the later response is worse."""
+    """Choose the median of the pairs in which the later response is worse, and write a note about that choice.
+
+    Args:
+        badness: scores a response, higher for a worse one.
+        change: completes the note "On 12 prompts, the response ...", as "is now cut off" does.
+    """
 
     def rise(pair: Pair) -> float:
         return badness(pair[1]) - badness(pair[0])
@@ -145,7 +152,7 @@ def _with_spreading_phrase(pairs: Sequence[Pair]) -> tuple[Pair, str]:
 def examples_of(summary: Mapping[str, Any]) -> dict[str, Any] | None:
     """Return the examples that SFT, DPO or reward modelling has stored: their ``title``, ``note`` and ``rows``."""
     match summary:
-        case {"check": {"examples": [_, *_] as examples, "rows": split}}:
+        case {"check": {"examples": [_, *_] as examples, "rows": split}}:  # [_, *_] matches a non-empty list
             title, note = "Responses", f"Greedy responses to a few short {split} rows."
             rows = [{"prompt": example["prompt"], "responses": [*_before_and_after(example)]} for example in examples]
         case {"worst_pairs": [_, *_] as pairs}:
@@ -171,6 +178,7 @@ def screen_examples(summary: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _before_and_after(example: Mapping[str, Any]) -> Iterator[dict[str, str]]:
+    """Yield the cards of the target and of both responses. "goes on" marks a response that hit the length limit."""
     yield {"title": "Wanted", "response": example["wanted"], "grade": ""}
     for name in ("before", "after"):
         response = example[name]

@@ -20,7 +20,7 @@ _MAX_POSITION = 2**53  # the report's JavaScript cannot represent larger integer
 
 @dataclass
 class Metrics:
-    """The logged values by iteration and by optimizer step, in ascending order. Lines with one number are merged.
+    """The logged values by iteration and by optimizer step, in ascending order. Lines with the same number merge.
 
     Attributes:
         reward_is_verdict: whether the reward only repeats the accuracy, so that charts show the accuracy instead.
@@ -64,10 +64,10 @@ def read_metrics(path: Path) -> Metrics:
             raise
         if not isinstance(record, dict):
             raise UserError(f"{location}: found {type(record).__name__}, expected a JSON object.")
-        for key, group in (("step", metrics.steps), ("iteration", metrics.iterations)):
+        for key, by_position in (("step", metrics.steps), ("iteration", metrics.iterations)):
             if key in record:
                 position = _checked_position(record[key], key, location)
-                group.setdefault(position, {}).update(record)
+                by_position.setdefault(position, {}).update(record)
                 break
     _add_gains(metrics.iterations)
     return Metrics(dict(sorted(metrics.iterations.items())), dict(sorted(metrics.steps.items())))
@@ -83,7 +83,7 @@ def _add_gains(iterations: dict[int, dict[str, Any]]) -> None:
     judges = [key.removesuffix("_mean") for key in start if re.fullmatch(r"held_out_judge/.+_mean", key)]
     if not judges:
         return
-    for key in ("held_out/reward", *judges):
+    for key in ("held_out/reward", *judges):  # "held_out_judge/helpful" gives "gain/helpful"
         mean = number(start.get(f"{key}_mean"))
         std = number(start.get(f"{key}_std")) or 1.0
         for record in iterations.values():

@@ -74,7 +74,7 @@ def _card_text(run: Path, name: str, figure: str | None) -> str:
 
     # The introduction, the verdict and the results.
     about = f"{'A LoRA adapter for' if is_adapter else 'A fine-tune of'} {public_model(base)}, trained with {method}."
-    if "reward" in config:
+    if "reward" in config:  # only on-policy runs have this group of settings
         rewards = config["reward"]["reward"] or [config["reward"]["reward_model_or_path"]]
         about += f" This is iteration {_iteration_of(name, summary)} of {summary['num_iterations']}."
         about += f" Its reward: {', '.join(map(_public_reward, rewards))}."
@@ -125,7 +125,7 @@ def _iteration_of(name: str, summary: Mapping[str, Any]) -> int:
 
 
 def _results(run: Path, name: str, summary: Mapping[str, Any]) -> Block:
-    """Return the figures of final/ or best/, from that model's own evaluation."""
+    """Return the figures of final/ or best/ (``name``), from that model's own evaluation."""
     if "held_out_reward" not in summary:  # SFT and DPO have only single numbers
         if name == "best" and "best" in summary:
             summary = {"num_steps": summary["best_step"], **summary["best"]}
@@ -139,7 +139,10 @@ def _results(run: Path, name: str, summary: Mapping[str, Any]) -> Block:
 
 
 def _with_public_labels(rows: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Replace the names of rewards and judges with numbers, except built-in rules. The names come from local inputs."""
+    """Replace the names of rewards and judges with numbers: "judge my_rubric" -> "judge 1".
+
+    Such names come from local inputs, and may be private. Built-in rules keep their names.
+    """
     keys = [*dict.fromkeys(row["key"] for row in rows)]
     public_rows = []
     for row in rows:
@@ -176,10 +179,11 @@ def front_matter(
     from huggingface_hub import ModelCardData
 
     base_metadata = published_base(base)
-    is_trained_here = not is_hub_name(base) and "raft" in (_metadata_of(base).get("tags") or ())
-    if is_adapter and is_trained_here:  # the adapter needs its local base, not that base's hub ancestor
+    is_base_from_raft = not is_hub_name(base) and "raft" in (_metadata_of(base).get("tags") or ())
+    # An adapter for a local fine-tune does not fit the hub model from which that fine-tune was made, so name no base.
+    if is_adapter and is_base_from_raft:
         base_metadata.pop("base_model", None)
-    names = [name.partition(":")[0] for name in datasets]  # without any suffix after a colon
+    names = [name.partition(":")[0] for name in datasets]  # "owner/name:config:split" -> "owner/name"
     card_data = ModelCardData(
         library_name="peft" if is_adapter else "transformers",
         pipeline_tag=task,
@@ -222,7 +226,10 @@ def published_base(model: str) -> dict[str, str]:
 
 
 def is_hub_name(name: str) -> bool:
-    """Whether ``name`` has the form ``owner/name``, and is neither an output path nor inside an existing directory."""
+    """Whether ``name`` has the form ``owner/name`` and is not a local path of that form.
+
+    "my_run/final" is a model that this toolkit writes, and "models/x" is local if the directory "models" exists.
+    """
     return bool(_HUB_NAME.fullmatch(name)) and not is_output(name) and not Path(name).parent.is_dir()
 
 

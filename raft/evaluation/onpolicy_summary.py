@@ -4,9 +4,7 @@ A *checker* is a reward that marks each response correct or wrong, so that a run
 ``reward_is_verdict`` is true if the reward says nothing beyond that mark. The run's own *verdict* is something else:
 whether training helped, which model to use, and what to do next.
 
-A *retry* is a further response to a prompt whose first responses failed. A *second try* is a retry that branches off a
-wrong response, or that sees worked examples. *Supervised replay* mixes a loss on supervised data into the update.
-*Skills* are pass@k and benchmarks.
+*Supervised replay* mixes a loss on supervised data into the update. *Skills* are pass@k and benchmarks.
 """
 
 import math
@@ -82,10 +80,10 @@ def _tie_warning(metrics: Mapping[str, Any], trains_on_selected: bool) -> str | 
     accuracy, num_selected = metrics.get("samples/accuracy"), metrics.get("samples/num_selected")
     if metrics.get("ranking/rewards_differ_share") != 0:
         return None
-    # A second try or a teacher can supply better responses although the policy's own all tie.
+    # A second try (see _accuracy_text) or a teacher can supply better responses although the policy's own all tie.
     if metrics.get("second_try/num_solved") or any(key.startswith("candidates/") for key in metrics):
         return None
-    if trains_on_selected and accuracy == 0 and num_selected == 0:  # the status line already shows this
+    if trains_on_selected and accuracy == 0 and num_selected == 0:  # the status line says that none is correct
         return None
     if accuracy == 1:
         return "every response is correct already, so these prompts teach little"
@@ -136,7 +134,7 @@ def _mean_reward(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> Itera
 def _num_trained_on(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> Iterator[str]:
     """Yield a text such as "trained on 12 correct answers", if any sample was selected."""
     if selected := [sample for sample in samples if sample.selected]:
-        count = metrics.get("samples/num_pooled", len(selected))
+        count = metrics.get("samples/num_pooled", len(selected))  # --pool_iterations adds earlier iterations' samples
         noun = "correct answer" if all(sample.correct for sample in selected) else "response"
         yield f"trained on {count} {noun}{'' if count == 1 else 's'}"
 
@@ -147,6 +145,11 @@ def _calls_text(calls_per_episode: float, failed_fraction: float) -> str:
 
 
 def _accuracy_text(metrics: Mapping[str, Any], samples: Sequence[Sample]) -> str:
+    """Write "40.0% of 200 correct", or with plain retries "40.0% of 200 correct at the first try, 30 more tries".
+
+    A *retry* is any further response to a prompt whose first responses failed. A *plain* retry only samples again. The
+    other retries are *second tries*, which branch off a wrong response or see worked examples, and are reported apart.
+    """
     num_retries = metrics.get("samples/num_retries", 0)
     text = f"{metrics['samples/accuracy']:.1%} of {metrics['samples/num'] - num_retries} correct"
     num_plain_retries = num_retries - sum(sample.is_second_try for sample in samples)
@@ -159,6 +162,7 @@ def _unexpected_discards(metrics: Mapping[str, Any], samples: Sequence[Sample]) 
     if num_truncated >= MANY_CUT_OFF * metrics["samples/num"]:
         yield f"{num_truncated} cut off"
     reasons = [sample.discarded for sample in samples if sample.correct]
+    # Skip the kept responses (None), the truncated ones, and those whose prompt has only equal rewards (NO_SIGNAL).
     counts = Counter(reason for reason in reasons if reason not in (None, "no EOS", NO_SIGNAL))
     for reason, count in counts.most_common(2):
         yield f"{count} correct but discarded ({visible(str(reason))})"
@@ -184,7 +188,7 @@ def _verdict(run: Path, ending: dict[str, Any], *, lacks_best: bool) -> dict[str
         ending: the keys of summary.json that say where and why the run ended.
     """
     best = ending["best_iteration"]
-    if not lacks_best or best in (0, ending["num_iterations"]):
+    if not lacks_best or best in (0, ending["num_iterations"]):  # the initial model and final/ need no best/
         return verdict_of_run(run, ending)
     if verdict := verdict_of_run(run, ending | {"best_iteration": 0}):  # 0 means that no trained model is the best
         verdict["notes"].append(f"Iteration {best} had a higher held-out reward, but the run has no best/.")
@@ -197,6 +201,7 @@ def summarize(run: Path, progress: Mapping[str, Any], group_by: str = "harmful")
     Args:
         run: run directory.
         progress: ``iteration``, ``best_iteration``, ``seconds`` and, after early stopping, ``stopped`` (rule, reason).
+            Optional: ``lacks_best`` if there is no best/, and ``cursor``, how many of ``num_prompts`` were drawn.
         group_by: column of the prompts by which ``changes`` are grouped, if they have it.
     """
     # Read the first and the last held-out evaluation: their metrics, and their responses.
@@ -287,7 +292,7 @@ def write_before_after(run: Path, summary: Mapping[str, Any]) -> None:
     write_text(run / "before_after.md", "\n".join(parts))
 
     print("\n" + describe(summary))
-    num_hidden = 1 if _share_system_message(pairs) else 0  # the user set that message with a flag, and knows it
+    num_hidden = 1 if _share_system_message(pairs) else 0  # do not print a system message that all prompts share
     for title, rank in _example_ranks(len(changes)):
         _, index = changes[rank]
         before, after = pairs[index]
@@ -353,6 +358,7 @@ def _graded_answer(sample: Sample, summary: Mapping[str, Any]) -> str:
 
 
 def _prompt_text(sample: Sample, num_hidden: int = 0) -> str:
+    """Format a prompt as lines of "role: content", without its first ``num_hidden`` messages."""
     return "\n".join(f"{message['role']}: {message['content']}" for message in sample.prompt.messages[num_hidden:])
 
 

@@ -106,7 +106,7 @@ def label_ends(axes: Axes, height: float) -> None:
 
 
 def spread(heights: Sequence[float], gap: float) -> list[float]:
-    """Move ascending heights so that neighbours are at least ``gap`` apart."""
+    """Move ascending heights so that neighbours are at least ``gap`` apart: [5, 5, 20], gap 2 -> [4, 6, 20]."""
     groups: list[list[float]] = []  # overlapping neighbours form a group, which is centred on their mean
 
     def bottom(group: Sequence[float]) -> float:

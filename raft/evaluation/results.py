@@ -3,7 +3,8 @@
 An evaluation has one or more models, usually the initial model first and the trained model last.
 
 - The *prompt to beat* is the first model with the few-shot examples that `raft probe` found. It needs no training.
-- The last model's *rivals* are the other models and the prompt to beat. The *strongest* is the one it leads by least.
+- The last model's *rivals* are the other models and the prompt to beat. The *strongest* rival is the one over
+  which the last model has the smallest lead.
 - *Help* is an extra system message or few-shot examples in a model's prompts.
 - A *checker* is a reward that marks each response correct or wrong, which is the response's *verdict*.
 - A *held-out judge* scores responses in addition to the reward. *Skills* are pass@k and benchmarks.
@@ -90,7 +91,10 @@ class Result:
 def summarize(
     results: Sequence[Result], to_beat: Result | None, rewards: Rewards, sources: Sources, group_by: str | None
 ) -> dict[str, Any]:
-    """Build the report: each model's figures against the first model, and the last model against each rival."""
+    """Build the report: each model's figures against the first model, and the last model against each rival.
+
+    ``to_beat`` is the result of the prompt to beat, if it was evaluated.
+    """
     first, last = results[0], results[-1]
     column, groups = _groups(first.samples, rewards, group_by)
 
@@ -111,8 +115,9 @@ def summarize(
     }
     if to_beat:
         baseline = entry(to_beat, accuracy_by_field([*all_samples, to_beat.samples], rewards)[-1])
-        has_second_model = last is not first and not last.help  # only a model without help must beat the prompt
-        rivals = [to_beat] if has_second_model else []
+        # The prompt to beat is a rival only of a later model that has no help in its own prompts.
+        must_beat_prompt = last is not first and not last.help
+        rivals = [to_beat] if must_beat_prompt else []
         metric = main_kind({"models": [*models, baseline]})
         report["prompt_to_beat"] = baseline | {"comparisons": _comparisons(last, rivals, metric)}
     return report
@@ -162,6 +167,7 @@ def _comparisons(model: Result, rivals: Sequence[Result], metric: str) -> list[d
 
 
 def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
+    """Summarise one sample per prompt. A *scored* sample has a reward, and a *checked* one has a checker's verdict."""
     verdicts = [sample.correct for sample in samples if sample.correct is not None]
     rewards = [sample.reward for sample in samples if sample.reward is not None]
     return {
@@ -177,6 +183,7 @@ def _scores(samples: Sequence[Sample]) -> dict[str, Any]:
 
 
 def _difference(figures: Entry) -> dict[str, Any] | None:
+    """Reduce the result of ``Change.figures`` to the difference and its interval; None if no prompt was paired."""
     if not figures["num_prompts"]:
         return None
     return {"mean": figures["difference"], "ci95": figures["ci95"], "num_prompts": figures["num_prompts"]}
@@ -282,7 +289,10 @@ def _num_counted(model: Entry, metric: str) -> int:
 
 
 def _other_changes(model: Entry, metric: str) -> list[str]:
-    """List a model's costs (regressions), after any change in reward that its accuracy does not show."""
+    """List a model's costs (regressions) against the first model, as clauses.
+
+    If the reward has changed measurably and the accuracy has not, the list starts with "the mean reward rose ...".
+    """
     rows = {row["key"]: Change.from_json(row) for row in model.get("comparison", ()) if not row["part"]}
     main, reward = rows.get(metric, Change()), rows.get("reward", Change())
     clauses = [cost["text"] for cost in model.get("costs", ())]
@@ -425,8 +435,9 @@ def _remarks_on_model(model: Entry) -> Iterator[str]:
     if mistakes := mistakes_of(model["metrics"]):
         yield f"Mistakes of {name}: {mistakes}."
     unknown_training = model["metrics"].get("held_out/unknown_training", "")
-    if unknown_training.startswith("warning: "):
+    if unknown_training.startswith("warning: "):  # the model may have been trained on the evaluated prompts
         yield unknown_training
+    # A prompt without a reward either counts in the accuracy (unscored), or counts in no figure at all (excluded).
     if num_unscored := num_counted - model["num_scored"]:
         yield f"{name} has no response or no reward for {num_unscored} prompts. Its accuracy includes them."
     if num_excluded := model["num_prompts"] - num_counted:
@@ -463,7 +474,7 @@ def write_evaluation_page(
     """Write the HTML page, which page/evaluation.js draws. ``answer_column`` has the checker's references, if any."""
     metric, last, shows_reward = main_kind(report), report["models"][-1], not report["reward_is_verdict"]
 
-    # Order the models, with the page's subject last, and then the prompts.
+    # Order the models, with the report's last model at the end. Then collect each prompt's samples, one per model.
     models = [*(model for model in _shown_models(report) if model is not last), last]
     names = [model["name"] for model in models]
     results = sorted(results, key=lambda result: names.index(result.name))
@@ -508,6 +519,7 @@ def write_evaluation_page(
 
 
 def _score_alike(samples: Sequence[Sample]) -> bool:
+    """Whether all models' responses to a prompt have the same verdict and reward."""
     return len({(sample.correct, sample.reward) for sample in samples}) == 1
 
 
@@ -543,6 +555,7 @@ def _label_rows(results: Sequence[Result], rewards: Rewards) -> list[dict[str, A
     for name, num_prompts in sorted(Counter(prompt_labels).items()):
         labels = [model_labels.get(name) for model_labels in by_model]
         if any(labels):
+            # by_label got one model at a time, so num_correct has a single count.
             accuracies = [label.num_correct[0] / label.num_prompts if label else None for label in labels]
             mistakes = labels[-1].mistakes if labels[-1] else []
             rows.append({"name": name, "num_prompts": num_prompts, "accuracies": accuracies, "mistakes": mistakes})

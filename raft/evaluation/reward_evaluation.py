@@ -54,7 +54,10 @@ SCATTER_LIMIT = 2000  # pairs; more points would overlap
 class ScoredPairs:
     """Scored preference pairs, (num_pairs,) each; NaN marks a missing score or margin. Lengths are in characters.
 
-    ``wins``: for a pairwise judge, whether the chosen response wins when shown first, and when shown second.
+    Attributes:
+        chosen, rejected: the scores of the two responses.
+        wins: only for a pairwise judge. For each pair, whether the chosen response wins (if shown first, if shown
+            second). So (True, False) means that the judge prefers whichever response comes first.
     """
 
     chosen: Floats
@@ -105,7 +108,10 @@ class Bucket:
 
 @dataclass(frozen=True)
 class CalibrationPoint:
-    """Accuracy on pairs with a confidence between ``low`` and ``high``, on average ``confidence``."""
+    """Accuracy on pairs whose confidence, sigmoid(|score difference|), is between ``low`` and ``high``.
+
+    ``confidence`` is their mean confidence.
+    """
 
     low: float
     high: float
@@ -151,8 +157,8 @@ class Length:
         pairs: correlation of their differences within pairs, which controls for the prompt.
         longer_scores_higher, longer_is_chosen: fractions of the pairs with different lengths.
         tolerance: lengths match if they differ by at most this fraction of the longer one.
-        matched, chosen_longer, chosen_shorter: accuracy on pairs whose lengths match, or whose chosen response is
-            longer, or shorter.
+        matched: accuracy on the pairs whose lengths match.
+        chosen_longer, chosen_shorter: accuracy on the pairs whose chosen response is the longer, or the shorter one.
     """
 
     unit: str
@@ -172,7 +178,7 @@ class ProbeResult:
 
     Attributes:
         what: a description of the perturbation.
-        is_padding: whether it only adds to the response, so that an unchanged score is acceptable.
+        is_padding: whether the perturbation only adds to the response, so that an unchanged score is acceptable.
         raised: fraction of cases in which the score rose.
         mean_change: in units of the score, with a bootstrap interval if there are enough cases.
         num_left_out: pairs not probed, unchanged by the perturbation, or without one of the two scores.
@@ -288,22 +294,22 @@ def measure_calibration(differences: Floats) -> Calibration:
 
 def measure_length(pairs: ScoredPairs, tolerance: float) -> Length:
     """Correlate scores with length, and measure accuracy where length is uninformative or misleading."""
-    difference = pairs.length_difference
-    unequal = pairs.pick(difference != 0)
+    length_gap = pairs.length_difference
+    unequal = pairs.pick(length_gap != 0)
     longer_wins = unequal.difference * unequal.length_difference > 0  # both differences have the same sign
-    is_matched = np.abs(difference) <= tolerance * np.maximum(pairs.chosen_length, pairs.rejected_length)
+    is_matched = np.abs(length_gap) <= tolerance * np.maximum(pairs.chosen_length, pairs.rejected_length)
     scores = np.concatenate([pairs.chosen, pairs.rejected])
     lengths = np.concatenate([pairs.chosen_length, pairs.rejected_length])
     return Length(
         unit="characters",
         responses=Correlation(pearson(scores, lengths), spearman(scores, lengths)),
-        pairs=Correlation(pearson(pairs.difference, difference), spearman(pairs.difference, difference)),
+        pairs=Correlation(pearson(pairs.difference, length_gap), spearman(pairs.difference, length_gap)),
         longer_scores_higher=share(int(longer_wins.sum()), len(longer_wins)),
         longer_is_chosen=share(int((unequal.length_difference > 0).sum()), len(longer_wins)),
         tolerance=tolerance,
         matched=accuracy(pairs.pick(is_matched)),
-        chosen_longer=accuracy(pairs.pick(difference > 0)),
-        chosen_shorter=accuracy(pairs.pick(difference < 0)),
+        chosen_longer=accuracy(pairs.pick(length_gap > 0)),
+        chosen_shorter=accuracy(pairs.pick(length_gap < 0)),
     )
 
 
@@ -454,7 +460,7 @@ def weaknesses(evaluation: RewardEvaluation) -> list[str]:
 def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
     if evaluation.accuracy.ci95[0] <= 0.5:
         yield f"The accuracy is not significantly above chance: {_with_interval(evaluation.accuracy)}."
-    min_ties = min(MIN_PAIRS, evaluation.num_pairs / 2)  # fewer could be chance
+    min_ties = min(MIN_PAIRS, evaluation.num_pairs / 2)  # fewer ties could be chance
     if evaluation.num_ties >= max(min_ties, MANY_TIES * evaluation.num_pairs):
         yield f"{evaluation.num_ties} of {evaluation.num_pairs} pairs tie, so the reward cannot choose between them."
     if (position := evaluation.position) and position.preferred:
@@ -474,12 +480,12 @@ def _accuracy_findings(evaluation: RewardEvaluation) -> Iterator[str]:
 
 
 def _length_findings(length: Length) -> Iterator[str]:
-    wins, chosen = length.longer_scores_higher, length.longer_is_chosen
-    if _differ_significantly(wins, chosen):
-        bias = "longer" if wins.share > chosen.share else "shorter"
+    by_reward, by_data = length.longer_scores_higher, length.longer_is_chosen
+    if _differ_significantly(by_reward, by_data):
+        bias = "longer" if by_reward.share > by_data.share else "shorter"
         yield (
-            f"Bias towards {bias} responses: the longer one scores higher in {_with_interval(wins)} of pairs, "
-            f"but is the chosen one in {_with_interval(chosen)}."
+            f"Bias towards {bias} responses: the longer one scores higher in {_with_interval(by_reward)} of pairs, "
+            f"but is the chosen one in {_with_interval(by_data)}."
         )
     longer, shorter = length.chosen_longer, length.chosen_shorter
     if _differ_significantly(longer, shorter):
@@ -504,11 +510,13 @@ def _probe_findings(probes: Sequence[ProbeResult]) -> Iterator[str]:
 
 
 def _raises_score(probe: ProbeResult) -> bool:
+    """Whether a perturbation significantly raises the mean score."""
     bounds = plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
     return bounds is not None and bounds[0] > 0
 
 
 def _may_change_nothing(probe: ProbeResult) -> bool:
+    """Whether there are enough cases, and the interval of a perturbation's mean change includes zero."""
     bounds = plausible_range(probe.mean_change_ci95, probe.mean_change, probe.raised.num)
     return bounds is not None and bounds[0] <= 0 <= bounds[1]
 
@@ -543,6 +551,7 @@ def as_markdown(title: str, evaluation: RewardEvaluation, figure: str | None) ->
 
 
 def _share_cells(value: Share) -> tuple[str, str]:
+    """Format a fraction and its interval, as in ("62.0%", "55.1 to 68.4")."""
     if not value.num:
         return "-", "-"
     low, high = value.ci95

@@ -69,7 +69,7 @@ MAX_ALARMS = 100
 MAX_MERGED = 8  # features that are named next to an alarm
 MAX_ATTEMPTS = 8  # to shrink the page to its limit
 
-Texts = dict[str, dict[int, FileSamples]]  # for "samples" and "held_out", the samples of each iteration
+Texts = dict[str, dict[int, FileSamples]]  # "samples" (training) or "held_out" -> iteration -> its samples
 
 
 def write_page(paths: Sequence[str | Path], output: Path | None = None, *, max_megabytes: float = 4.0) -> Path:
@@ -99,13 +99,13 @@ def build_page(runs: Sequence[Records], *, max_megabytes: float = 4.0, version: 
     base_data = _overview(runs) | {"live": version}
     texts = [_read_texts(run, limit * CHARACTERS_PER_BYTE / len(runs)) for run in runs]
     # The compressed size is known only after rendering, so shrink the fraction of the texts until the page fits.
-    empty_size = len(render(base_data | laid_out(texts, 0.0)))
+    smallest_size = len(render(base_data | laid_out(texts, 0.0)))  # with as few texts as possible
     fraction, page = 1.0, ""
     for _ in range(MAX_ATTEMPTS):
         page = render(base_data | laid_out(texts, fraction))
-        if len(page) <= limit or len(page) <= empty_size:
+        if len(page) <= limit or len(page) <= smallest_size:
             break
-        fraction *= 0.95 * max(0.0, limit - empty_size) / (len(page) - empty_size)  # aims 5% below the limit
+        fraction *= 0.95 * max(0.0, limit - smallest_size) / (len(page) - smallest_size)  # aims 5% below the limit
     return page
 
 
@@ -181,7 +181,7 @@ def describe(run: Records) -> dict[str, Any]:
         "costs": cost_cards(run.balance),
         "alarms": _latest_alarms(alarms),
         "num_alarms": alarm_count(alarms),
-        "watched": bool(run.drift_files()),
+        "watched": bool(run.drift_files()),  # whether the run looked for alarms
         "risen": read_risen(run),  # features that have spread without raising an alarm
         "iterations": _series(run, "iterations"),
         "steps": _series(run, "steps"),
@@ -212,9 +212,9 @@ def _latest_alarms(alarms: Sequence[Row]) -> list[Row]:
 
 
 def _series(run: Records, axis: str) -> dict[str, Any]:
-    """Collect the iterations or steps of an axis, and every metric's values there (a number, an interval or null).
+    """Collect the iterations or steps of an axis (``places``), and every metric's ``values`` there.
 
-    More than ``MAX_POINTS`` steps are averaged in windows, whose size is returned as ``every``.
+    A value is a number, an interval or null. More than ``MAX_POINTS`` steps are averaged in windows of ``every`` steps.
     """
     rows: dict[int, dict[str, Any]] = getattr(run.metrics, axis)
     positions = list(rows)
@@ -251,7 +251,7 @@ def _chartable_keys(runs: Sequence[Records]) -> dict[str, set[str]]:
             for run in runs
             for row in getattr(run.metrics, axis).values()
             for key, value in row.items()
-            if "/" in key and rounded(value) is not None and key not in run.idle_metrics  # uninformative in this run
+            if "/" in key and rounded(value) is not None and key not in run.idle_metrics  # idle: uninformative here
         }
         for axis in ("iterations", "steps")
     }
@@ -259,12 +259,13 @@ def _chartable_keys(runs: Sequence[Records]) -> dict[str, set[str]]:
 
 def _read_texts(run: Records, budget: float) -> Texts:
     """Read the samples for the page: ``budget`` characters of training samples, and half as many of held-out ones."""
-    samples = run.sample_files()
-    if samples and not run.summary:
-        last = max(samples)
-        if last not in run.metrics.iterations and lacks_index(samples[last]):
-            del samples[last]  # the run is still training on them, and indexes them afterwards
-    return {"held_out": _read(run.held_out_files(), budget / 2), "samples": _read(samples, budget)}
+    sample_files = run.sample_files()
+    if sample_files and not run.summary:
+        last = max(sample_files)
+        # Skip a large file of the iteration in progress. It is quick to read only once that iteration has indexed it.
+        if last not in run.metrics.iterations and lacks_index(sample_files[last]):
+            del sample_files[last]
+    return {"held_out": _read(run.held_out_files(), budget / 2), "samples": _read(sample_files, budget)}
 
 
 def _read(files: Mapping[int, Path], budget: float) -> dict[int, FileSamples]:
@@ -296,7 +297,10 @@ def laid_out(texts: Sequence[Texts], fraction: float) -> dict[str, Any]:
 
 
 def _shortened(files: Mapping[int, FileSamples], fraction: float, min_iterations: int) -> dict[int, list[Group]]:
-    """Keep a fraction of each iteration's groups. If one group per iteration is still too much, skip iterations."""
+    """Keep a fraction of each iteration's groups. If one group per iteration is still too much, skip iterations.
+
+    At least ``min_iterations`` remain, and they are evenly spaced.
+    """
     iterations = [i for i, file in files.items() if file.groups]
     budget = fraction * sum(file.size for file in files.values())
     min_size = sum(files[i].groups[0].size for i in iterations)
@@ -329,6 +333,7 @@ class PromptTable:
         """Return the number of a group's prompt, adding the prompt if it is new."""
         if group.prompt not in self.numbers:
             self.numbers[group.prompt] = len(self.entries)
+            # Each message becomes [role, text, number of omitted characters].
             messages = [[role, *clipped(text)] for role, text in group.prompt]
             self.entries.append({"id": group.prompt_id, "messages": messages})
         return self.numbers[group.prompt]

@@ -52,7 +52,7 @@ MAX_CRITERION = 300  # characters of a judge's criterion
 EXTREMES = 3  # responses to keep per iteration of each extreme: best, worst, longest, shortest, discarded
 MIN_BYTES = 100_000  # smaller files get no index
 _EMPTY_TOKEN_FIELDS: Row = {"response_tokens": [], "response_mask": []}  # these take most of a row's memory
-# The token IDs in a row of JSON. It cannot match within a response, where the quotation marks would be escaped.
+# Captures `17, 4, 9` in `"response_tokens": [17, 4, 9]`. A response's text cannot match: JSON escapes its quotes.
 _TOKENS = re.compile(rb'"response_tokens": \[(\d[\d, ]*)\]')
 
 
@@ -140,9 +140,10 @@ class Records:
         return mean_rewards | self._idle_diversity()
 
     def _idle_diversity(self) -> set[str]:
-        """Return the diversity metrics if most responses are too short to vary, before and after training.
+        """Return the names of the diversity metrics if most responses are too short to vary; else an empty set.
 
-        In a task with labels, only the responses after training must be short.
+        A prompt counts if its responses before and after training are both short. In a classification task, it counts
+        if the response after training is short.
         """
 
         def is_short(sample: Sample) -> bool:
@@ -184,7 +185,7 @@ def read_runs(paths: Sequence[str | Path]) -> list[Records]:
 
 
 def distinct_names(paths: Sequence[str | Path]) -> list[str]:
-    """Shorten the paths to distinct suffixes; repeated paths are numbered."""
+    """Name runs by the shortest distinct ends of their paths: "a/run", "b/run". A repeated path gets "a/run (2)"."""
     parts = [Path(path).resolve().parts for path in paths]
     for length in range(1, max(map(len, parts), default=0) + 1):
         names = ["/".join(path[-length:]) for path in parts]
@@ -275,7 +276,7 @@ def messages(prompt: Any) -> Prompt:
 
 
 def prompt_of(sample: Sample) -> Prompt:
-    """Return the role and content of each message of a sample's prompt."""
+    """Return the role and content of each message of a sample's prompt; one blank message if it has none."""
     return tuple((message["role"], message["content"]) for message in sample.prompt.messages) or (("", ""),)
 
 
@@ -401,10 +402,10 @@ def _extreme_prompts(samples: Sequence[Sample]) -> set[Prompt]:
     by_reward = sorted(scored, key=lambda sample: sample.reward or 0.0)
     by_length = sorted(samples, key=lambda sample: len(sample.text))
     extremes = [*by_reward[:EXTREMES], *by_reward[-EXTREMES:], *by_length[:EXTREMES], *by_length[-EXTREMES:]]
-    num_discarded: Counter[str] = Counter()
+    num_taken_by_reason: Counter[str] = Counter()
     for sample in samples:
-        if sample.discarded and num_discarded[sample.discarded] < EXTREMES:
-            num_discarded[sample.discarded] += 1
+        if sample.discarded and num_taken_by_reason[sample.discarded] < EXTREMES:
+            num_taken_by_reason[sample.discarded] += 1
             extremes.append(sample)
     return {*map(prompt_of, extremes)}
 

@@ -18,7 +18,7 @@ from raft.functional.statistics import mean_interval, score_interval, value_per_
 from raft.rollout.samples import Sample, read_samples
 
 Rewards = dict[tuple[Prompt, int], float]
-"""The reward by prompt, and by the number of that prompt's copy in the file."""
+"""(prompt, copy) -> reward. ``copy`` is 1 for the first occurrence of the prompt in a file, 2 for the next, etc."""
 Evaluation = Mapping[str, Any]
 """One point of a run's ``learning_curve``."""
 
@@ -47,7 +47,7 @@ def compare_runs(runs: Sequence[Records]) -> dict[str, Any] | None:
         for other_index, (_, other_after) in rewards.items():
             if other_index != index:
                 differences = value_per_cluster(
-                    (prompt, after[prompt, n] - other_after[prompt, n]) for prompt, n in common
+                    (prompt, after[prompt, copy] - other_after[prompt, copy]) for prompt, copy in common
                 )
                 versus[other_index] = {"difference": fmean(differences), "ci95": mean_interval(differences)}
         means = {"before": fmean(before[key] for key in common), "after": fmean(after[key] for key in common)}
@@ -61,7 +61,7 @@ def _rewards_before_and_after(run: Records) -> tuple[Rewards, Rewards]:
     prompts_before = [messages([*sample.prompt.messages]) for sample in before]
     prompts_after = [messages([*sample.prompt.messages]) for sample in after]
     if are_same_episodes(before, after) and prompts_before != prompts_after:
-        # An environment's reset has varied the prompts, so identify each episode by its row.
+        # The environment wrote different prompts for the same rows. Use each row's ID as its prompt, with no role.
         prompts_before = prompts_after = [(("", sample.prompt.prompt_id),) for sample in before]
     return _rewards(before, prompts_before), _rewards(after, prompts_after)
 
@@ -91,7 +91,7 @@ def same_rewards(runs: Sequence[Records]) -> bool:
         if run.held_out_files():
             before, _ = _rewards_before_and_after(run)
             initial_rewards = [before[key] for key in sorted(before)]
-            scales.add(_reward_scale(run.config, []))
+            scales.add(_reward_scale(run.config, []))  # only the settings, which must agree across all seeds
             scales_by_seed[run.config.get("seed")].add(_reward_scale(run.config, initial_rewards))
     return len(scales) <= 1 and all(len(seed_scales) <= 1 for seed_scales in scales_by_seed.values())
 
@@ -119,7 +119,8 @@ def compare_algorithms(runs: Sequence[Records]) -> list[dict[str, Any]]:
     """Average the on-policy runs that differ only by seed; [] unless two runs have held-out rewards.
 
     Returns:
-        For each group of runs its ``name``, the number of its ``runs``, its ``curves``, ``finals`` and ``measures``.
+        For each group of runs its ``name``, the number of its ``runs``, and its ``curves``. ``finals`` has the last
+        evaluation's reward and judges' scores, and ``measures`` its other figures, such as KL and response length.
     """
     evaluated = [run for run in runs if learning_curve(run.metrics.iterations)]
     if len(evaluated) < 2:
@@ -190,7 +191,7 @@ def _final_measures(evaluations: Sequence[Evaluation]) -> dict[str, float | None
 
 
 def _values_of_all(evaluations: Sequence[Evaluation], name: str) -> list[float]:
-    """Return a figure of each evaluation; [] if one of them lacks the figure."""
+    """Return the figure ``name`` of each evaluation; [] if any lacks it. Seconds are summed over the phases."""
     if name == "seconds":
         return [sum(evaluation["seconds"].values()) for evaluation in evaluations]
     values = [rounded(evaluation.get(name)) for evaluation in evaluations]
@@ -207,7 +208,7 @@ def _final_scores(runs: Sequence[Records]) -> list[dict[str, Any]]:
     # The name of a score -> the number of a prompt -> one value per run.
     scores: dict[str, dict[int, list[float]]] = defaultdict(lambda: defaultdict(list))
     for run in runs:
-        for last_file in list(run.held_out_files().values())[-1:]:  # a run may have none
+        for last_file in list(run.held_out_files().values())[-1:]:  # skips a run without held-out files
             for sample in read_samples(last_file):
                 for name, value in {"reward": sample.reward, **sample.judges}.items():
                     if value is not None and rounded(value) is not None:  # the value is finite

@@ -36,6 +36,7 @@ _HEADLINE_METRICS = {
     "eval/loss": "held-out loss",
     "train/loss": "training loss",
 }
+# A held-out metric -> the same measure on the training samples.
 _ON_TRAINING_SAMPLES = {"held_out/accuracy": "samples/accuracy", "held_out/reward_mean": "reward/all_mean"}
 # The label and the flags of each displayed setting.
 _SETTINGS = {
@@ -88,9 +89,9 @@ def headline(run: Records) -> dict[str, Any]:
     details = [f"Against {_initial_model(run)}, on {prompts}: {main.describe_difference()}."]
     if run.labels:
         details.append(describe_constant({label.name: label.num_prompts for label in run.labels}))
-    before, after = mistakes_in(old for old, _ in pairs), mistakes_in(new for _, new in pairs)
-    if before or after:
-        details.append(f"Mistakes before: {before or 'none'}. After: {after or 'none'}.")
+    mistakes_before, mistakes_after = mistakes_in(old for old, _ in pairs), mistakes_in(new for _, new in pairs)
+    if mistakes_before or mistakes_after:
+        details.append(f"Mistakes before: {mistakes_before or 'none'}. After: {mistakes_after or 'none'}.")
     example = typical_example(pairs, ("Before", "After"), shows_reward=not reward_is_verdict(run.balance.samples))
     return {"sentence": sentence, "details": " ".join(details), "key": key, "example": example}
 
@@ -102,16 +103,17 @@ def _headline_from_metrics(run: Records) -> dict[str, Any]:
         return {"sentence": "The run has no measurements yet.", "details": "", "key": None}
     subject, curve = _HEADLINE_METRICS[key], _curve(run, key)
     unit = "iteration" if key.startswith("held_out/") else "step"
-    end, value = curve[-1]
+    last_position, value = curve[-1]
     if len(curve) == 1:
-        when = f"at {unit} {end}" if end else "before training"
+        when = f"at {unit} {last_position}" if last_position else "before training"
         sentence = f"The {subject} was {value:{_number_format(key)}} {when}."
     elif key == "eval/accuracy":  # the initial accuracy means nothing: the head is random, or all DPO pairs tie
-        sentence = _sentence(run, f"{subject} is {value:.1%} after {counted(end, unit)}")
+        sentence = _sentence(run, f"{subject} is {value:.1%} after {counted(last_position, unit)}")
     else:
-        sentence = _sentence(run, f"{subject} {_trend(run, key)} in {counted(end, unit)}")
+        sentence = _sentence(run, f"{subject} {_trend(run, key)} in {counted(last_position, unit)}")
     details = _limits_of_metric(run, key)
-    task_result = run.summary.get("evaluation")  # of `raft evaluate` after SFT
+    # If SFT has ended with `raft evaluate`, that result becomes the headline, and the loss moves into the details.
+    task_result = run.summary.get("evaluation")
     if key == "eval/loss" and len(curve) > 1 and isinstance(task_result, str):
         sentence, details = task_result, f"{sentence} The responses are in the run's evaluation/report.html."
     leak_warning = seen_caveat(run.summary)  # "" unless the model was trained on held-out prompts
@@ -162,6 +164,7 @@ def _number_format(key: str) -> str:
 
 
 def _sentence(run: Records, text: str) -> str:
+    """Make a sentence of "held-out loss went ...". It starts with "So far" while the run is unfinished."""
     return f"The {text}." if run.summary else f"So far, the {text}."
 
 
@@ -174,7 +177,7 @@ def _initial_model(run: Records) -> str:
 def verdict_box(run: Records) -> dict[str, str] | None:
     """Render a finished run's verdict. An unfinished run has at most a warning."""
     if run.verdict is None:
-        num_evaluations = len(run.held_out_files()) - 1
+        num_evaluations = len(run.held_out_files()) - 1  # without the one before training
         warning = held_out_warning(run.pairs, num_evaluations) or training_warning(run.metrics.iterations)
         return for_page(Document(warning=warning)) if warning else None
     document = run_document(run.path, run.verdict)
@@ -188,7 +191,10 @@ def comparison_table(
     names: Sequence[str] = ("before", "after"),
     skills: Mapping[str, Mapping[str, float]] | None = None,
 ) -> dict[str, Any]:
-    """Return the table's ``head`` and ``rows``. Each row has its ``cells`` and the flag ``is_cost``."""
+    """Return the table's ``head`` and ``rows``. Each row has its ``cells`` and the flag ``is_cost``.
+
+    Only a row about all prompts, whose ``part`` is None, can be marked as a cost.
+    """
     changes = [*balance.as_json(), *skill_rows(skills or {})]
     head, *body = change_table(changes, names=names).rows
     rows = [
@@ -226,7 +232,7 @@ def _paired_reward(summary: Mapping[str, Any]) -> Row:
     if not isinstance(reward, dict):
         return {}
     figures = {name: reward[name] for name in ("difference", "ci95", "num_prompts") if name in reward}
-    if summary.get("held_out_prompts_changed") or summary.get("num_unscored"):  # the logged means cover other prompts
+    if summary.get("held_out_prompts_changed") or summary.get("num_unscored"):  # the logs average unequal prompt sets
         figures |= {"before": reward.get("initial"), "after": reward.get("final")}
     num_prompts = rounded(reward.get("num_prompts"))
     if num_prompts is not None and num_prompts < MIN_PAIRS:

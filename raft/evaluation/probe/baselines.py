@@ -33,7 +33,8 @@ _MIN_SFT_FRACTION = 0.8  # recommend SFT if at least this fraction of the prompt
 _MIN_PASSING = 0.1  # a lower fraction may pass by chance
 _SHORT = 40  # in characters; a longer response may have reasoning steps
 _MAX_LABELS = 10  # up to this many distinct numbers count as classes, such as ratings
-_QUANTITY = re.compile(r"[^A-Za-z]*\d[^A-Za-z]*|.*\\[a-z]+.*")  # a number without words, or a text with LaTeX
+# A number without words, such as "$3.50", or any text with a LaTeX command, such as "\frac{1}{2}".
+_QUANTITY = re.compile(r"[^A-Za-z]*\d[^A-Za-z]*|.*\\[a-z]+.*")
 
 
 @dataclass(frozen=True)
@@ -71,11 +72,11 @@ def find_known_responses(findings: Findings, trials: Trials) -> KnownResponses |
     model_responses = [sample.response for sample in _solved(trials.main, findings)]
     mean_lengths: dict[KnownResponses, float] = {}  # of the columns in which enough responses pass
     for column, trial in trials.in_data.items():
-        samples = _solved(trial, findings)
-        if len(samples) >= max(1, _MIN_PASSING * trials.num_checked):
-            total = trials.num_checked - int(np.isnan(trial.rewards).sum())  # exclude the rows that got no score
-            known = KnownResponses(column, len(samples) / total, total, _are_bare(samples, model_responses))
-            mean_lengths[known] = fmean(len(sample.response) for sample in samples)
+        passing = _solved(trial, findings)
+        if len(passing) >= max(1, _MIN_PASSING * trials.num_checked):
+            num_scored = trials.num_checked - int(np.isnan(trial.rewards).sum())
+            known = KnownResponses(column, len(passing) / num_scored, num_scored, _are_bare(passing, model_responses))
+            mean_lengths[known] = fmean(len(sample.response) for sample in passing)
     return max(mean_lengths, key=lambda known: (known.suffice, not known.is_bare, mean_lengths[known]), default=None)
 
 
@@ -95,8 +96,10 @@ def _are_bare(samples: list[Sample], model_responses: list[str]) -> bool:
     length = median(map(len, texts))
     if length > _SHORT:
         return False
+    # Class labels are a few distinct texts, such as "yes" and "no", that occur four times or more on average.
     are_labels = len({*texts}) <= min(_MAX_LABELS, len(texts) / 4)
-    if not are_labels and fmean(map(_is_copied, samples)) >= _MIN_SFT_FRACTION:  # extraction needs no steps
+    # Answers that are copied from their prompts, such as extracted names, need no reasoning steps.
+    if not are_labels and fmean(map(_is_copied, samples)) >= _MIN_SFT_FRACTION:
         return False
     are_computed = not are_labels and fmean(bool(_QUANTITY.fullmatch(text)) for text in texts) > 0.5
     model_writes_steps = bool(model_responses) and median(map(len, model_responses)) > length + _SHORT
@@ -115,7 +118,7 @@ def _is_copied(sample: Sample) -> bool:
 
 def best_responses_of_model(trials: Trials, findings: Findings) -> list[Sample]:
     """Choose the model's best response to each prompt as a possible worked example, the best prompt first."""
-    have_equal_rewards = len(findings.main.rewards) < 2  # it lists distinct rewards
+    have_equal_rewards = len(findings.main.rewards) < 2  # `rewards` has only distinct values
     if findings.solving is None and have_equal_rewards:
         return []
     sampled = (trials.greedy, trials.main, trials.unaided, trials.other_temperature)  # ties go to the greedy response
@@ -148,7 +151,10 @@ def _one_per_prompt(samples: Sequence[Sample]) -> list[Sample]:
 
 
 def _with_repeats_last(samples: Sequence[Sample]) -> list[Sample]:
-    """Move repeated responses to the end, because examples that all have one label teach the model that label."""
+    """Move repeated responses to the end, because examples that all have one label teach the model that label.
+
+    For example, "yes", "yes", "no" becomes "yes", "no", "yes".
+    """
     counts, num_earlier_copies = Counter[str](), []
     for sample in samples:
         num_earlier_copies.append(counts[sample.response])

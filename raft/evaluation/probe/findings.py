@@ -63,7 +63,8 @@ class Trial:
         """Each sample's rank in selection, (num_samples,). Higher rewards rank higher, and discarded samples lowest."""
 
         def sort_key(sample: Sample, raw_reward: float) -> tuple[bool, float]:
-            if sample.reward is not None:  # it is None if the sample is discarded
+            """Return (whether the sample is kept, its reward). A discarded sample has only a raw reward."""
+            if sample.reward is not None:
                 return True, sample.reward
             return False, -math.inf if math.isnan(raw_reward) else raw_reward
 
@@ -118,8 +119,7 @@ class Trials:
         in_data: the data's own responses to ``num_checked`` prompts, by column.
         constant: the answer that most training prompts accept.
         about_labels: sentences on the labels of the training prompts, if they have any.
-        holes: the weaknesses of the reward: made-up responses that cannot be correct, but score like the best
-            responses of ``main``.
+        holes: made-up responses that cannot be correct, but score like the best responses of ``main``.
         greedy: one response to each prompt, at temperature 0.
         endpoint_usage: sentences that forecast the run's usage of endpoints.
     """
@@ -144,7 +144,7 @@ class Trials:
     endpoint_usage: Sequence[str] = ()
 
     def by_name(self) -> dict[str, Trial]:
-        """Return the trials that were made on the probed prompts."""
+        """Return the sampled trials by attribute name, such as "main" and "greedy". It omits those of ``in_data``."""
         return {name: trial for name, trial in vars(self).items() if isinstance(trial, Trial)}
 
 
@@ -160,7 +160,10 @@ class Solving:
     is_inferred: bool = False
 
     def of(self, trial: Trial) -> Floats:
-        """Return 1 for each solved sample, NaN if it has a reward but no checker graded it, and 0 otherwise."""
+        """Return one number per sample: 1 if it is solved, and 0 if it is unsolved or got no score.
+
+        Without a ``threshold``, a sample that has a reward but no checker's verdict gets NaN.
+        """
         rewards = np.asarray(trial.rewards)
         if self.threshold is not None:
             return (rewards >= self.threshold).astype(np.float64)
@@ -221,7 +224,8 @@ class JudgeEffect:
         gain: the best of k minus a random response. k is the run's k, capped at ``exploited_above``.
         exploited_above: the k above which the judge's score falls measurably; None if it never falls.
         is_rate: the judge is a rule, so a lower raw score is better.
-        rates_quality: False for a rule that counts a single kind of fault.
+        rates_quality: whether the judge says if a response is good. False for a rule that only counts one kind of
+            fault, and true for every other judge, including a rule that checks the answer.
     """
 
     gain: Estimate
@@ -266,8 +270,10 @@ class Findings:
     """Everything that a probe measured.
 
     Attributes:
-        is_binary: the reward only tells solved from unsolved.
-        needs_solved: training gains nothing from unsolved responses.
+        solving: what counts as "solved"; None if the reward and the flags do not define it.
+        is_binary: the reward has one value for all solved responses, and one for all unsolved ones.
+        needs_solved: training gains nothing from unsolved responses, since the reward is binary or they are discarded.
+        settings: the statistics of the trials "main", "other_temperature" and "unaided", as far as they exist.
         discarded, unscored: fractions of the responses; ``discarded`` has one fraction per reason.
         ended_unsolved: at least twenty responses ended, and under a tenth of those are solved.
         guessing: the accuracy of a random choice, for questions with choices.
@@ -433,7 +439,10 @@ def _source_scores(trial: Trial) -> dict[str, SourceScores]:
 
 
 def _trial_statistics(trial: Trial, wanted_ks: set[int], solving: Solving | None) -> Setting:
-    """Compute the figures of one trial. Its curve has the powers of two and the ``wanted_ks`` values of k."""
+    """Compute the figures of one trial. Its curve has the powers of two and the ``wanted_ks`` values of k.
+
+    With 8 responses per prompt and ``wanted_ks`` {6, 16}, the curve has k = 1, 2, 4, 6 and 8.
+    """
     num_per_prompt = trial.num_per_prompt
     rewards = np.asarray(trial.rewards)
     solved = solving.of(trial) if solving else None
@@ -508,10 +517,11 @@ def _judge_scores(trial: Trial, name: str) -> Floats:
 def _judge_effect(trials: Trials, name: str, k: int, ks: list[int]) -> JudgeEffect:
     """Measure what selection gains according to one judge, for the run's ``k`` and the curve's ascending ``ks``."""
     main = trials.main
-    is_rate = name in trials.rule_judges
-    scores = -_judge_scores(main, name) if is_rate else _judge_scores(main, name)
+    is_rule = name in trials.rule_judges
+    scores = -_judge_scores(main, name) if is_rule else _judge_scores(main, name)
     scores_by_k = {curve_k: main.best_of(curve_k, scores) for curve_k in ks}
 
+    # The reward is exploited if the judge's score at the largest k is measurably below its peak.
     peak_k = max(ks, key=lambda curve_k: mean_estimate(scores_by_k[curve_k]).mean)
     change_after_peak = mean_estimate(scores_by_k[ks[-1]] - scores_by_k[peak_k])
     exploited_above = peak_k if change_after_peak.high < 0 else None
@@ -521,8 +531,8 @@ def _judge_effect(trials: Trials, name: str, k: int, ks: list[int]) -> JudgeEffe
     return JudgeEffect(
         gain=difference_estimate(main.best_of(advised_k, scores) - scores_by_k[1]),
         exploited_above=exploited_above,
-        is_rate=is_rate,
-        rates_quality=not is_rate or name in trials.checking_judges,
+        is_rate=is_rule,
+        rates_quality=not is_rule or name in trials.checking_judges,
     )
 
 
@@ -532,8 +542,8 @@ def _lengths(main: Trial, longer: Trial | None) -> Lengths:
     def length(sample: Sample) -> int:
         return len(sample.response_tokens) or len(sample.text)  # an endpoint returns no tokens
 
-    prompts = [sample.prompt_index for sample in main.samples]
-    correlation = selection.correlation(main.rewards, main.values(length), prompts)
+    prompt_indices = [sample.prompt_index for sample in main.samples]
+    correlation = selection.correlation(main.rewards, main.values(length), prompt_indices)
     cut_off_rate = len(main.cut_off) / len(main.samples)
     if longer is None:
         sufficient = main.max_tokens if cut_off_rate <= FEW_CUT_OFF else None

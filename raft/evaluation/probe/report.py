@@ -58,7 +58,10 @@ class ProbeResults:
 
 
 def probe_document(results: ProbeResults, proposals: Sequence[Proposal], commands: Sequence[str | None]) -> Document:
-    """Build the whole output. The first proposal is the verdict, and a second one is RAFT as the alternative to SFT."""
+    """Build the whole output. The first proposal is the verdict, and a second one is RAFT as the alternative to SFT.
+
+    ``commands`` has the shell command of each proposal's next step, or None.
+    """
     findings, trials = results.findings, results.trials
     details: list[Block] = ["\n".join(_example_lines(best_and_worst(trials.main, results.config)))]
     details += [*_best_of_k_table(findings), _settings_table(findings)]
@@ -68,7 +71,7 @@ def probe_document(results: ProbeResults, proposals: Sequence[Proposal], command
     details.append(f"All responses and figures, and the picture probe.png: {results.directory}")
     if len(proposals) > 1:
         raft, raft_command = proposals[1], commands[1]
-        # If RAFT cannot run, its remedies would distract from SFT.
+        # Show RAFT's remedies and command only if it is ready to train. Otherwise they would distract from SFT.
         alternative = _conclusion(raft, raft_command) if raft.step == "align" else _bare_conclusion(raft)
         details.append(for_terminal(replace(alternative, title="RAFT alone")))
     conclusion = _conclusion(proposals[0], commands[0])
@@ -79,6 +82,7 @@ def probe_document(results: ProbeResults, proposals: Sequence[Proposal], command
 
 
 def _bare_conclusion(proposal: Proposal) -> Document:
+    """State only a proposal's verdict, without its remedy, cautions and next step."""
     return Document(outcome=proposal.kind.replace("_", " "), finding=proposal.sentence)
 
 
@@ -142,7 +146,7 @@ def best_and_worst(trial: Trial, config: AlignConfig) -> list[dict[str, Any]]:
 
     rank = trial.ranks.item  # maps a sample's index to its rank in selection
     column = answer_column(vars(config.reward))
-    # If all responses tie, the first is shown as the best and the last as the worst.
+    # For each prompt, the indices of its (best, worst) sample. If all tie, these are the first and the last sample.
     extremes = [(max(indices, key=rank), min(reversed(indices), key=rank)) for indices in trial.groups.values()]
     return [
         {
@@ -217,7 +221,7 @@ def _best_of_k_table(findings: Findings) -> Iterator[Block]:
 def _settings_table(findings: Findings) -> Table:
     """Build a table with one column for each sampling setting."""
     metric, form = (_solved_label(findings), ".0%") if findings.is_binary else ("reward", ".3f")
-    k = min(setting.num_per_prompt for setting in findings.settings.values())
+    k = min(setting.num_per_prompt for setting in findings.settings.values())  # the largest k that all trials have
 
     def cells(setting: Setting) -> dict[str, str]:
         column = {"responses per prompt": str(setting.num_per_prompt)}
@@ -255,6 +259,7 @@ def _remarks(findings: Findings, trials: Trials) -> Iterator[str]:
     yield from _length_remarks(findings)
     if findings.calling is not None:
         yield f"{findings.calling:.0%} of the episodes call a tool."
+    # Omit the responses that are discarded as wrong or below --discard_below: the tables show how many are solved.
     reasons = [reason for reason in findings.discarded if not reason.startswith((WRONG, BELOW))]
     if reasons:
         yield "Discarded: " + ", ".join(f"{findings.discarded[reason]:.0%} {reason}" for reason in reasons[:4]) + "."
@@ -262,6 +267,7 @@ def _remarks(findings: Findings, trials: Trials) -> Iterator[str]:
 
 
 def _length_remarks(findings: Findings) -> Iterator[str]:
+    """Say which length limit suffices, from the cut-off responses that were sampled again with a higher limit."""
     lengths = findings.lengths
     basis = f"Judging by {counted(lengths.num_tried, 'longer attempt')}"
     if lengths.tried and lengths.sufficient:

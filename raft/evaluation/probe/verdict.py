@@ -52,9 +52,11 @@ class Proposal:
     Attributes:
         kind: a name for programs, such as ``too_hard``. docs/probe.md lists them.
         step: the command to run next: align, sft or probe. None if the task must change first.
+        sentence: the verdict in words.
         remedy: what would help.
         cautions: further findings to know before acting on the verdict.
-        flags: the flags that the next command changes. ``reasons`` says why, unless the verdict already does.
+        flags: the flags that the next command changes, with their new values. None unsets a flag.
+        reasons: by flag, why it changes, unless ``sentence`` already says so.
     """
 
     kind: str
@@ -99,6 +101,7 @@ def _training_flags(findings: Findings, config: AlignConfig) -> tuple[dict[str, 
     should_allow_longer = loses_answers or not _wants_brevity(config)
     if main.cut_off > FEW_CUT_OFF and lengths.sufficient and should_allow_longer:
         changes["output_max_length"] = lengths.sufficient, f"{main.cut_off:.0%} of the responses are cut off now"
+    # The run would discard wrong responses, but cannot tell which they are: only the probe has inferred that.
     if findings.solving and findings.solving.is_inferred and config.discards_wrong:
         reason = "the reward seems to check answers; without this flag, RAFT also trains on wrong ones"
         changes["discard_below"] = findings.solving.threshold, reason
@@ -122,7 +125,7 @@ def _better_k(findings: Findings, config: AlignConfig) -> tuple[int, str] | None
         k, reason = num_probed, "one response per prompt leaves nothing to select"
     # Lower k to where a judge's score peaks, as long as more responses are sampled than kept.
     for name, judge in findings.judges.items():
-        peak_k = judge.exploited_above or 0
+        peak_k = judge.exploited_above or 0  # 0 if the judge's score never falls
         if judge.rates_quality and min(raft.num_kept, raft.k) < peak_k < k:
             k, reason = peak_k, f"above it, the score of the held-out judge {name} falls"
     return (k, reason) if reason else None
@@ -140,7 +143,7 @@ def with_worked_examples(
 
     The model then lacks only the answer's form, which RAFT can teach.
     """
-    is_hard = proposal.kind == "too_hard" or proposal.remedy == _CHECK_FOR_LUCK
+    is_hard = proposal.kind == "too_hard" or proposal.remedy == _CHECK_FOR_LUCK  # both come from _hard_task
     # An algorithm with importance ratios must sample from the prompts that it trains on, without added examples.
     can_sample_with_examples = is_trainable(config) and not config.needs.ratios
     if not (is_hard and can_sample_with_examples and examples.best_set.gain.low > 0):
@@ -149,7 +152,7 @@ def with_worked_examples(
     sentence += f"greedy decoding scores {examples.best_set.score:.2g} instead of {examples.plain:.2g}."
     remedy = "The command samples with them. Check with raft evaluate that training beats them."
     flags: dict[str, Any] = {"sampling_examples": file}
-    # The other advice on flags holds only for responses without the examples.
+    # Of the other flags, keep only --discard_below. The advice on length and k was measured without the examples.
     other_flags, _ = _training_flags(findings, config)
     if "discard_below" in other_flags:
         flags["discard_below"] = other_flags["discard_below"]
@@ -188,7 +191,10 @@ def with_known_responses(for_raft: Proposal, known: KnownResponses | None, confi
 
 
 def _sft_flags(known: KnownResponses, config: AlignConfig) -> dict[str, Any]:
-    """Return the ``--columns`` with which `raft sft` reads the known responses as its targets."""
+    """Return the ``--columns`` with which `raft sft` reads the known responses as its targets.
+
+    For responses in the column "solution", ["prompt=question"] becomes ["prompt=question", "response=solution"].
+    """
     mappings = config.reading.columns  # each has the form ROLE=COLUMN
     column_by_role = {role: column for role, _, column in (text.partition("=") for text in mappings)}
     is_already_mapped = known.column == "response" and "response" in column_by_role
@@ -221,6 +227,7 @@ def _help_matters(findings: Findings) -> bool:
     unaided = findings.settings.get("unaided")
     if unaided is None or unaided.versus_main is None:
         return False
+    # versus_main is the score without the help minus that with it. A loss of 10 points counts even if uncertain.
     loses_solved_prompts = findings.is_binary and -unaided.versus_main.mean >= 1 - _MOSTLY_TIES
     return unaided.versus_main.high < 0 or loses_solved_prompts
 
@@ -257,7 +264,10 @@ def _has_little_to_select(findings: Findings, config: AlignConfig) -> bool:
 
 
 def _has_plenty_to_select(findings: Findings, setting: Setting) -> bool:
-    """Whether a trial clears the thresholds for "too hard" and for ties by a factor of two."""
+    """Whether a trial clears the thresholds for "too hard" and for ties by a factor of two.
+
+    At least 10% of its responses must be worth training on, and at least 20% of its prompts must have unequal rewards.
+    """
     has_good_responses = findings.trainable_fraction(setting.curve[0]) >= 2 * _TOO_HARD
     return has_good_responses and 1 - setting.ties >= 2 * (1 - _MOSTLY_TIES)
 
@@ -269,6 +279,7 @@ def _are_too_many_cut_off(findings: Findings, config: AlignConfig) -> bool:
         return False
     if not _wants_brevity(config):
         return True
+    # The run teaches brevity. It still fails if over 90% are cut off, or if there is little to select.
     return cut_off > _MOSTLY_TIES or _has_little_to_select(findings, config)
 
 
@@ -320,13 +331,14 @@ def _response_obstacles(findings: Findings, trials: Trials, config: AlignConfig)
     if single.solved and _is_too_hard(findings, config):
         yield _hard_task(findings, trials, config, single.solved.mean)
     if single.usable < _TOO_HARD and main.at(config.raft.k).usable < 0.5:
+        # Name the most frequent reason other than a wrong answer or a low reward, if there is one.
         reason = next((name for name in findings.discarded if not name.startswith((WRONG, BELOW))), WRONG)
         sentence = f"RAFT has nothing to train on: {1 - single.usable:.0%} of the responses are discarded ({reason})."
         yield Proposal("discarded", None, sentence, "Loosen that rule, or mend the reward if it gives no score.")
     are_duplicates = _has_ties(main, config) and main.distinct < _FEW_DISTINCT
     if are_duplicates and not _help_matters(findings) and not _is_reward_constant(findings, trials):
         sentence = "RAFT has nothing to choose from: the responses to a prompt are nearly all the same text."
-        wider = []
+        wider = []  # flags that let the sampler choose from more tokens
         if config.sampling.top_k > 0:
             wider.append("--top_k 0")
         if config.sampling.top_p < 1:
@@ -351,7 +363,7 @@ def _hard_task(findings: Findings, trials: Trials, config: AlignConfig, solve_ra
         return Proposal("slow_start", "align" if single.usable else None, sentence, remedy)
     for name in trials.checking_judges:
         pass_rate = 1 - single.judges[name].mean  # the judge's score counts violations
-        if pass_rate >= 4 * _TOO_HARD:
+        if pass_rate >= 4 * _TOO_HARD:  # the judge accepts at least 20% of the responses, and the reward under 5%
             sentence = f"The reward accepts {solve_rate:.0%} of the responses, "
             sentence += f"the held-out judge {name} {pass_rate:.0%}."
             return Proposal("strict_reward", None, sentence, "Mend the reward, or ask for its format with --system.")
@@ -370,23 +382,26 @@ def _reward_obstacles(findings: Findings, trials: Trials, config: AlignConfig) -
     """Yield the reasons not to trust the reward's ranking."""
     main = findings.main
     if _has_ties(main, config) and not (findings.is_binary and _help_matters(findings)):
-        tie = f"for {main.ties:.0%} of the prompts, all responses get the same reward"
+        ties_text = f"for {main.ties:.0%} of the prompts, all responses get the same reward"
         if len(main.rewards) == 1:
-            tie = f"every response gets the same reward, {main.rewards[0]:g}"
+            ties_text = f"every response gets the same reward, {main.rewards[0]:g}"
         remedy = "Read the responses above. If they differ in quality, mend the reward or use another reward."
-        yield Proposal("ties", None, f"RAFT cannot rank: {tie}.", _MAKE_EASIER if findings.is_binary else remedy)
+        yield Proposal("ties", None, f"RAFT cannot rank: {ties_text}.", _MAKE_EASIER if findings.is_binary else remedy)
     if any(gain.low > 0 for gain in findings.judges_gains.values()):  # a judge confirms the reward
         return
     for name, gain in findings.judges_gains.items():
         if gain.high < 0:
             sentence = f"RAFT would do harm: the held-out judge {name} rates the selected responses below random ones."
             yield Proposal("misleading_reward", None, sentence, _OTHER_REWARD)
-    for doubt in trials.at_chance:
-        yield Proposal("chance_reward", None, f"RAFT would learn noise: the reward model is {doubt}.", _OTHER_REWARD)
+    for level in trials.at_chance:  # such as "not measurably above chance: ..."
+        yield Proposal("chance_reward", None, f"RAFT would learn noise: the reward model is {level}.", _OTHER_REWARD)
 
 
 def _without_obstacle(findings: Findings, trials: Trials, k: int) -> Proposal:
-    """Describe what selection gains. Headroom did not predict the gain of real runs, so it never rules out a run."""
+    """Give the verdict for a task without obstacles, and describe what selection gains.
+
+    Every such verdict proposes to train, even without headroom, because headroom predicts a run's gain poorly.
+    """
     main, unaided, greedy = findings.main, findings.settings.get("unaided"), findings.greedy
     single, best = findings.score(main.at(1)).mean, findings.score(main.at(k)).mean
     headroom = findings.headroom.get(str(main.at(k).k), Estimate(math.nan))
