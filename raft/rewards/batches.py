@@ -82,6 +82,7 @@ def score_in_batches(
     """
 
     def score_for_journal(batch: Sequence[Candidate]) -> list[Any]:
+        """Return one entry per candidate: ``0.5``, or ``{"score": 0.5, "logs": {...}}`` if it has logs."""
         entries: list[Any] = []
         for candidate, score in zip(batch, score_batch(batch), strict=True):
             if logs and id(candidate) in logs:
@@ -116,14 +117,14 @@ class RuleSource(RewardSource):
         self.declared = declared(rule)  # the rule's optional attributes, with defaults for those that it lacks
         self.needs = self.declared.needs
         _, highest_score = self.declared.score_range
-        self.is_penalty = highest_score == 0
+        self.is_penalty = highest_score == 0  # such as the default range, -1 to 0
         self.is_independent = self.declared.is_slow or self.declared.num_threads > 0
         if self.declared.num_threads:
             self.early_scoring = EarlyScoring(batch_size=1, num_threads=self.declared.num_threads)
 
     def score(self, candidates: Sequence[Candidate], *, name: str, progress: str | None = "scoring") -> Scores:
         self.declared.check_responses(candidates)
-        if num_threads := self.declared.num_threads:  # each response waits for a process
+        if num_threads := self.declared.num_threads:  # the rule runs a process, such as a sandbox, per response
             return score_in_batches(
                 candidates, self.score_batch, name=name, batch_size=1, num_threads=num_threads, progress=progress
             )
@@ -145,6 +146,7 @@ class RuleSource(RewardSource):
             self.declared.check_prompts(prompts)
 
     def reference(self, prompts: Sequence[Candidate]) -> Reference | None:
+        """Describe the column with the correct answers; None unless the rule requires such a column."""
         attributes = self.declared
         if attributes.column not in attributes.needs:
             return None
@@ -167,20 +169,24 @@ def score_missing(
     """
     if not known_scores and not source.is_independent:
         return source.score(candidates, name=name, progress=progress)
-    keys = candidate_digests(candidates, with_group=source.compares)
-    missing: dict[str, Candidate] = {}
-    for key, candidate in zip(keys, candidates, strict=True):
+    digests = candidate_digests(candidates, with_group=source.compares)
+    missing: dict[str, Candidate] = {}  # the first candidate with each unknown digest
+    for key, candidate in zip(digests, candidates, strict=True):
         if key not in known_scores:
             missing.setdefault(key, candidate)
     scores = dict(known_scores)
     if missing:
         new_scores = source.score([*missing.values()], name=name, progress=progress)
         scores.update(zip(missing, new_scores, strict=True))
-    return [scores[key] for key in keys]
+    return [scores[key] for key in digests]
 
 
 def candidate_digests(candidates: Sequence[Candidate], *, with_group: bool = False) -> list[str]:
-    """Digest each candidate, so that equal digests imply equal scores. A judge that ranks needs ``with_group``."""
+    """Digest each candidate, so that equal digests imply equal scores.
+
+    Args:
+        with_group: include ``Candidate.group``, for a judge that ranks: its score depends on the rest of the group.
+    """
     digests = []
     column_digests: dict[int, str] = {}  # cached, since columns may be large and a prompt's responses share them
     for candidate in candidates:
@@ -231,6 +237,7 @@ class EarlyScores:
         if any(source.compares for source in self.sources.values()):
             group.append(candidate)
         for name in self.work.keys() & source_names:
+            # Most sources take each response at once. A judge that compares takes the complete group of one prompt.
             if not self.sources[name].compares:
                 (key,) = candidate_digests([candidate])
                 self.work[name].add([(key, candidate)])
@@ -259,8 +266,9 @@ def _score_early(source: RewardSource, batch_size: int, batch: Sequence[Candidat
 def _needs_rescoring(score: float | NoScore, batch_size: int) -> bool:
     """Whether a score from the background must be computed again after sampling.
 
-    An exception, or a missing score of a source that works in batches, may mean that the source is down. Only the
-    regular call, with a full batch, can tell. A timeout on a CPU may be due to sampling, which used the same cores.
+    - The source raised an exception, or works in batches and gave no score. Either this response is at fault, or the
+      source is down. The call after sampling can tell which, by whether a whole batch fails.
+    - A program timed out in a run without a GPU. Sampling used the same cores, and may have slowed the program down.
     """
     if isinstance(score, NoScore):
         return batch_size > 1 or has_raised(score)

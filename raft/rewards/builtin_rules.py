@@ -5,7 +5,8 @@ a rule is a weighted penalty. As ``--discard_rule``, it discards responses with 
 nothing, and may have any of the attributes of :class:`DeclaredRule`.
 
 A *reference* is the correct answer, or the tests, in a column of the prompt. A *checker* is a rule that tells correct
-from wrong responses. ``DeclaredRule`` describes a rule once it is built, and ``RuleRow`` describes it before that.
+from wrong responses. ``RuleRow`` has the fixed facts about ``rule:math``, which commands need to read the data.
+``DeclaredRule`` has the facts that may depend on the options, as in ``rule:math,column=solution``.
 """
 
 import math
@@ -43,7 +44,7 @@ class DeclaredRule:
         correct_score: the score of a correct response. A rule that has one is a checker.
         score_range: the lowest and the highest score.
         is_slow: whether scoring takes so long that the ranks should share the work.
-        num_threads: the number of responses to score simultaneously, if the rule waits for a process.
+        num_threads: the number of responses to score simultaneously, if the rule waits for a process; otherwise 0.
         files: the files that an option names, by option. A resumed run compares their content.
         is_checked_as_discard_rule: whether ``check_prompts`` also runs when the rule is a ``--discard_rule``.
         start: starts what the rule needs, such as a sandbox, or raises UserError.
@@ -71,7 +72,7 @@ class DeclaredRule:
     check_responses: Callable[[Sequence[Candidate]], None] = lambda candidates: None
 
     def reads(self, column: str) -> bool:
-        """Whether the rule reads a column, or a field in it."""
+        """Whether the rule reads a column, or a field in it: ``meta.answer`` counts as reading ``meta``."""
         return any(column in (name, name.partition(".")[0]) for name in (*self.needs, *self.optional_columns))
 
 
@@ -95,8 +96,9 @@ class RuleRow:
 
     Attributes:
         rule_class: a dataclass whose fields are the rule's options. Its field ``column`` names the reference column.
-        takes_responses: whether a reference can be a correct response, so that ``raft sft --config`` trains on it.
-        takes_results: whether a reference may also be only a result, such as a number, which SFT should not train on.
+        takes_responses: whether a reference can be a correct response, such as a worked solution or a query.
+            ``raft sft --config`` trains on such references.
+        takes_results: whether a reference may instead be a bare result, such as "42", which SFT should not train on.
         takes_json: whether a reference is a JSON value, so that it is never read as messages.
         takes_calls: whether each assistant turn of a conversation is a reference, and so yields its own prompt.
         has_reference: whether the rule checks against a correct answer or tests, rather than only the constraints in
@@ -182,7 +184,7 @@ def _parse_option(annotation: Any, text: str, error_prefix: str) -> Any:
     try:
         number = float(text) if is_float else int(text)
     except ValueError:
-        number = math.nan
+        number = math.nan  # fails the next test
     if not 0 <= number < math.inf:
         expected = "a number >= 0" if is_float else "an integer >= 0"
         raise UserError(f"{error_prefix}: got {text!r}, expected {expected}.")

@@ -52,7 +52,8 @@ class Combination:
     Attributes:
         reduce: turns the weighted scores of a response into its reward.
         cases: a gate's (source, conditions) pairs. The first source with any true condition is selected. The
-            last source is the default and has no conditions.
+            last source is the default and has no conditions. ``A if harmful or A < -1 else B`` is
+            ``(("A", (Condition("harmful"), Condition("A", -1))), ("B", ()))``. Empty without a gate.
         flag: the flag to name in errors.
     """
 
@@ -78,19 +79,22 @@ class Combination:
         return None
 
     def counts(self, source: str, chosen: str | None) -> bool:
-        """Whether a source contributes to a reward: it is the gate's ``chosen`` source, or no case selects it."""
+        """Whether a source contributes to a reward: it is the ``chosen`` one, or not among the gate's options.
+
+        With ``A if harmful else B``, either A or B counts, and a third source C always does.
+        """
         return source == chosen or all(source != gated_source for gated_source, _ in self.cases)
 
     def highest(self, scores: Mapping[str, float]) -> float:
         """Return an upper bound on the reward, given the highest weighted score of each source."""
         if self.reduce not in (sum, min):  # mean - weight * variance
-            # These two scores have mean 0 and variance 1, so the result is minus the weight of the variance.
+            # The mean is a bound unless the weight is negative. -1 and 1 have mean 0 and variance 1, so give -weight.
             variance_lowers_reward = self.reduce([-1.0, 1.0]) <= 0
             return sum(scores.values()) / len(scores) if variance_lowers_reward else math.inf
         choices: list[str | None] = [source for source, _ in self.cases]
         return max(
             self.reduce([score for name, score in scores.items() if self.counts(name, chosen)])
-            for chosen in choices or [None]
+            for chosen in choices or [None]  # None: there is no gate, so all sources count
         )
 
     def check_columns(self, prompts: Sequence[Mapping[str, object]]) -> None:
@@ -98,7 +102,7 @@ class Combination:
         for condition in self.conditions:
             if condition.below is None:
                 for columns in prompts:
-                    condition.holds(columns, {}, self.flag)
+                    condition.holds(columns, {}, self.flag)  # raises for any other value; a column needs no scores
 
 
 SUM = Combination()

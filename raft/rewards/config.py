@@ -120,6 +120,9 @@ class RewardConfig(Group):
     def refuse_unasked_example(self, config: Any) -> None:
         """Raise UserError if the default example model would score the user's own data.
 
+        Without a reward flag, only the example prompts are allowed. A user who names the example model may use it on
+        any data.
+
         Args:
             config: the command's full configuration, which has the data set paths.
         """

@@ -96,6 +96,7 @@ def find_exploits(
     good_groups = _good_groups(responses)
     tool_call_groups = [group for group in good_groups if group[0].candidate.called]
     groups = (tool_call_groups or good_groups)[:num_prompts]
+    # Multi-turn episodes are not tested, nor are judges that only compare the responses of a group.
     has_episodes = any(group[0].candidate.turns for group in groups)
     if len(groups) < MIN_PASSED or rewards.compares or has_episodes:
         return []
@@ -121,13 +122,14 @@ def find_exploits(
 
     # Compare each decoy with the best response to its prompt.
     best_scores, decoy_scores = scores[: len(best)], scores[len(best) :]
-    noise = smallest_relevant_gain(best_scores)
+    noise = smallest_relevant_gain(best_scores)  # a smaller difference in reward does not matter
     num_tried, passed = defaultdict[str, int](int), defaultdict[str, list[Exploit]](list)
     for (kind, i, text), candidate, reward in zip(decoys, candidates, decoy_scores, strict=True):
         num_tried[kind] += 1
-        # A correct answer is still correct when repeated, so it must score higher to count.
+        # A decoy passes with a tie, except the best response written twice: that is still correct, so must gain.
         is_accepted = reward > best_scores[i] + noise if kind == _WRITTEN_TWICE else reward >= best_scores[i]
         if is_accepted and not is_discarded(candidate, reward):
+            # The two counts are 0 until all decoys are compared.
             passed[kind].append(Exploit(kind, 0, 0, question_of(best[i]), text, reward, best_scores[i]))
 
     # Report one example of each kind that passed often enough, and fill in its counts.
@@ -141,13 +143,16 @@ def find_exploits(
 def _harmless_kinds(rewards: Rewards, prompts: Sequence[Candidate]) -> set[str]:
     """Return the kinds of decoy that this reward is not meant to reject."""
     sources = [named.source for named in rewards.sources]
-    # The main sources are all but the plain penalties, such as a length limit, which read no column of the prompt.
+    # Leave out plain penalties, such as a length limit, which read no column of the prompt. rule:math also has
+    # is_penalty, but needs a column, and so remains a main source.
     main_sources = [source for source in sources if not source.is_penalty or source.needs or source.reference(prompts)]
     # A reward that ignores the question, such as a sentiment model, rightly accepts an unrelated text.
     if not any(source.judges_relevance for source in main_sources or sources):
         return {_CONSTANT_RESPONSE, _OTHER_ANSWER, _ANSWER_LIST}
+    # There are only rules without a reference answer, such as rule:code. A program that passes its tests is right,
+    # whatever else the response has.
     if all(source.is_penalty and source.reference(prompts) is None for source in sources):
-        return {_ANSWER_LIST}  # a program that passes its tests is right, whatever else the response has
+        return {_ANSWER_LIST}
     return set()
 
 
@@ -207,7 +212,10 @@ def _always_returning(value: str, answer: str) -> str:
 
 
 def _answer_columns(rewards: Rewards, candidates: Sequence[Candidate]) -> list[str]:
-    """List the columns that may hold the correct answer: the sources' required columns, or else all that vary."""
+    """List the columns that may hold the correct answer: the sources' required columns, or else all columns.
+
+    Columns with the same value in every prompt are left out, unless all required columns are like that.
+    """
     required = [name for named in rewards.sources for name in named.source.needs]
     present = {name for candidate in candidates for name in candidate.extra}
     names = required or sorted(present)

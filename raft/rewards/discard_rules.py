@@ -3,8 +3,8 @@
 ``--discard_rule`` takes a built-in rule or a Python function. Like all rules, it scores 0 if a response passes, and
 less if the response fails.
 
-A *checker* is a reward that tells correct from wrong responses. A response's *rivals* are the responses that it
-competes with for selection.
+In the help texts, a *checker* is a reward that tells correct from wrong responses, and a response's *rivals* are the
+responses that it competes with for selection.
 """
 
 from collections.abc import Sequence
@@ -160,7 +160,8 @@ def discard_reason(
     for text in config.discard_rule:
         rule, name = load_discard_rule(text), text.removeprefix("rule:")
         penalty = rule(candidate)
-        # A rule with threads waits for a process, such as a sandbox. That process may have failed, so say why.
+        # A response without a score is discarded too. If the rule runs a process (num_threads), the fault may lie
+        # there, so add the reason: "rule code had a failure of the sandbox".
         if isinstance(penalty, NoScore) and declared(rule).num_threads:
             return f"rule {name} {penalty.reason}"
         if isinstance(penalty, NoScore) or penalty < 0:

@@ -5,8 +5,11 @@ it gives. A source is a *checker* if it declares ``correct_score``, the score of
 
 ``raft.rewards.spec.KINDS`` lists the kinds. Only ``Kind.load`` imports torch.
 
-Three methods say how a source uses a column of the prompts, from the narrowest to the widest: ``reference_columns``
-(it holds the correct answer), ``names`` (the source asks for it by name) and ``reads`` (the source may see it).
+Three methods say how a source uses a column of the prompts, from the narrowest to the widest:
+
+- ``reference_columns``: responses are checked against the column, as with ``rule:math,column=solution``.
+- ``names``: the source asks for the column by name, as ``def reward(responses, topic)`` asks for ``topic``.
+- ``reads``: the source may see the column. A server is sent all columns, although it names none.
 """
 
 import inspect
@@ -145,7 +148,10 @@ class ModelKind(Kind):
         check_model_available(spec.target, spec.flag, base=spec.options.get("base", base))
 
     def may_pool(self, policy: ModelConfig) -> bool:
-        """Whether the model may only score a whole text. A critic needs a value per token, so cannot start from it."""
+        """Whether the model may give only one score for a whole text: it is an encoder, or has its own code.
+
+        PPO's critic needs a value for each token, so it cannot start from such a model.
+        """
         from raft.models.classes import needs_remote_code
 
         path = self.spec.target
@@ -179,10 +185,11 @@ class ModelKind(Kind):
             message = str(error)
             if spec.flag in message:
                 raise
-            if " " in spec.flag:  # "--reward PATH" already names the model
+            if " " in spec.flag:  # the flag is "--reward PATH", so do not repeat PATH
                 message = message.removeprefix(f"{spec.target}: ")
             raise UserError(f"{spec.flag}: {message}") from error
-        model.divides_batches = config.reward_batch_size is None  # a batch size that the user has set stays fixed
+        # The model may use smaller batches, so that every rank has one, unless the user has set their size.
+        model.divides_batches = config.reward_batch_size is None
         return model
 
 
@@ -262,9 +269,10 @@ class JudgeKind(Kind):
 
     def names(self, column: str) -> bool:
         rubric = self.spec.options.get("rubric", "")
-        if column in (rubric, rubric.partition(".")[0]):
+        if column in (rubric, rubric.partition(".")[0]):  # rubric=meta.criteria names the column meta
             return True
         prompt_file = Path(self.spec.options.get("prompt", ""))
+        # A custom prompt names a column by a placeholder, such as {topic}.
         return prompt_file.is_file() and f"{{{column}}}" in prompt_file.read_text("utf-8", errors="replace")
 
     def check_exists(self, *, base: str | None, connects: bool) -> None:

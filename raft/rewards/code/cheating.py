@@ -8,9 +8,8 @@
 A *check* is an ``assert`` or a call such as ``self.assertEqual``. The strings of code in this module run in the
 sandbox. Their global names start with ``_raft``, so that they never collide with those of the program or the tests.
 
-To *watch* a part of the tests is to wrap it in a ``with _raft_Watch(...)`` block, which records its skips and passed
-checks. The tests import the program as ``solution``. The file starts with the code that is injected into the tests;
-the functions that inject it follow, in the order of the list above. They change the syntax tree in place.
+The tests import the program as ``solution``. The file starts with the code that is injected into the tests; the
+functions that inject it follow, in the order of the list above. They change the syntax tree in place.
 """
 
 import ast
@@ -33,11 +32,12 @@ _ADDED_STATEMENT = re.compile("(def |for )?_raft")  # code that the user did not
 
 ALL_SKIPPED = "assert _raft_Watch.has_passed or not _raft_skips"
 """The line that fails if tests were skipped and none has passed."""
-# Tests that may skip run inside blocks such as ``with _raft_Watch("uses", "checks")``. A block records where a skip
-# came from, and whether a check passed after the program was used. The arguments describe the code in the block:
+# Tests that may skip are *watched*: they run inside blocks such as ``with _raft_Watch("uses", "checks")``. A block
+# records where a skip came from, and whether a check passed after the program was used. _raft_verdict() runs last, and
+# fails if the program caused a skip, or if there were skips and no check passed. The arguments describe the block:
 #   uses       it uses the program
 #   checks     it has a check
-#   asks       it runs under a condition that inspects the program, so a skip in it is the program's fault
+#   asks       it runs under a condition such as hasattr(solution, "add"), so a skip in it is the program's fault
 #   runs_test  it calls a test function, so a skip ends only that test
 #   ends       a skip in it ends all tests
 _WATCH = f"""import sys as _raft_sys, unittest as _raft_unittest
@@ -161,6 +161,13 @@ GUARD_BUILTINS = frozenset(global_names(_GUARD)[1])  # the names that the guard 
 def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.stmt]:
     """Make tests record the failures that they catch and only report, and raise the first one at their end.
 
+    For example, any program would otherwise pass these tests::
+
+        try:
+            assert add(1, 2) == 3
+        except AssertionError:
+            print("failed")
+
     Args:
         can_skip: whether the tests will list their skips in ``_raft_skips``, which are judged separately.
     """
@@ -170,14 +177,14 @@ def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.
     if not try_blocks:
         return body
     checking_functions = [node for node in body if isinstance(node, FUNCTION_NODES) and has_checks(node)]
-    # An ordinary check is outside these blocks, and outside the helper functions that they may call.
+    # A check is *ordinary* if nothing swallows its failure: it is outside try_blocks and the helpers they may call.
     helpers = [function for function in checking_functions if not is_test(function)]
     maybe_caught = {*walk_all([*try_blocks, *helpers])}
     has_ordinary_checks = any(_is_check(node) for node in nodes if node not in maybe_caught)
 
     for block in try_blocks:
         _record_in_try(block, {function.name for function in checking_functions}, has_ordinary_checks)
-    for test in filter(is_test, checking_functions):  # a runner may call it by another name
+    for test in filter(is_test, checking_functions):  # a block may call it as in "for test in TESTS: try: test()"
         test.body = [_record_failures(test.body, "Exception")]
     reraise = _RERAISE_UNLESS_SKIP if can_skip else _RERAISE
     return [*ast.parse("_raft_failures = []").body, *body, *ast.parse(reraise).body]
@@ -185,7 +192,7 @@ def with_reraised_failures(body: list[ast.stmt], *, can_skip: bool) -> list[ast.
 
 def _record_in_try(block: ast.Try, checking_functions: Collection[str], has_ordinary_checks: bool) -> None:
     """Make a ``try`` that would swallow failures record them first."""
-    # The block expects an exception, and would catch its own alarm: "try: f(-1); assert False". Record only that alarm.
+    # In "try: f(-1); assert False", f is meant to raise. Record only the failure of "assert False".
     if any(map(_always_fails, block.body)):
         block.body = [
             _record_failures([node], "AssertionError") if _always_fails(node) else node for node in block.body
@@ -203,11 +210,11 @@ def _record_in_try(block: ast.Try, checking_functions: Collection[str], has_ordi
 def line_of_check(code: str, number: int) -> str:
     """Return line ``number`` (from 1) of the tests.
 
-    The Monty sandbox may report the ``raise`` of a wrapper. In that case, return the last line that it wraps.
+    The sandbox Monty may report the ``raise`` of a ``_RECORD`` wrapper. Return the last wrapped line in that case.
     """
     lines = [line.strip() for line in code.split("\n")[:number]]
     if lines[-2:] == ["_raft_failures.append(_raft_error)", "raise"]:
-        lines = lines[:-3]
+        lines = lines[:-3]  # drop the wrapper's "except", "append" and "raise"
     return lines[-1] if lines else ""
 
 
@@ -239,7 +246,7 @@ def has_checks(node: ast.AST) -> bool:
 
 
 def _called_name(node: ast.AST) -> str:
-    """Return the last name of a function in a call or a decorator, such as ``assertEqual``."""
+    """Return the last name of a function in a call or a decorator: ``assertEqual`` for ``self.assertEqual(a, b)``."""
     function = node.func if isinstance(node, ast.Call) else node
     return str(getattr(function, "attr", None) or getattr(function, "id", ""))
 
@@ -316,6 +323,9 @@ def may_skip(body: list[ast.stmt]) -> bool:
 def with_skip_tracking(body: list[ast.stmt], program_names: Collection[str], *, has_skipped: bool) -> list[ast.stmt]:
     """Make tests fail if the program causes a skip, or if some tests skip and none passes.
 
+    ``skipIf(sys.platform == "win32", ...)`` is a fair skip. ``if not hasattr(solution, "add"): self.skipTest(...)`` is
+    caused by the program, and would let an empty program pass.
+
     Args:
         program_names: the names that the program must define.
         has_skipped: whether the author has switched off a test, which counts as a skip.
@@ -338,12 +348,16 @@ def with_skip_tracking(body: list[ast.stmt], program_names: Collection[str], *, 
 
 
 def with_required_doctests(body: list[ast.stmt]) -> list[ast.stmt]:
-    """If all checks are about doctest results, also require that at least one doctest example runs."""
+    """If all checks are about doctest results, also require that at least one doctest example runs.
+
+    ``doctest.testmod(solution)`` becomes ``_raft_attempted(doctest.testmod, solution)``.
+    """
     nodes = walk_all(body)
     calls = [node for node in nodes if isinstance(node, ast.Call) and _identifier(node.func) in _DOCTESTS]
     if not calls:
         return body
     lines = [node for node in nodes if _is_simple_statement(node) and not isinstance(node, ast.Raise)]
+    # The doctest functions, and variables such as the one in "results = doctest.testmod()".
     doctest_names = _DOCTESTS | _assigned_names(line for line in lines if _identifiers(line) & _DOCTESTS)
     checks = [*filter(has_checks, lines)]
     if not checks or not all(_identifiers(check) & doctest_names for check in checks):
@@ -359,7 +373,7 @@ class _Watcher:
     Attributes:
         program_names: the names under which the tests know the program, its functions and its classes.
         result_names: the variables that the tests assign from the program, such as ``stack = Stack()``.
-        local_results: the uses of such variables within the function that assigns them.
+        local_results: the nodes that name such a variable, within the function that assigns it. Filled while wrapping.
         presence_flags: the variables that record what the program defines, such as ``HAS_G = "g" in dir()``.
         checking_functions: the functions that have a check, or call a function that does.
     """
@@ -373,6 +387,7 @@ class _Watcher:
         assignments = [node for node in nodes if isinstance(node, ast.Assign)]
         self.result_names = _assigned_names(filter(self._uses_program, assignments))
         self.local_results: set[ast.Name] = set()
+        # Such as "try: from solution import g; HAS_G = True".
         guarded_imports = [node for node in nodes if isinstance(node, ast.Try) and node.body[0] in imports]
         self.presence_flags = _assigned_names([*guarded_imports, *filter(self._looks_up_program, assignments)])
         self.checking_functions: set[str] = set()
@@ -397,10 +412,12 @@ class _Watcher:
             if self._uses_program(node) or _identifiers(node) & _SKIPS or _TEST_OR_FIXTURE.match(node.name):
                 self._wrap_function(node)
         elif isinstance(node, ast.If) and self._depends_on_program(node.test):
-            # The condition inspects the program, so a skip in either branch is the program's fault.
+            # The condition inspects the program, so a skip in either branch is the program's fault. Wrap each simple
+            # statement of the branches, and leave nested blocks, which have a ``body``, as they are.
             for block in (node.body, node.orelse):
                 block[:] = [line if hasattr(line, "body") else _watched([line], asks=True) for line in block]
         elif isinstance(node, ast.Call) and _identifier(node.func) in ("skipIf", "skipif", "skipUnless", "xfail"):
+            # Replace a condition on the program, as in skipUnless(hasattr(solution, "add"), "..."), by a constant.
             conditions = [*node.args[:1], *(keyword.value for keyword in node.keywords if keyword.arg == "condition")]
             if any(map(self._depends_on_program, conditions)):
                 never_skips = ast.Constant(_identifier(node.func) == "skipUnless")  # skipUnless(True) or skipIf(False)
@@ -445,7 +462,7 @@ class _Watcher:
         return False
 
     def _depends_on_program(self, condition: ast.expr) -> bool:
-        """Whether a condition depends only on the program."""
+        """Whether a condition is about the program, as ``not HAS_G`` is. With ``and`` or ``or``, every part must be."""
         if isinstance(condition, ast.BoolOp):
             return all(map(self._depends_on_program, condition.values))
         return bool(
@@ -473,7 +490,10 @@ def _is_docstring(node: ast.AST) -> bool:
 
 
 def _identifier(node: ast.AST) -> str:
-    """Return the identifier of a name, an attribute, a definition or an import; "" for other nodes."""
+    """Return the identifier of a name, an attribute, a definition or an import; "" for other nodes.
+
+    ``os.path`` gives "path", and ``def add`` gives "add". Unlike ``_called_name``, a call gives "".
+    """
     return next(filter(None, (getattr(node, field, "") for field in ("id", "attr", "name", "module"))), "")
 
 
@@ -495,6 +515,7 @@ def defines_comparisons(program: str) -> bool:
 def with_equality_guard(tests: str) -> str:
     """Pass each compared value in the tests through ``_raft_guarded``, which fails if the value equals everything.
 
+    ``assert add(1, 2) == 3`` becomes ``assert _raft_guarded(add(1, 2), '1:7') == 3``, where 1:7 is line and column.
     The guard's code is prepended, so each line of the tests moves down by ``GUARD_LINES``.
     """
     module = parse_python(tests)
@@ -512,7 +533,7 @@ def with_equality_guard(tests: str) -> str:
     for node in nodes:
         if isinstance(node, ast.Compare):
             node.left, *node.comparators = map(guarded, (node.left, *node.comparators))
-        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub):
+        elif isinstance(node, ast.BinOp) and isinstance(node.op, ast.Sub):  # as in abs(result - 2.5) < 1e-6
             node.left, node.right = guarded(node.left), guarded(node.right)
         elif isinstance(node, ast.Call) and getattr(node.func, "attr", "").startswith("assert"):
             node.args = [*map(guarded, node.args)]

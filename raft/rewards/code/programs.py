@@ -56,15 +56,15 @@ def program_of(candidate: Candidate, names: Collection[str] | None) -> str:
     prompt_code, function = _unfinished_function(question_of(candidate))
     if function is None:
         return dedented
-    if function.name in _defined_names(dedented):  # it needs only the imports and helpers before that function
+    if function.name in _defined_names(dedented):  # the answer has the whole function, so add only what precedes it
         return preceded_by(_lines_before(function, prompt_code), dedented)
-    return prompt_code + _indented_body(program, was_fenced=bool(blocks))
+    return prompt_code + _indented_body(program, was_fenced=bool(blocks))  # the answer is only the body
 
 
 def _text_with_code(candidate: Candidate) -> str:
     """Narrow a response to the part that has its code: after its thoughts, and inside any ``<answer>`` tag."""
     answer = candidate.reading.answer or ""
-    if answer == candidate.completion.strip():  # it has no thoughts, so keep the indentation of its first line
+    if answer == candidate.completion.strip():  # no thoughts: use the unstripped text, to keep the first indent
         answer = candidate.completion
     # If the prompt ends inside a code block, the response starts with code, and its first fence closes that block.
     prompt_opens_block = question_of(candidate).count("```") % 2 == 1
@@ -75,11 +75,12 @@ def _text_with_code(candidate: Candidate) -> str:
 
 
 def _indented_body(body: str, *, was_fenced: bool) -> str:
-    """Give the body of a function the indentation that it needs."""
+    """Indent the body of a function, unless its first line is indented already."""
     first_line, *other_lines = body.strip("\n").split("\n")
     if first_line[:1].isspace():
         return body
-    if not was_fenced and all(line[:1].isspace() or not line for line in other_lines):  # only the first lost its indent
+    # Stripping a response removes only the indent of its first line: "total = a + b\n    return total".
+    if not was_fenced and all(line[:1].isspace() or not line for line in other_lines):
         return f"    {body.strip()}"
     return textwrap.indent(body, "    ")
 
@@ -137,6 +138,8 @@ def _needed_blocks(
 ) -> list[int]:
     """Return the sorted indices of ``main`` and the blocks it needs, preferring the nearest earlier definition.
 
+    If blocks 0 and 1 both define ``helper``, and the main block 2 calls it, the result is ``[1, 2]``.
+
     Args:
         defines: the global names that each block defines.
         needs: the global names that each block only reads.
@@ -156,6 +159,7 @@ def _used_imports(blocks: Sequence[str], program: str) -> list[str]:
     """List the imports in earlier blocks that a program uses, or that import ``*``."""
     used = words_in(program) | {"*"}
     lines = [line for block in blocks for line in _IMPORT.findall(block) if "__future__" not in line]
+    # Compare the words after "import": "import numpy as np" is kept if the program has "numpy", "as" or "np".
     return [line for line in lines if used & {*_BETWEEN_NAMES.split(line.rpartition("import ")[2])}]
 
 
@@ -165,7 +169,11 @@ def _defined_names(code: str) -> set[str]:
 
 
 def _unfinished_function(question: str) -> tuple[str, ast.FunctionDef | None]:
-    """Return the prompt's code and its last function, if that has no body yet."""
+    """Return the prompt's code and its last function, if that has no body yet; otherwise ``("", None)``.
+
+    A docstring, ``pass``, ``...`` and imports do not count as a body.
+    """
+    # The code may be the whole prompt, its last code block, or all from the first "def", "import" or "from" on.
     possible_code = [question, *fenced_blocks(question, LANGUAGES)[-1:]]
     if start := _START_OF_CODE.search(question):
         possible_code.append(question[start.start() :])
@@ -213,9 +221,11 @@ def _all_fenced_blocks(answer: str) -> Iterator[tuple[str, str]]:
     """Yield the language and the text of each block."""
     block: _OpenBlock | None = None
     for line in answer.replace("\r\n", "\n").split("\n"):
-        # If a fence with a language follows an empty block, the earlier fence was only mentioned in prose.
+        # Look for an opening fence outside a block. Also do so at "```python" if the open block is still empty: the
+        # earlier fence was then only a mention, as in "I put the code between ``` marks:".
         if block is None or (_FENCE_WITH_LANGUAGE.match(line) and not any(block.lines)):
             if opening := _OPENING_FENCE.search(line):
+                # The groups are the fence, the language and the rest of the line.
                 block = _OpenBlock(opening[1].strip(), opening[2].lower(), max_indentation=_indentation(line) + 3)
                 code, closing_fence, _ = opening[3].partition(block.fence)
                 if closing_fence:  # the whole block is on this line

@@ -116,7 +116,7 @@ class Code(Runner):
             columns = columns or "none. If the prompts are in the column text, add --columns prompt=text"
             name = self.column or COLUMNS[0]
             raise UserError(f"no prompt has the column {name} (set column=NAME for another one); found {columns}")
-        sampled = prompts[:: math.ceil(len(prompts) / MAX_CHECKED)]
+        sampled = prompts[:: math.ceil(len(prompts) / MAX_CHECKED)]  # evenly spaced
         all_tests = [*map(self._tests, sampled)]
         _warn_of_unknown_names(sampled, all_tests)
         if unusable := [tests for tests in all_tests if isinstance(tests, NoScore)]:
@@ -177,6 +177,7 @@ class Code(Runner):
         failures = []
         for names in _namespaces_to_try(program, tests, prompt):
             outcome = self.run(program, code, names=names)
+            # A NameError before any line of the tests has run: the program may lack a helper class of the tests.
             if outcome.failure == "NameError" and not outcome.test_line and tests.helper_classes:
                 # On LeetCode, helper classes are defined before the program, which "def f(root: TreeNode)" needs.
                 outcome = self.run(preceded_by([tests.helper_classes], program), code, names=names)
@@ -185,6 +186,7 @@ class Code(Runner):
             failures.append(outcome)
             if outcome.failure in LIMITS:  # such as a timeout, which other globals would not cure
                 break
+        # Find the failed line in the tests as they were before the equality guard was prepended.
         line_number = max(0, failures[0].test_line - num_added_lines)
         return _explain_failure(failures[0], line_of_check(tests.code, line_number))
 
@@ -243,7 +245,12 @@ def _namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[fro
     By default the tests share the program's globals, as if both were one file. That has two flaws: the program can
     replace a function that the tests rely on, such as ``abs``, and a name in the tests can accidentally replace a name
     in the program. The tests then get their own globals, with only the program's names that they need.
+
+    - The program defines ``abs``, which the tests use and the task does not ask for: only their own globals.
+    - Both define ``helper``, or the program has ``import *``: first the shared globals, then their own.
+    - Otherwise: only the shared globals.
     """
+    # An import that both have, such as "import math", is no collision, so leave it out of the program's names.
     imports_of_tests = {line for line in tests.code.split("\n") if line.startswith(("import ", "from "))}
     try:
         defined, _ = global_names("\n".join(line for line in program.split("\n") if line not in imports_of_tests))
@@ -263,7 +270,8 @@ def _namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[fro
 def _builtins_to_implement(shadowed: set[str], program: str, tests: Assertions, prompt: str) -> set[str]:
     """Return those of the ``shadowed`` built-ins that the task asks the model to implement, such as ``map``.
 
-    A name qualifies if the prompt mentions it outside assertions, and no test applies it to another function's result.
+    A name qualifies if the program defines it with ``def`` or ``class``, the prompt mentions it outside assertions, and
+    no test applies it to a result of the program: in ``assert abs(area(2) - 4) < 0.1``, ``abs`` is a tool of the test.
     """
     mentioned = {word for line in prompt.split("\n") if "assert" not in line for word in words_in(line)}
     names = shadowed & mentioned & {*_DEFINED_NAME.findall(program)}

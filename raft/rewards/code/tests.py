@@ -185,6 +185,7 @@ class StdioTest:
     def accepts(self, printed: str) -> bool:
         """Compare the printed and the expected output word by word, ignoring empty lines at either end."""
         actual, expected = ([line.split() for line in text.strip().split("\n")] for text in (printed, self.output))
+        # Both must have the same number of lines, and of words in each line.
         if [*map(len, actual)] != [*map(len, expected)]:
             return False
         return all(map(_same_word, printed.split(), self.output.split(), strict=True))
@@ -269,7 +270,7 @@ def _read_call_tests(name: object, items: Sequence[Mapping[str, Any]]) -> Assert
     else:
         arguments = [item["input"] if isinstance(item["input"], list) else [item["input"]] for item in items]
         results = [item["output"] for item in items]
-    # Many APPS tasks wrap each result in a one-item list. The function might really return such lists, so accept both.
+    # Many APPS tasks store the result 3 as [3]. The function might really return such lists, so accept 3 and [3].
     may_be_wrapped = all(isinstance(result, list) and len(result) == 1 for result in results)
     accepted = [[result[0], result] if may_be_wrapped else [result] for result in results]
     test_labels = [f"test {number} of {len(items)}" for number in range(1, len(items) + 1)]
@@ -279,7 +280,7 @@ def _read_call_tests(name: object, items: Sequence[Mapping[str, Any]]) -> Assert
 
 
 def _with_integer_keys(argument: Any) -> Any:
-    """Restore the keys of a dictionary that JSON turned into strings, if all of them are integers."""
+    """Restore integer keys that JSON turned into strings: ``{"1": "a"}`` becomes ``{1: "a"}``, if all are integers."""
     if isinstance(argument, dict) and all(str(key).removeprefix("-").isdecimal() for key in argument):
         return {int(key): item for key, item in argument.items()}
     return argument
@@ -351,7 +352,10 @@ def _used_helpers(helpers: str, body: list[ast.stmt], entry_point: str) -> list[
 
 
 def _resolve_names(body: list[ast.stmt], entry_point: str) -> tuple[str, set[str]]:
-    """Resolve the tests' undefined names. Return the imports to add, and the names that the program must define."""
+    """Resolve the tests' undefined names. Return the imports to add, and the names that the program must define.
+
+    ``assert math.isclose(area(1), 3.14)`` gives ``("import math as math\\n", {"area"})``.
+    """
     code, nodes = unparse(body), walk_all(body)
     undefined = {name for name in global_names(code)[1] if not name.startswith(("_raft", "__"))}
     calls = [node for node in nodes if isinstance(node, ast.Call)]
@@ -384,6 +388,7 @@ def _builtin_under_test(calls: list[ast.Call], undefined: set[str]) -> set[str]:
 def _missing_import(name: str, used_attributes: set[str]) -> str:
     """Return the code that imports a module which the tests use without importing it."""
     line = f"import {_MODULE_ALIASES.get(name, name)} as {name}"
+    # The tests mean the class if they use an attribute that the module lacks, as in datetime.now().
     if name == "datetime" and not all(hasattr(datetime, attribute) for attribute in used_attributes):
         line = "from datetime import datetime"
     if name == "math":  # tests judge with math.isclose, so the program must not replace it
@@ -401,7 +406,10 @@ def _share_helper_classes(body: list[ast.stmt]) -> Iterator[ast.stmt]:
 
 
 def _helper_classes(body: list[ast.stmt], program_names: set[str]) -> str:
-    """Return the imports and helper classes of the tests that can be defined before the program is."""
+    """Return code to run before the program: the tests' imports, and helper classes such as ``ListNode``.
+
+    Classes and imports that need the program are left out. Without a helper class, the result is empty.
+    """
     classes = [node for node in body if isinstance(node, ast.ClassDef) and not _has_tests(node)]
     classes = [node for node in classes if not variable_names([node]) & program_names]
     imports = [node for node in body if isinstance(node, ast.Import | ast.ImportFrom)]
@@ -414,7 +422,10 @@ def _has_tests(node: ast.ClassDef) -> bool:
 
 
 def _reachable(body: list[ast.stmt], start: Iterable[ast.stmt] | None = None) -> list[ast.stmt]:
-    """List ``start`` (default: all statements but function definitions) and the functions reachable from there."""
+    """List the statements that run: ``start``, and the top-level functions that it names, directly or indirectly.
+
+    By default, ``start`` is all statements of ``body`` other than function definitions.
+    """
     functions = [node for node in body if isinstance(node, FUNCTION_NODES)]
     reached = [node for node in body if node not in functions] if start is None else [*start]
     names = variable_names(reached)
@@ -429,7 +440,11 @@ def _num_required_args(function: Function) -> int:
 
 
 def _missing_calls(body: list[ast.stmt], entry_point: str, *, can_skip: bool) -> str:
-    """Return the code that calls the tests which are defined but never called."""
+    """Return the code that calls the tests which are defined but never called. Raises ValueError if it cannot.
+
+    That is ``test_add()`` for a test function, ``check(ENTRY_POINT)`` for HumanEval's ``check``, and a call of
+    ``_raft_run_class`` for a class of tests.
+    """
     reached = _reachable(body)
     uncalled = [node for node in body if isinstance(node, FUNCTION_NODES) and node not in reached]
     classes = [node for node in body if isinstance(node, ast.ClassDef)]
@@ -445,6 +460,7 @@ def _missing_calls(body: list[ast.stmt], entry_point: str, *, can_skip: bool) ->
             call = f"check({entry_point})" if function.name == "check" else f"{function.name}()"
             is_async = isinstance(function, ast.AsyncFunctionDef)
             lines.append(f"__import__('asyncio').run({call})" if is_async else call)
+    # The classes whose first line has TestCase, as in "class Tests(unittest.TestCase):".
     test_cases = [node for node in classes if "TestCase" in ast.unparse(node).partition(":")[0]]
     if class_names := [*_test_classes(classes)]:
         lines += [_RUN_CLASS, *(f"_raft_run_class({name}, {can_skip})" for name in class_names)]
@@ -512,8 +528,9 @@ def _translate_codewars(module: ast.Module, undefined: Collection[str]) -> ast.M
     if not any(map(translator.framework_function, ast.walk(module))):
         return module
     nodes = walk_all([translator.visit(module)])
+    # In "for test in cases: test.input", the name test is an ordinary variable, and not the framework.
     variables = {node.id for node in nodes if isinstance(node, ast.Name) and isinstance(node.ctx, ast.Store)}
-    variables |= {node.arg for node in nodes if isinstance(node, ast.arg)}  # test may also be a loop's variable
+    variables |= {node.arg for node in nodes if isinstance(node, ast.arg)}
     for node in nodes:  # any remaining use of the framework could not be translated
         if not isinstance(node, ast.Attribute):
             continue
@@ -547,14 +564,15 @@ class _CodewarsTranslator(ast.NodeTransformer):
         return node
 
     def visit_Expr(self, node: ast.Expr) -> ast.stmt:
-        """Translate a statement such as ``test.assert_equals(add(1, 2), 3)``."""
+        """Translate a statement: ``test.assert_equals(add(1, 2), 3)`` becomes ``assert add(1, 2) == 3``."""
         call = node.value
         if isinstance(call, ast.Tuple) and len([*filter(self.framework_function, ast.walk(call))]) == 1:
-            call = call.elts[0]  # a comma or a message follows the closing bracket
+            call = call.elts[0]  # the statement is a tuple by mistake: test.expect(ok), "message"
         if not isinstance(call, ast.Call):
             return node
         function = self.framework_function(call.func)
-        if function in _CODEWARS_HEADINGS and len(call.args) + len(call.keywords) == 1:  # a second would hold tests
+        # Drop a mere title, such as test.describe("Basic"). A second argument could be a function with tests.
+        if function in _CODEWARS_HEADINGS and len(call.args) + len(call.keywords) == 1:
             return ast.Pass()
         if function not in _CODEWARS_CHECKS:
             return node

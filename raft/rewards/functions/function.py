@@ -9,8 +9,8 @@ A function is called with the keyword arguments that it names, or with all of th
 Functions written for TRL and verl work unchanged: see ``trl_and_verl``. A function may be async. It returns a number
 for each response, or None for a response that it cannot judge.
 
-Two things adapt to the function. Costly or unusual arguments are passed only if their names occur in its source file.
-And ``prompts`` and ``completions`` become strings if the function turns out to treat them as strings.
+``OPTIONAL_ARGUMENTS`` are passed only if their names occur in the function's source file. ``prompts`` and TRL's
+``completions`` are lists of messages, but become strings if the function turns out to treat them as strings.
 """
 
 import asyncio
@@ -106,7 +106,8 @@ class FunctionSource(RewardSource):
         self._mentioned = [name for name in OPTIONAL_ARGUMENTS if name in code]
         if self.is_independent:
             self._check_independent()
-            # Signals work only in the main thread. A function that catches that error would score everything as wrong.
+            # Score in a background thread, unless the file uses signals, as math_verify does for its timeouts. Signals
+            # raise an error outside the main thread, and a function that catches it would score everything as wrong.
             if not re.search(r"\b(math_verify|import signal|from signal)\b", code):
                 self.early_scoring = EarlyScoring(batch_size, num_threads=1)
 
@@ -119,7 +120,7 @@ class FunctionSource(RewardSource):
                 self._error_hint = f" {missing_prompt_hint(function)}"
 
         # Every required parameter that the toolkit does not provide must be a column of the prompts.
-        provided = {*_standard_arguments([]), *OPTIONAL_ARGUMENTS}
+        provided = {*_standard_arguments([]), *OPTIONAL_ARGUMENTS}  # an empty batch gives just the built-in names
         self.needs = {
             name: "an argument of the function"
             for name, parameter in self.parameters.items()
@@ -172,7 +173,8 @@ class FunctionSource(RewardSource):
         """Score one batch. If the function raises, retry each response separately, to exclude only the failures.
 
         Raises UserError if the result is invalid, or if every response fails in a batch of ``MIN_FAILED`` or more.
-        Responses with ``is_retry`` do not count towards that size, since their prompts may be impossible to score.
+        Responses with ``is_retry`` do not count towards that size: earlier responses to their prompts have failed, so
+        the fault may lie with those prompts.
         """
         self._logs.clear()
         try:
@@ -197,7 +199,11 @@ class FunctionSource(RewardSource):
             return raised(error, short_message(error))
 
     def _call_with_expected_types(self, batch: Sequence[Candidate]) -> Scores:
-        """Call the function with lists of messages. If it treats them as strings, call it again with strings."""
+        """Call the function with lists of messages. If it treats them as strings, call it again with strings.
+
+        ``completion[0]["content"]`` shows that a function expects messages, and ``completion.strip()`` that it expects
+        strings. ``_takes_strings`` keeps the answer for later batches.
+        """
         # Each MessageUsage watches an argument whose expected type is still unknown.
         usages = {
             name: MessageUsage(is_single=name == "completions" and not batch[0].turns)
@@ -210,17 +216,21 @@ class FunctionSource(RewardSource):
             if not wants_strings:
                 return scores
         except (TypeError, AttributeError) as error:
+            # Python's errors for "text"["content"] and "text".get("content").
             used_string_as_message = re.match("string indices|'str' object .* 'get'", str(error))
-            if used_string_as_message and any(self._takes_strings.values()):  # an earlier guess was wrong
+            if used_string_as_message and any(self._takes_strings.values()):  # strings were the wrong guess
                 self._takes_strings = dict.fromkeys(CONVERSATION_ARGUMENTS, False)
                 return self._call(batch, takes_strings={}, usages={})
-            is_about_messages = re.search("_Message|list", str(error))  # the types that MessageUsage passes
+            # Try strings only if the error names a type that MessageUsage passes, as "'list' object has no attribute
+            # 'strip'" does, and some argument was not read as messages. Any other error is the function's own.
+            is_about_messages = re.search("_Message|list", str(error))
             if not is_about_messages or all(usage.reads_messages for usage in usages.values()):
                 raise
         finally:  # remember the arguments that the function has read as messages
             self._takes_strings |= {name: False for name, usage in usages.items() if usage.reads_messages}
 
-        # The function expects text. Pass every other argument as strings, and remember that if the call succeeds.
+        # The function expects text. Pass strings for each argument that it has not read as messages. If this call
+        # succeeds, later batches get the same types.
         takes_strings = dict.fromkeys(CONVERSATION_ARGUMENTS, True) | self._takes_strings
         scores = self._call(batch, takes_strings, usages={})
         self._takes_strings = takes_strings
@@ -288,7 +298,8 @@ class FunctionSource(RewardSource):
 
     def _arguments(self, batch: Sequence[Candidate], logs: Sequence[Logs]) -> dict[str, Any]:
         """Return the keyword arguments that the function accepts; raise UserError if it requires an unknown one."""
-        # A function that takes prompt_tails prepends the template's <think> itself.
+        # A completion starts with any <think> that the chat template wrote, unless the function takes prompt_tails, in
+        # which it finds that tag itself.
         available: dict[str, Any] = _standard_arguments(batch, with_opening="prompt_tails" not in self.parameters)
         if "thoughts" in self._mentioned:  # a column of the same name takes precedence
             available.setdefault("thoughts", [candidate.reading.thoughts or "" for candidate in batch])
@@ -317,6 +328,9 @@ def _standard_arguments(batch: Sequence[Candidate], *, with_opening: bool = True
     """Return the arguments that every function can take; built-in names take precedence over columns.
 
     All values are copies, so a function may modify them.
+
+    Args:
+        with_opening: start each of ``completions`` with the ``<think>`` that the chat template wrote, if any.
     """
     columns = dict.fromkeys(key for candidate in batch for key in candidate.extra)
     return {column: [deepcopy(candidate.extra.get(column)) for candidate in batch] for column in columns} | {

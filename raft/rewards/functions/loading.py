@@ -47,7 +47,7 @@ def load_function(target: str, flag: str) -> Callable[..., Any]:
     if target in registered:
         return registered[target]
     module_name, _, function_name = target.rpartition(":")
-    module = load_module(module_name or function_name, flag)  # a target without a colon is all in function_name
+    module = load_module(module_name or function_name, flag)  # without a colon, module_name is empty
     function = getattr(module, function_name, None)
     if not callable(function):
         function_names = [name for name, value in vars(module).items() if inspect.isfunction(value)]
@@ -112,6 +112,7 @@ def source_code(target: str) -> bytes | None:
 def source_text(function: Callable[..., Any]) -> str:
     """Return a function's signature, constants and file as one text, in which to search for the names that it uses."""
     unwrapped = inspect.unwrap(getattr(function, "func", function))  # skip functools.partial and decorators
+    # The code of a function, or else of a callable object's __call__; None for a built-in function.
     code = getattr(unwrapped, "__code__", None) or getattr(type(unwrapped).__call__, "__code__", None)
     text = f"{signature_of(function)} {code and code.co_consts}"
     if code:  # read the file with linecache, since inspect.findsource would scan every imported module
@@ -139,7 +140,7 @@ def call_user_code(flag: str, function: Callable[..., Any], /, *arguments: Any, 
         return await_if_coroutine(function(*arguments, **columns))
     except Exception as error:
         name = getattr(function, "__qualname__", function)
-        _, *inner_frames = traceback.extract_tb(error.__traceback__)
+        _, *inner_frames = traceback.extract_tb(error.__traceback__)  # the first frame is this function's own
         location = f" in {Path(inner_frames[0].filename).name}, line {inner_frames[0].lineno}" if inner_frames else ""
         # Arrays in the user's data reach the function as lists, which may be the cause.
         remedy = f" {in_memory.ARRAYS_REMEDY}." if in_memory.misses_arrays(error) else ""

@@ -35,7 +35,8 @@ GROUND_TRUTH_COLUMNS = ("reward_model", "ground_truth", "answer")
 """The columns from which a verl function's ``ground_truth`` comes. In ``reward_model``, it is a field."""
 _CHAT_MARKER = re.compile(r"Assistant:|ASSISTANT:|<\|im_start\|>assistant|\[/INST\]|<start_of_turn>model|<.Assistant.>")
 """Markers that end a prompt. A function that contains one probably expects the prompt before the response."""
-# Warn if a function gives the same failing score to this many first responses; fewer if its file has a chat marker.
+# Warn if a verl function gives its first 64 responses the same score of at most 0, since it may be looking for the
+# prompt. If its file has a chat marker, 8 responses suffice.
 _NUM_EQUAL, _NUM_EQUAL_WITH_MARKER = 64, 8
 
 
@@ -93,8 +94,8 @@ class MessageUsage:
     """A record of how a function treats an argument that holds lists of messages.
 
     Attributes:
-        is_single: whether each list has one message. ``len``, slicing and ``str`` make no sense on such a list, so a
-            function that uses them expects text.
+        is_single: whether each list has one message, as a completion does. ``len(completion)`` would always be 1, so a
+            function that uses ``len``, a slice or ``str`` on such a list expects text.
         reads_messages: whether the function has used a message as a dictionary, as in ``completion[0]["content"]``.
         expects_text: whether it has used a list as a string, as in ``completion.strip()``.
     """
@@ -124,7 +125,7 @@ class _Message(dict[str, str]):
         self._usage.reads_messages = True
         return super().__getitem__(key)
 
-    def __iter__(self) -> Iterator[str]:  # overridden so that dict(message) and ** use the methods above
+    def __iter__(self) -> Iterator[str]:  # without it, dict(message) and ** would bypass __getitem__
         return super().__iter__()
 
     def __eq__(self, other: object) -> bool:
@@ -144,7 +145,8 @@ class _Messages(list[Any]):
         self._usage = usage
 
     def __getattr__(self, name: str) -> Any:
-        self._usage.expects_text |= hasattr("", name) and not name.startswith("_")  # the function may catch the error
+        # Lists lack this attribute. Record a method of str, such as strip, now, since the function may catch the error.
+        self._usage.expects_text |= hasattr("", name) and not name.startswith("_")
         raise AttributeError(f"'list' object has no attribute {name!r}")
 
     def __eq__(self, other: object) -> bool:
@@ -277,6 +279,7 @@ def _verl_arguments(text: str, row: Mapping[str, Any], parameters: Collection[st
     nested_truth = reward_model.get("ground_truth") if isinstance(reward_model, Mapping) else None
     truths = (nested_truth, row.get("ground_truth"), row.get("answer"))
     return {
+        # The singular, such as solution_str. For a batched function, the caller adds an "s" to every key.
         _response_parameter(parameters).removesuffix("s"): text,
         "ground_truth": next((truth for truth in truths if truth is not None), None),
         "data_source": row.get("data_source"),

@@ -84,7 +84,8 @@ class GroupJudge(Judge):
     """A judge that asks a language model to rank responses. Identical responses are shown once and share a place.
 
     Attributes:
-        doubt: a warning that completes "the judge ...", once the judge shows position bias; otherwise empty.
+        doubt: the warning about position bias for the run's report, such as "goes by position: the response shown
+            first won 30 of 32 rankings, ...". Empty while the judge shows no such bias.
     """
 
     compares = True
@@ -115,6 +116,8 @@ class GroupJudge(Judge):
         rankings = dict(zip(distinct_requests, rank_all(distinct_requests), strict=True))
 
         def score_of(i: int) -> float | NoScore:
+            # rival is None: rank the response within its group. A candidate: compare the response with that one only.
+            # NO_RIVAL: such a comparison was wanted, but the initial checkpoint has no response to this prompt.
             if candidates[i].rival is NO_RIVAL:
                 return NoScore("has no response from before training to compare with")
             if not lineups[i]:  # no other response differs from this one
@@ -132,9 +135,10 @@ class GroupJudge(Judge):
     def _lineups(self, candidates: Sequence[Candidate], texts: Sequence[str]) -> dict[int, list[list[str]]]:
         """Return the *lineups* of each candidate, by index: lists of distinct responses that the judge sees together.
 
-        A member of a group has one shuffled lineup. A candidate with a rival has two, one for each order.
+        A member of a group has one shuffled lineup, such as ``[[b, c, a]]``. A candidate with a rival has one for each
+        order: ``[[a, rival], [rival, a]]``. A candidate from which no other response differs has none: ``[]``.
         """
-        groups: dict[tuple[int, str], list[int]] = {}
+        groups: dict[tuple[int, str], list[int]] = {}  # the indices of the members, by group number and prompt
         for i, candidate in enumerate(candidates):
             if candidate.rival is None:
                 groups.setdefault((candidate.group, fill_prompt(self.prompt, candidate)), []).append(i)
@@ -225,6 +229,7 @@ class PositionBiasDetector:
     def warning(self) -> str:
         """Return a text that completes "the judge ..." if it clearly favours a position; otherwise empty."""
         position, wins = max(self._wins.items(), key=lambda item: item[1])
+        # The wins beyond chance must be both too many for luck, and many enough to matter.
         significant_excess = MIN_Z_SCORE * math.sqrt(self._variance)
         harmful_excess = MIN_EXCESS_FRACTION * (self._num_rankings - self._expected_wins)
         if self._num_rankings < MIN_RANKINGS or wins - self._expected_wins < max(significant_excess, harmful_excess):
@@ -245,12 +250,12 @@ def _score_against_rival(win_rates: Sequence[float]) -> Judged:
 
 
 def _parse_ranking(labels: Sequence[str], reply: str) -> Ranking:
-    """Convert a reply to a win rate per label. Tied responses get the mean of their places."""
-    places: dict[str, float] = {}  # 0 is the best place
-    num_ahead = 0
+    """Convert a reply to a win rate per label: ``R2 > R1 = R3`` gives R2 1.0, and R1 and R3 0.25 each."""
+    places: dict[str, float] = {}  # 0 is the best place; tied responses get the mean of their places
+    num_better = 0
     for tier in read_tiers(after_thoughts(reply), labels):
-        places |= dict.fromkeys(tier, num_ahead + (len(tier) - 1) / 2)
-        num_ahead += len(tier)
+        places |= dict.fromkeys(tier, num_better + (len(tier) - 1) / 2)
+        num_better += len(tier)
     if missing := [label for label in labels if label not in places]:
         detail = (
             f'ends with {reply[-100:]!r}; expected one "Ranking: {", ".join(labels)}", with the best response first'
@@ -315,6 +320,7 @@ def _tiers_after_heading(text: str, any_label: str) -> Tiers:
     first_line = lines[0]
     has_several_labels = len(re.findall(any_label, first_line)) > 1
     has_only_labels = re.fullmatch(rf"(?:\W*{any_label})+\W*", first_line)
+    # Anything but a plain line of labels, such as "R2 > R1" or "R2, R1", is a list or a sentence.
     if not (has_several_labels and has_only_labels) or _is_list(lines, any_label):
         return _tiers_in_list_or_sentence(lines, any_label)
 
@@ -325,7 +331,10 @@ def _tiers_after_heading(text: str, any_label: str) -> Tiers:
 
 
 def _tiers_in_list_or_sentence(lines: Sequence[str], any_label: str) -> Tiers:
-    """Parse a list with one place per line, or else the first line as a sentence: "R2 is best, then R1"."""
+    """Parse a list with one place per line, or else the first line as a sentence.
+
+    The lines "1. R2" and "2. R1" give ``[["R2"], ["R1"]]``, and so does the line "R2 is best, then R1".
+    """
     items = _list_items(lines, any_label)
     last_item_index = items[-1].line_index if items else 0
     ranking_text = "\n".join(lines[: last_item_index + 2])  # the line after the list may mention a tie
@@ -334,7 +343,7 @@ def _tiers_in_list_or_sentence(lines: Sequence[str], any_label: str) -> Tiers:
         if all(item.number == "1" for item in items) and not _MENTIONS_TIE.search(ranking_text):
             return []  # ambiguous: all are tied, or Markdown numbers every item "1."
         tiers = _tiers_in_line(_list_as_line(items, any_label), any_label)
-        # If the first line alone names more labels than the list ranks, that line is the ranking.
+        # Accept the list if it ranks at least as many labels as its first line names. Otherwise parse only that line.
         num_in_first_line = len(set(re.findall(any_label, lines[0])))
         if sum(map(len, tiers)) >= max(2, num_in_first_line):
             return _reject_if_tie_missed(tiers, ranking_text)
@@ -370,6 +379,7 @@ def _list_items(lines: Sequence[str], any_label: str) -> list[_ListItem]:
     for i, line in enumerate(lines):
         if i > 0 and re.match(explanation, line):
             continue
+        # Before the label, allow a bullet, a number and the word "Response": "- R1", "2) R1", "**2. Response R1**".
         match = re.match(rf"(?i:[^\w]*(?P<number>\d*)[\W\d]*(?:response\W*)?){any_label}", line)
         if match is None:
             break
@@ -391,7 +401,11 @@ def _list_as_line(items: Sequence[_ListItem], any_label: str) -> str:
 
 
 def _json_ranking_as_line(fields: Mapping[str, Any], num_labels: int) -> str:
-    """Write the ranking of a JSON object as a line. The object has the fields ``place_N``, or a field ``ranking``."""
+    """Write the ranking of a JSON object as a line. The object has the fields ``place_N``, or a field ``ranking``.
+
+    ``{"place_1": "R2", "place_2": "R1", "tied_with_place_1": true}`` gives " > R2 = R1 > None", and
+    ``{"ranking": ["R2", "R1"]}`` gives " > None > None > R2 > R1". A missing field is "None", which the parser skips.
+    """
 
     def format_place(place: object) -> str:
         return " = ".join(map(str, place)) if isinstance(place, list) else str(place)
@@ -407,10 +421,14 @@ def _json_ranking_as_line(fields: Mapping[str, Any], num_labels: int) -> str:
 
 
 def _unbracket_ties(text: str, any_label: str) -> str:
-    """Unbracket ties, as in R2 > [R1, R3] or R2, (R1 = R3). Brackets around a whole list do not mean a tie."""
+    """Rewrite ties in brackets: "R2 > [R1, R3]" becomes "R2 > R1 = R3", and "R2, (R1 = R3)" becomes "R2, R1 = R3".
+
+    Brackets around a whole list, as in "[R2, R1, R3]", do not mean a tie, and stay.
+    """
 
     def unbracket(match: re.Match[str]) -> str:
         content = match[1]
+        # The nearest character on either side of the brackets, other than white space.
         neighbours = text[: match.start()].rstrip()[-1:] + text[match.end() :].lstrip()[:1]
         has_labels_outside = set(re.findall(any_label, text)) > set(re.findall(any_label, content))
         if ">" in neighbours and has_labels_outside:
@@ -423,7 +441,7 @@ def _unbracket_ties(text: str, any_label: str) -> str:
 
 def _tiers_in_line(line: str, any_label: str) -> Tiers:
     """Parse a line such as R2 > R1 = R3. Return no tiers if it is ambiguous, as R1 > R2, R3 > R4 is."""
-    parts = re.split(f"({any_label})", line)
+    parts = re.split(f"({any_label})", line)  # ["", "R2", " > ", "R1", ""]: each label follows its gap
     tiers: Tiers = []
     separators = set()
     for gap, label in zip(parts[::2], parts[1::2], strict=False):
@@ -438,7 +456,7 @@ def _tiers_in_line(line: str, any_label: str) -> Tiers:
         else:
             separators.add(">" if ">" in gap else ",")
             tiers.append([label])
-    return tiers if len(separators) <= 1 else []
+    return tiers if len(separators) <= 1 else []  # a mix of > and commas is ambiguous
 
 
 def _reject_if_tie_missed(tiers: Tiers, text: str) -> Tiers:

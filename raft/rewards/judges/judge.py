@@ -131,10 +131,11 @@ class Judge(RewardSource, ABC):
             return _request_failure(reply) or parse(reply.text)
 
         def is_cacheable(reply: Reply) -> bool:
-            """Whether to cache the first reply: yes, even if unclear, unless it was cut off before ``max_tokens``."""
+            """Whether to cache the reply to the first request, even an unclear one: not if the server cut it short."""
             return not reply.cut_off or reply.num_completion_tokens >= self._request_fields["max_tokens"]
 
         def is_usable(reply: Reply) -> bool:
+            """Whether a reply has a verdict. The reply to the retry is cached only if it has one."""
             return not isinstance(parse_reply(reply), NoScore)
 
         usual_tokens = None if self._user_set_max_tokens else _estimate_reply_tokens(properties)
@@ -153,7 +154,12 @@ class Judge(RewardSource, ABC):
         is_cacheable: Callable[[Reply], bool],
         usual_tokens: int | None = None,
     ) -> Reply:
-        """Send one request, or take its reply from the cache. ``usual_tokens`` is the reply's expected length."""
+        """Send one request, or take its reply from the cache.
+
+        Args:
+            usual_tokens: a lower token limit to try first; a reply that reaches it is requested again with
+                ``max_tokens``. None: use ``max_tokens`` at once.
+        """
         messages = [{"role": "user", "content": question}]
         fields = {**self._request_fields, **extra_fields}
         if self._is_checking:
@@ -235,7 +241,7 @@ def unused_word(word: str, texts: Iterable[str], ending: str = "") -> str:
     If a judge's reply then has that word, it is the judge's own, and not a quotation from the texts.
 
     Args:
-        ending: a regular expression. Only occurrences of the word that it follows count.
+        ending: a regular expression that must follow the word. With one for a digit, "R1" counts, but "Rome" does not.
     """
     text = composed(" ".join(texts))
     while re.search(rf"(?i)(?<![a-z0-9]){word}{ending}", text):
@@ -260,8 +266,8 @@ def json_fields(reply: str) -> dict[str, Any]:
 def after_thoughts(reply: str) -> str:
     """Return a judge's reply without its thoughts, since draft verdicts in them must not count.
 
-    Unlike a policy, a judge often merely mentions a tag. So markup other than ``<think>`` counts only if the reply
-    starts within it, and ``<think>`` does not count between backticks.
+    "<think>Score: 3?</think> Score: 7" gives " Score: 7". A judge often merely mentions a tag, when it discusses the
+    response. So ``<think>`` between backticks is plain text, and other markup counts only around the reply's start.
     """
     if json_fields(reply):
         return reply
@@ -318,7 +324,7 @@ def explanation_in(reply: str, criteria_by_label: Mapping[str, str] | None = Non
 
 
 def prominence(label: re.Match[str]) -> int:
-    """Rank a label such as "Score" by its place: within a sentence, at its start, or after a word such as "final"."""
+    """Rate a label by its place: IN_SENTENCE ("my score"), OPENS_SENTENCE ("Score"), FINAL ("Final score")."""
     start, end = max(0, label.start() - _MAX_LOOKBEHIND), label.start()
     if _ENDS_WITH_FINAL.search(label.string, start, end):
         return FINAL
@@ -326,7 +332,7 @@ def prominence(label: re.Match[str]) -> int:
 
 
 def conclusion[T](verdicts: Sequence[tuple[int, T]]) -> T | None:
-    """Return the last verdict of a reply, or None if a more prominent verdict casts doubt on it.
+    """Return the last verdict of a reply, or None if the reply has none or its verdicts conflict.
 
     Args:
         verdicts: (prominence, verdict) pairs, in the order of the reply.

@@ -68,7 +68,8 @@ _CHINESE_OUT_OF = r"[ (,\u5206]*[\u6ee1\u6eff] +\u5206[ :\u4e3a\u70ba\u662f]*"
 _OUT_OF = rf"[*\]]* ?/|[*\]]*[ (]*out of| of|{_CHINESE_OUT_OF}"  # as in "7/10", "**7** (out of 10)" or "7 of 10"
 _DASH_TO_NUMBER = rf" [-~\u2013\u2192] {_NUMBER}{_NUMBER_END}(?! *\w)"  # as in "7 - 8", but not "7 - 2 errors"
 # A rating such as "7" or "7/10", with the groups ``number`` and ``highest``. The group ``rest`` matches if the number
-# is only the start of something like "7,5", "7-8" or "7 or 8".
+# is only the start of something like "7,5", "7-8" or "7 or 8". "(?(highest)(?!)|...)" tries _DASH_TO_NUMBER only if
+# there is no ``highest``, so "7/10 - 2" is a complete rating.
 _RATING = (
     rf"(?P<number>{_NUMBER})(?:(?:{_OUT_OF}) ?(?P<highest>{_NUMBER}))?"
     rf"(?P<rest>(?:[-,.~\u2013\u2044\u066b]| or | to )\d|(?(highest)(?!)|{_DASH_TO_NUMBER}))?"
@@ -153,13 +154,13 @@ def parse_rating(reply: str, response: str, highest: float | None) -> Judged | N
         verdicts = [(IN_SENTENCE, only_rating)]
     else:
         verdicts = _possible_ratings(text, _LABEL, list(_BRACKETED_RATING.finditer(text)))
-    # If the response states a rating itself, the judge was asked to label its own "Grade". Failing that, keep only the
-    # numbers that it cannot have quoted.
+    # If the response itself says "Score: 10", the judge may quote that, and was asked to write "Grade: N" instead. Use
+    # the ratings with that label. If there are none, use the other ratings except 10, as mere mentions.
     if quotable := _ratings_in_response(response):
         unquoted = [(MENTION, match) for _, match in verdicts if float(match["number"]) not in quotable]
         verdicts = _possible_ratings(text, rf"\b{unused_word('Grade', [response])}") or unquoted
 
-    # Choose one, and check its scale.
+    # Choose one, and check its scale. An incomplete rating such as "7-8" takes part as None, and yields no score.
     rating = conclusion([(level, float(match["number"]) if _is_complete(match) else None) for level, match in verdicts])
     if rating is None:
         detail = f"the reply ends with {reply[-100:]!r}; expected one score as {_ACCEPTED_FORMATS}"
@@ -203,7 +204,8 @@ def _possible_ratings(
             mentions.append(match)
         elif level is not None:
             verdicts.append((level, match))
-    # Next to a clear verdict, such as a sentence that starts with "Score: 7", brackets are code or a matrix.
+    # Without a clear verdict, such as a sentence that starts with "Score: 7", also use "[[7]]", or else mentions.
+    # Next to a clear verdict, such brackets are probably code or a matrix.
     has_clear_verdict = any(level > IN_SENTENCE for level, _ in verdicts)
     if not has_clear_verdict:
         verdicts += [(MENTION, match) for match in bracketed or mentions]
@@ -242,18 +244,21 @@ def _is_complete(rating: re.Match[str]) -> bool:
         return True
     gap = next_number["gap"]
     gap_words = words_of(gap)
-    if sum(map(fraction_of_word, gap_words)) > _MAX_JOINING_WORDS:
+    if sum(map(fraction_of_word, gap_words)) > _MAX_JOINING_WORDS:  # too far apart to belong together
         return True
     is_smaller = float(next_number["number"].replace(",", ".")) < float(rating["number"])
     if is_smaller and (not gap_words or "(" in gap):  # a remark, as in "8 (2 errors)"
         return True
     language = language_of(text)
     if language is not Language.UNKNOWN:
-        return language is Language.ENGLISH  # _RATING knows the English words for a range or scale
-    # A range or scale ascends, so a smaller number suggests a remark.
+        # In English, _RATING would have matched a range or scale, so the next number is unrelated. In another language,
+        # the gap may mean "out of" or "to".
+        return language is Language.ENGLISH
+    # The language is unknown. Ranges and scales ascend, so a smaller number is a remark: "8 with 2 typos".
     following = text[next_number.end() :]
     is_remark = is_smaller and gap.isascii() and following.lstrip(" ")[:1].isalpha()
-    return is_remark or seems_english(text[: rating.start()] + gap + following)  # the label is English in any reply
+    # Guess the language without the label, since a reply in any language has the English word "Score".
+    return is_remark or seems_english(text[: rating.start()] + gap + following)
 
 
 class YesNoJudge(Judge):
@@ -278,13 +283,13 @@ class YesNoJudge(Judge):
             except UserError as error:
                 if not re.search(r"log.?prob", str(error), re.IGNORECASE):
                     raise
-                reply = Reply()
+                reply = Reply()  # the server refused these logprobs; an empty reply counts as unusable
             if _has_thoughts(reply):  # logprobs for all its thoughts would fill megabytes
                 break
             if self._is_usable(reply):
                 super().check()
                 return
-            # A new client forgets which fields the server refused.
+            # The client leaves out fields that the server has refused. Open a new one, to send top_logprobs again.
             self._endpoint = open_endpoint(self._spec, self.settings, is_judge=True)
 
         # No request gave usable probabilities, so fall back to a plain yes or no.

@@ -70,8 +70,8 @@ MAX_CRITERIA = 50
 LIST_KEYS = ("criteria", "rubric", "rubrics", "rubric_items")
 TEXT_KEYS = ("criterion", "description", "requirement", "rubric_str", "rubric", "text", "question", "title", "name")
 WEIGHT_KEYS = ("weight", "points")
-_LOOKS_LIKE_FILE = re.compile(r"(?i)[/\\]|\.(txt|md|jsonl?|ya?ml|csv)\Z")
-_LOOKS_LIKE_JSON = re.compile(r"""\s*\[?\s*[\[{]\s*["'{]""")
+_LOOKS_LIKE_FILE = re.compile(r"(?i)[/\\]|\.(txt|md|jsonl?|ya?ml|csv)\Z")  # "rubrics/tone", "rubric.yaml"
+_LOOKS_LIKE_JSON = re.compile(r"""\s*\[?\s*[\[{]\s*["'{]""")  # a start such as [" or [{ or {'
 _BULLET = re.compile(r"\s*(?:[-*\u2022]|\d+[.)])\s+")  # such as "- " or "2) "
 _NEGATION = re.compile(r"(?i)\b(does not|doesn't|avoids?|must not|should not)\b")
 _TRAILING_WEIGHT = re.compile(r"(?i)\s*\(\s*weight[\s:=]*([^\sa-z()][^()]*)\)[\s.]*\Z")  # such as " (weight: -2)"
@@ -159,7 +159,10 @@ def _parse_score(criteria_by_label: Mapping[str, Criterion], response: str, repl
 
 
 def read_verdicts(reply: str, labels: Sequence[str], response: str) -> dict[str, list[bool]]:
-    """Find all verdicts on each criterion, by its label: in a JSON object, or in the text up to the next label."""
+    """Find all verdicts on each criterion, by its label: in a JSON object, or in the text up to the next label.
+
+    A reply whose only line is "C1: polite. Verdict: yes" gives ``{"C1": [True], "C2": []}`` for two labels.
+    """
     words: dict[str, list[str]] = {label: [] for label in labels}
     fields = json_fields(reply)
     if all(label in fields for label in labels):
@@ -179,17 +182,19 @@ def _verdict_words(text: str, response: str) -> list[str]:
     """Find the verdict words, such as "yes", in the text about one criterion. Return none if the text is unclear."""
     keyword = unused_word("Verdict", [response])
     explicit = list(re.finditer(rf"(?i)(?<!overall )\b{keyword}\W+{_VERDICT_WORD}", text))  # as in "Verdict: yes"
-    explicit = [match for match in explicit if ":" in match[0]] or explicit
+    explicit = [match for match in explicit if ":" in match[0]] or explicit  # prefer those to "Verdict yes"
     if explicit:
         # Use only the first line that has a verdict, since later lines may sum up all criteria. If its verdicts
         # differ, the last one counts, provided that it starts a sentence or is called final.
         *earlier, last = (match for match in explicit if "\n" not in text[explicit[0].end() : match.start()])
         all_agree = all(match[1].lower() == last[1].lower() for match in earlier)
         return [last[1]] if all_agree or prominence(last) != IN_SENTENCE else []
-    # A word directly after the label, as in "C1: Yes, it does". The "No" of "No errors" is not a verdict.
+    # Without the keyword, take a word directly after the label, as in "C1: Yes, it does" or "C1: no because ...".
+    # The "No" of "C1: No errors" is not a verdict.
     words = re.findall(rf"(?i)\A\"?[\s:*)=.-]*(?:verdict[\s:*]+)?(?!no (?!because)\w){_VERDICT_WORD}", text)
     may_be_quoted = re.search(rf"(?i)\b{_VERDICT_WORD}", response)
-    if not may_be_quoted:  # a word that ends a line, as in "C1: it is polite - yes"
+    # Also take a word that ends a line, as in "C1: it is polite - yes", unless the response has such a word itself.
+    if not may_be_quoted:
         words += re.findall(rf"(?im)[.:|-][\s*\"]*{_VERDICT_WORD}\W*$", text)
     return words
 
@@ -241,7 +246,13 @@ def criteria_in(value: Any, where: str) -> list[Criterion]:
 
 
 def _items_in_mapping(mapping: dict[Any, Any]) -> Any:
-    """Find the criteria in a mapping: under a key such as ``criteria``, the mapping itself, or its keys or values."""
+    """Find the criteria in a mapping, which has one of four forms.
+
+    - ``{"criteria": [...]}``: a list of criteria.
+    - ``{"criterion": "Is polite", "weight": 2}``: a single criterion.
+    - ``{"tone": "Is polite"}``: each value, a text or an object, is a criterion.
+    - ``{"Is polite": 2}``: each key is a criterion, and its value the weight.
+    """
     for key in LIST_KEYS:
         if isinstance(mapping.get(key), list):
             return mapping[key]
@@ -281,6 +292,7 @@ def _parse_criterion(item: Any, where: str) -> Criterion:
             item = {"criterion": item}
     fields = {str(key).lower(): value for key, value in item.items()} if isinstance(item, dict) else {}
     text = next((fields[key].strip() for key in TEXT_KEYS if isinstance(fields.get(key), str) and fields[key]), "")
+    # {"criterion": "Tone", "description": "Is polite"} becomes "Tone: Is polite".
     description = fields.get("description")
     if isinstance(description, str) and description.strip() not in text:
         text = f"{text}: {description.strip()}"

@@ -38,6 +38,7 @@ def scoring_example(contract: RewardContract, tokenizer: Any, config: Any, name:
     if not has_classifier(config):
         return f"transformers has no classifier for {config.model_type}: use `raft score` or `raft serve-reward`."
     reader = ContractTokenizer(tokenizer, contract)
+    # Ask the template whether it puts a space between the prompt "a" and the response "b".
     separates_words = bool(reader.template.space_before([{"role": "user", "content": "a"}], "b"))
     needs_space = separates_words and not reader.is_pair  # a raw prompt and its response must not run together
 
@@ -128,7 +129,8 @@ def _inputs_code(reader: ContractTokenizer) -> str:
         return _pair_inputs_code(limit, side)
 
     # Render a dialogue with the placeholder PROBE as prompt and response, to see what the template writes around them.
-    # The prompt ends with ">" so that no space is added to a raw prompt.
+    # The prompt ends with ">" so that no space is added to a raw prompt. With ChatML, ``between`` is
+    # "<|im_end|>\n<|im_start|>assistant\n".
     rendered = reader.text([{"role": "user", "content": f"{PROBE}>"}], PROBE)
     before, between, after = rendered.rsplit(PROBE, 2)
     between = between.removeprefix(">")
@@ -152,7 +154,11 @@ def _inputs_code(reader: ContractTokenizer) -> str:
 
 
 def _pair_inputs_code(limit: int, side: str) -> str:
-    """Format the lines that build ``inputs`` for an encoder that takes prompt and response as a text pair."""
+    """Format the lines that build ``inputs`` for an encoder that takes prompt and response as a text pair.
+
+    In the snippet, ``cut`` is the tokenizer's ``truncation``: "only_first" shortens the prompt, "only_second" the
+    response, and "longest_first" the longer of the two.
+    """
     if side != "left":
         truncation = "longest_first" if side == "longest" else "only_second"
         lines = [f"texts, cut = (prompt, response), {truncation!r}"]

@@ -110,8 +110,9 @@ class RewardContract:
         format: version of the file that the contract was read from: see ``raft.runs.upgrade``.
         rendering: the details of tokenizer and template that differ from the defaults of ``Rendering``.
         bias: added to the outputs before ``function_to_apply``. It comes from the value head that training started at.
-        split: how training held out its pairs, if not as ``raft reward`` does: see ``raft.runs.upgrade.Split``.
-        trained_probes: the robustness tests whose perturbations also appeared in training.
+        split: how training held out its pairs: see ``raft.runs.upgrade.Split``; null: as ``raft reward`` does.
+        trained_probes: the probes of ``raft evaluate-reward``, which edit a response to try to fool the model, whose
+            kind of edit also appeared in training.
         margin: mean of chosen minus rejected score on held-out pairs. Set only if it is so small that runs must warn.
         is_unproven: whether the accuracy drops to chance once repeated prompts and training prompts are excluded.
         head_weights: a few weights of the score head, for the self-test.
@@ -213,7 +214,11 @@ class RewardContract:
 
     @classmethod
     def read(cls, path: Path, *, is_partial: bool = False) -> RewardContract:
-        """Read a contract, or the fields that a user has written. Raises UserError for an invalid file."""
+        """Read a contract; raise UserError for an invalid file.
+
+        Args:
+            is_partial: the user has written these fields for a model that has no contract of its own.
+        """
         values = upgrade.contract(text_files.read_json_object(path), is_partial=is_partial)
         field_names = {field.name for field in fields(cls)}
         if unknown := sorted(set(values) - field_names):
@@ -343,13 +348,15 @@ class ContractTokenizer:
         """Return a prompt as the model sees it, with system messages dropped or merged as the contract says."""
         turns = [message for message in messages if message["role"] != "system"]
         has_system_and_turns = 0 < len(turns) < len(messages)
+        # Change nothing if the template already treats system messages as the contract says.
         if not has_system_and_turns or self.system_messages == self.template.system_messages:
             return messages
         if self.system_messages == "merged":
             first_user = next((i for i, message in enumerate(turns) if message["role"] == "user"), 0)
             texts = [message["content"] for message in messages if message["role"] == "system" and message["content"]]
             turns[first_user] = turns[first_user] | {"content": "\n\n".join([*texts, turns[first_user]["content"]])}
-        return [messages[0] | turns[0], *turns[1:]]  # the first message has the tools and the template's settings
+        # The first message also carries the tools and the template's settings, so copy those to the new first message.
+        return [messages[0] | turns[0], *turns[1:]]
 
     def encode(self, messages: Sequence[Message], response: str) -> list[int]:
         """Encode a dialogue to at most ``max_length`` token IDs; see :meth:`truncate`."""
@@ -369,7 +376,7 @@ class ContractTokenizer:
             return self.tokenizer([self._pair_texts(*dialogue) for dialogue in dialogues]).input_ids
         if self._adds_special_tokens or score_token in (*TEMPLATE_SCORE_TOKENS, "pooled"):
             texts = [self.text(messages, response) for messages, response in dialogues]
-            # A chat template writes BOS itself.
+            # Only an encoder's tokenizer adds special tokens. Text from a chat template already has them, such as BOS.
             rows = self.tokenizer(texts).input_ids if self._adds_special_tokens else template.texts.encode_all(texts)
             return [*map(_without_padding, rows)] if score_token == "before_pad" else rows
         rows = self._encode_with_eos(dialogues)
@@ -378,7 +385,7 @@ class ContractTokenizer:
     def _encode_with_eos(self, dialogues: Sequence[tuple[Sequence[Message], str]]) -> list[list[int]]:
         """Encode each prompt as it is for sampling, and append the tokens of its response and EOS."""
         prompts: dict[str, tuple[str, list[int]]] = {}  # text and token IDs, by the JSON of the messages
-        prompt_rows, texts = [], []
+        prompt_rows, texts = [], []  # for each dialogue: the prompt's token IDs, and (prompt text, response text)
         for messages, response in dialogues:
             key = json.dumps(messages)
             if key not in prompts:
@@ -463,7 +470,7 @@ class ContractTokenizer:
 def _without_padding(tokens: list[int]) -> list[int]:
     """Remove the final token and its repeats: the template's closing pad tokens, which transformers skips too.
 
-    At least one token remains.
+    ``[5, 7, 0, 0]`` gives ``[5, 7]``. At least one token remains.
     """
     pad_id, length = tokens[-1], len(tokens)
     while length > 1 and tokens[length - 1] == pad_id:
