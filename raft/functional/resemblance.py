@@ -44,7 +44,8 @@ def _ngrams(words: Sequence[str], n: int) -> list[tuple[str, ...]]:
     """List the n-grams of a text. In a script without spaces, each has as many characters as about n words."""
     if all(map(str.isascii, words)):
         return [tuple(words[i : i + n]) for i in range(len(words) - n + 1)]
-    # Each character of such a script is an item that counts as a fraction of a word. An n-gram sums to n words.
+    # In such a script, each item of ``words`` is one character, which counts as a fraction of a word. A Chinese
+    # character counts 1/2, so for n = 2, 今天天气好 has the n-grams 今天天气 and 天天气好.
     totals = [*accumulate(map(fraction_of_word, words), initial=0.0)]
     ends = (bisect_left(totals, total + n - 0.01) for total in totals)  # thirds do not add up exactly
     return [tuple(words[start:end]) for start, end in enumerate(ends) if end <= len(words)]
@@ -56,7 +57,10 @@ def distinct_words(text: str) -> Words:
 
 
 def _comparable_words(runs: Sequence[str]) -> list[str]:
-    """Replace each number by ``_NUMBER``, and join each character of a script without spaces with the next."""
+    """Replace each number by ``_NUMBER``, and join each character of a script without spaces with the next.
+
+    ["add", "12", "天", "气", "好"] becomes ["add", "0", "天气", "气好", "好"].
+    """
     words = [_NUMBER if word.isdecimal() else word for word in runs]
     followers = [*words[1:], ""]
     return [word + next_word if is_unspaced(word) else word for word, next_word in zip(words, followers, strict=False)]
@@ -93,7 +97,8 @@ class CommonText:
 
     - A clause that nearly all prompts have ("You are a tutor") is boilerplate, and is dropped.
     - A clause that many prompts have ("Answer in one short French sentence") gives the *shared* words.
-    - The other clauses give the prompt's *own* words, except for words that nearly all prompts have there.
+    - The other clauses are *variable* ("how many legs do 3 cats have"). They give the prompt's *own* words, except for
+      *template words*, which nearly all prompts have in their variable clauses, such as "how many".
 
     A word is removed only as often as the boilerplate has it: "total" still counts in a question if the instructions
     also use that word.
@@ -106,7 +111,7 @@ class CommonText:
         self._min_shared_count = max(_MIN_SHARED_TEXTS, _MIN_SHARED_FRACTION * len(texts))
         self._boilerplate_clauses = boilerplate([*map(frozenset, clauses_by_text)])
 
-        # Find the words that nearly all texts have in their variable clauses, such as "what is" in "What is 2 + 3?".
+        # Find the template words. Each is stored with the number of its occurrence in a text: ("how", 1).
         variable_words = (self._variable_and_shared_words(clauses)[0] for clauses in clauses_by_text)
         self._template_words = boilerplate([frozenset(_numbered(words)) for words in variable_words])
 
@@ -120,6 +125,7 @@ class CommonText:
         return wording if self._has_questions else Wording(wording.own | wording.shared)
 
     def _wording(self, clauses: Sequence[_Clause]) -> Wording:
+        """Find the own and the shared words of one text. A text without own words uses its shared words as both."""
         variable, shared = self._variable_and_shared_words(clauses)
         own = {word for word, occurrence in _numbered(variable) if (word, occurrence) not in self._template_words}
         # If nearly all texts have a number, ignore all numbers: a longer list of them is not another kind of question.
@@ -133,6 +139,7 @@ class CommonText:
         lowest_count = min(counts.values(), default=0)
         variable, shared = list[str](), list[str]()
         for (words, _), count in counts.items():
+            # A clause is shared if many texts have it, unless it is this text's rarest clause or has only numbers.
             if count >= self._min_shared_count and count > lowest_count and not all(map(str.isdecimal, words)):
                 shared += _comparable_words(words)
             else:

@@ -1,6 +1,7 @@
 """Keep small weight updates in 16-bit arithmetic, where rounding to nearest would erase them.
 
-Published weights lie on the grid of a 16-bit format, and fine-tuning moves most of them by less than half a grid step.
+The *grid* of a format is the set of numbers that it can represent, and a *step* is the gap between two of them.
+Published weights lie on the grid of a 16-bit format, and fine-tuning moves most of them by less than half a step.
 :func:`narrow` therefore rounds stochastically (arXiv 2010.06192). With uniform noise of one grid step added first, a
 weight that has moved by a tenth of a step moves by a full step with probability 0.1: the update survives in every sum
 over weights. :func:`frozen_linear` does the same job for a LoRA update, which it adds before the output is rounded.
@@ -15,11 +16,12 @@ from typing import Any
 
 import torch
 
-BF16_STEP, FP16_STEP = 1 << 16, 1 << 13  # in units of the last bit of fp32
+BF16_STEP, FP16_STEP = 1 << 16, 1 << 13  # the step of each format, counted in steps of fp32
 NUM_LANDMARKS = 16
 """Number of *landmarks* per tensor: evenly spaced values by which a model is recognised in any dtype.
 
-They always round to nearest, so that they stay comparable, and they seed the noise of the other values.
+``raft.models.loading.fingerprint`` hashes the landmarks, so they always round to nearest, without noise. They also seed
+the noise of the other values.
 """
 _MULTIPLIERS = (0x2C1B3C6D, 0x297A2D39, 0x61C88647)  # odd, so each permutes the 32-bit integers
 _MAX_SAMPLE = 1 << 16  # weights that has_small_update examines
@@ -45,7 +47,7 @@ def dither(weights: torch.Tensor, seed: int, *, start: int = 0) -> torch.Tensor:
     for chunk in torch.split(noisy.view(-1), chunk_size):
         noise = _hashed_noise(seed, start, len(chunk), chunk.device)
         magnitude = chunk.abs()
-        is_normal = magnitude.clamp(limits.tiny, limits.max) == magnitude
+        is_normal = magnitude.clamp(limits.tiny, limits.max) == magnitude  # not 0, subnormal, inf or NaN
         chunk.view(torch.int32).add_(noise * is_normal)  # adding to the bits scales the noise to each value's step
         start += len(chunk)
     return noisy
@@ -54,6 +56,7 @@ def dither(weights: torch.Tensor, seed: int, *, start: int = 0) -> torch.Tensor:
 def _hashed_noise(seed: int, start: int, count: int, device: torch.device) -> torch.Tensor:
     """Hash ``count`` indices from ``start`` on to uniform integers whose magnitude is below ``BF16_STEP`` / 2."""
     hashes = torch.arange(count, dtype=torch.int32, device=device)
+    # Offset the indices by the seed, wrapped into the range of int32.
     hashes += (seed * _MULTIPLIERS[-1] + start) % 2**32 - 2**31
     for multiplier in _MULTIPLIERS:  # xorshift and multiply; the mask makes the shift unsigned
         hashes ^= (hashes >> 15) & 0x1FFFF

@@ -1,8 +1,8 @@
 """Sample tokens from logits, and reproduce the sampling distribution (temperature, top-k, top-p) in training.
 
-Sampling is by inverse transform, from one uniform random number per token. A token then does not depend on the rest of
-the batch, so finished rows can leave the batch, and a run is reproducible on any device. One cumulative sum is also
-cheaper than one random number per vocabulary entry.
+Sampling is by inverse transform, from one uniform random number per token. With the probabilities 0.2, 0.5 and 0.3, the
+number 0.6 picks the second token, where the cumulative sum first exceeds 0.6. A token thus does not depend on the rest
+of the batch, so finished rows can leave the batch, and a run is reproducible on any device.
 
 Training uses :func:`as_sampled`, which is differentiable and takes separate settings for each token. It finds
 each position's *cutoff*, the lowest logit that top-k and top-p keep.
@@ -17,7 +17,7 @@ from torch.nn.functional import pad
 
 CPU_BLOCK_LOGITS = 2**18
 """Logits that a CPU processes per block, so that intermediate results stay in its cache."""
-SECTION = 256  # tokens per block of the vocabulary, in the two-level search on a CPU
+SECTION = 256  # tokens per section of the vocabulary: see _search_in_sections
 _MIN_SECTIONS = 16  # a smaller vocabulary is searched directly
 _TOKENS_ON_GPU = 64  # positions per block: the search for the cutoff takes six times the memory of their logits
 _NUM_BINS, _BINS_PER_NAT = 4096, 128  # the histogram of logits that locates the top-p cutoff
@@ -121,7 +121,8 @@ def as_sampled(
         logits: (..., V).
         labels: (...), negative where the loss is masked. The settings are ignored there.
         temperature, top_p, top_k: (...), or None if that setting changes nothing.
-        limits: a cache for the cutoff logits. Pass an empty list, and reuse it in a second call with the same logits.
+        limits: a cache of the cutoffs, with one tensor per block of rows. The first call fills an empty list, and a
+            second call with the same logits reads that list. None: no cache.
     """
     loss_mask = labels >= 0
     if temperature is not None:
@@ -129,7 +130,7 @@ def as_sampled(
     if top_p is None and top_k is None:
         return logits
 
-    # One setting per position. A top_p of 1 and a top_k of 0 exclude nothing.
+    # Flatten to one setting per position. Masked positions get top_p 1 and top_k 0, which exclude nothing.
     top_p = torch.ones_like(labels) if top_p is None else top_p
     top_k = torch.zeros_like(labels) if top_k is None else top_k.long()
     top_p, top_k, label_ids = top_p.flatten(), top_k.flatten(), labels.clamp(min=0).reshape(-1, 1)
@@ -145,7 +146,8 @@ def as_sampled(
     for i, (rows, p, k, label) in enumerate(blocks):
         if i == len(limits):  # this block's cutoffs are not cached yet
             limits.append(_cutoffs(rows.float(), p, k)[:, None])
-        # Arithmetic is faster than a mask: the ceiling is -inf below the cutoff, and inf elsewhere and at the label.
+        # This is a faster masked_fill(rows < cutoff, -inf) that spares the label. The signs -1, 0 and 1 (below, at and
+        # above the cutoff) become the ceilings -inf, inf and inf.
         ceiling = (rows - limits[i]).sign_().add_(0.5).mul_(torch.inf).scatter_(1, label, torch.inf)
         rows.clamp_(max=ceiling.to(rows.dtype))
     return logits
@@ -154,11 +156,13 @@ def as_sampled(
 def _cutoffs(logits: torch.Tensor, top_p: torch.Tensor, top_k: torch.Tensor) -> torch.Tensor:
     """Find the cutoff (N,) of each row (N, V): the lowest logit that top-k and then top-p keep."""
     cutoffs = torch.full_like(logits[:, 0], torch.finfo(logits.dtype).min)
+    # Rows with top-k: apply top-p within their k highest logits.
     if top_k.any():
         ordered = logits.topk(min(int(top_k.max()), logits.shape[-1])).values
         ordered.masked_fill_(torch.arange(ordered.shape[-1], device=logits.device) >= top_k[:, None], -torch.inf)
         mass = top_p.float().where(top_p < 1, 2)  # 2 means no limit; with 1, rounding could exclude the last tokens
         cutoffs = _last_within(ordered, ordered.softmax(-1), mass).where(top_k > 0, cutoffs)
+    # Rows without top-k: apply top-p to the whole vocabulary.
     has_only_top_p = (top_k == 0) & (top_p < 1)
     if has_only_top_p.any():
         cutoffs = _top_p_cutoffs(logits, top_p.where(has_only_top_p, 0)).where(has_only_top_p, cutoffs)
@@ -168,7 +172,8 @@ def _cutoffs(logits: torch.Tensor, top_p: torch.Tensor, top_k: torch.Tensor) -> 
 def _top_p_cutoffs(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
     """Find each row's top-p cutoff without a full sort: bin the logits, and sort only the bin that holds the cutoff."""
     probabilities = logits.softmax(-1)
-    # A token's bin follows from its distance below the row's top logit. Every row has its own range of bin IDs.
+    # A token's bin is its distance below the row's top logit, in steps of 1/128: a distance of 0.5 gives bin 64.
+    # Row r adds r * _NUM_BINS to its bins, so that one call of bincount sums the probabilities of all rows.
     depths = (logits.amax(-1, keepdim=True) - logits).mul_(_BINS_PER_NAT).nan_to_num_().clamp_(max=_NUM_BINS - 1)
     bin_ids = torch.arange(len(logits) * _NUM_BINS, dtype=torch.int32, device=logits.device).view(-1, _NUM_BINS)
     bins = depths.int().add_(bin_ids[:, :1])
@@ -176,6 +181,7 @@ def _top_p_cutoffs(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
     terms = probabilities.double() if logits.is_cuda else probabilities
     masses = bins.flatten().bincount(terms.flatten(), bin_ids.numel()).view_as(bin_ids).double()
     mass_before = masses.cumsum(-1) - masses
+    # The cutoff lies in the last non-empty bin whose earlier bins together have less than top_p.
     cutoff_bin = bin_ids.where((mass_before < top_p[:, None]) & (masses > 0), bin_ids[:, :1]).amax(-1)
 
     # Collect the tokens of each row's cutoff bin in a padded matrix. A token's slot is its column there.
@@ -190,6 +196,10 @@ def _top_p_cutoffs(logits: torch.Tensor, top_p: torch.Tensor) -> torch.Tensor:
 
 
 def _last_within(ordered: torch.Tensor, probabilities: torch.Tensor, mass: torch.Tensor) -> torch.Tensor:
-    """Find the last of the sorted logits whose predecessors' probabilities sum to under ``mass``; -inf is padding."""
+    """Find each row's lowest logit that is needed to reach the probability ``mass``.
+
+    ``ordered`` has the logits in descending order, padded with -inf. With the probabilities 0.5, 0.3 and 0.2, a mass of
+    0.7 needs two tokens, so the result is the second logit.
+    """
     is_beyond = probabilities.cumsum(-1) - probabilities >= mass[:, None]
     return ordered.masked_fill(is_beyond | ordered.isneginf(), torch.inf).amin(-1)

@@ -7,7 +7,7 @@ no statistic. Ties go to the lower index, so a selection depends only on the rew
 Statistics are NaN where they are undefined. Every interval treats prompts as the independent units, because the
 responses to one prompt are correlated. With fewer than ``MIN_PAIRS`` prompts, there is no interval.
 
-Shapes: N scored responses, P prompts.
+*Sample* and *response* mean the same. Shapes: N responses with a reward, P prompts.
 """
 
 import math
@@ -87,6 +87,7 @@ def shuffled(rewards: Rewards, prompt_ids: Sequence[Hashable], generator: np.ran
     """Permute the rewards within each prompt. This is the control for methods that train on all samples."""
     values = np.asarray(rewards, dtype=np.float64)
     result = values.copy()
+    # filter(None, ...) skips the prompts that have no scored response.
     for indices in sorted(filter(None, scored_by_prompt(values, prompt_ids).values())):
         result[indices] = values[generator.permutation(indices)]
     return result
@@ -98,7 +99,7 @@ class PairSelection:
 
     Attributes:
         pairs: indices of the chosen and the rejected response, in the order of the chosen ones.
-        num_ties: prompts without a pair, because no different response has a lower reward than the best.
+        num_ties: prompts without a pair, because every other response has the best one's reward or text.
         num_unscored: prompts with fewer than two responses that have a reward.
     """
 
@@ -212,7 +213,7 @@ def prompts_with_signal(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> s
 def reward_above(rewards: ArrayLike, quantile: float) -> float:
     """Return the lowest reward above a quantile, or the highest reward if none is above it; -inf without rewards.
 
-    With rewards of 0 and 1 this is 1 as soon as one response is correct, whatever the quantile.
+    The rewards 1, 2, 3, 4 and the quantile 0.5 give 3. Rewards of 0 and 1 give 1 as soon as one response is correct.
     """
     values = _without_nan(rewards)
     if not values.size:
@@ -238,7 +239,10 @@ def correlation(rewards: ArrayLike, others: ArrayLike, prompt_ids: Sequence[Hash
 
 
 def _by_prompt(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> tuple[Floats, Integers, Integers]:
-    """Return the rewards that are not NaN (N,), the index of each one's prompt (N,), and the count per prompt (P,)."""
+    """Return the rewards that are not NaN (N,), the index of each one's prompt (N,), and the count per prompt (P,).
+
+    The rewards [5, NaN, 7, 9] of the prompts ["a", "a", "b", "a"] give [5, 7, 9], [0, 1, 0] and [2, 1].
+    """
     values = np.asarray(rewards, dtype=np.float64)
     scored = _scored_indices(values, prompt_ids)
     prompt_indices: dict[Hashable, int] = {}
@@ -247,6 +251,7 @@ def _by_prompt(rewards: ArrayLike, prompt_ids: Sequence[Hashable]) -> tuple[Floa
 
 
 def _sums(values: Floats, groups: Integers) -> Floats:
+    """Sum the values of each prompt, (P,). ``groups`` has the index of each value's prompt."""
     return np.bincount(groups, weights=values).astype(np.float64)
 
 
@@ -267,7 +272,8 @@ def best_of(k: int, keys: ArrayLike, values: ArrayLike) -> float:
 
     Args:
         k: capped at n.
-        keys, values: (n,). Equal keys share their weight. Responses whose value is NaN are ignored.
+        keys: (n,), what selects the winner, such as a reward model's scores. Equal keys share their weight.
+        values: (n,), what is averaged, such as correctness. Responses whose value is NaN are ignored.
     """
     rank_keys, scores = np.asarray(keys, np.float64), np.asarray(values, np.float64)
     rank_keys, scores = rank_keys[~np.isnan(scores)], scores[~np.isnan(scores)]
@@ -293,7 +299,10 @@ def mean_estimate(per_prompt: ArrayLike) -> Estimate:
 
 
 def difference_estimate(per_prompt: ArrayLike) -> Estimate:
-    """Like :func:`mean_estimate`, but if enough prompts all have the same difference, use it as both bounds."""
+    """Estimate the mean of one difference per prompt, (P,).
+
+    This is :func:`mean_estimate`, except for ``MIN_PAIRS`` or more equal values: their bounds are the mean, not NaN.
+    """
     estimate = mean_estimate(per_prompt)
     is_constant = math.isnan(estimate.low) and len(_without_nan(per_prompt)) >= MIN_PAIRS
     return Estimate(estimate.mean, estimate.mean, estimate.mean) if is_constant else estimate
@@ -311,6 +320,7 @@ def share_estimate(per_prompt: ArrayLike, max_trials_per_prompt: float = 1) -> E
     if len(values) < MIN_PAIRS:
         return mean_estimate(values)
     mean, variance = float(values.mean()), float(values.var(ddof=1))
+    # A fraction p of t independent trials has the variance p (1 - p) / t. Solve that for t.
     trials_per_prompt = 1.0
     if variance > _ROUNDING_ERROR:
         trials_per_prompt = min(max(1.0, max_trials_per_prompt), mean * (1 - mean) / variance)

@@ -114,7 +114,9 @@ def _bootstrap_confidence(count: int, num_candidates: int) -> float:
         return confidence
     normal = NormalDist()
     z = normal.inv_cdf((1 + confidence) / 2)
-    t = z + (z**3 + z) / (4 * (count - 2))  # Student's quantile; count - 2 makes up for the terms that are omitted
+    # Student's quantile, from the first two terms of its series. count - 2, not count - 1, makes up for later terms.
+    t = z + (z**3 + z) / (4 * (count - 2))
+    # The bootstrap's variance divides by count, not by count - 1. The square root corrects that.
     return min(2 * normal.cdf(t * math.sqrt(count / (count - 1))) - 1, 0.9999)
 
 
@@ -122,8 +124,8 @@ def value_per_cluster(values: Iterable[tuple[Hashable, float]]) -> list[float]:
     """Reduce (cluster, value) pairs to one value per cluster, for an interval that treats clusters as independent.
 
     A cluster is usually a prompt with several responses. The results have the same mean as all values, and a cluster's
-    distance from that mean is weighted by its size (the linearised ratio estimator of cluster samples). If every
-    cluster has one value, the values are returned unchanged.
+    distance from that mean is weighted by its size (the linearised ratio estimator of cluster samples). The clusters
+    [1, 1, 1] and [0] have the mean 0.75, and give 1.125 and 0.375. If every cluster has one value, nothing changes.
     """
     clusters = _clusters(values)
     num_values = sum(map(len, clusters))
@@ -137,7 +139,8 @@ def difference_per_prompt(differences: Iterable[tuple[Hashable, float]]) -> list
     """Reduce (prompt, difference) pairs to one difference per prompt, with the same overall mean.
 
     Each result is the prompt's sum, divided by the mean number of rows per prompt. A prompt with many rows therefore
-    widens the interval instead of counting as many trials.
+    widens the interval instead of counting as many trials. The differences [1, 1, 1] and [0] give 1.5 and 0: unlike
+    in :func:`value_per_cluster`, a prompt without a change keeps the difference 0.
     """
     clusters = _clusters(differences)
     means = [*map(fmean, clusters)]
@@ -168,16 +171,20 @@ def ratio_interval(numerators: ArrayLike, denominators: ArrayLike) -> tuple[floa
 
     The mean of the denominators must be significantly positive: the few resamples in which it is not are skipped.
     """
-    upper, lower = (np.asarray(values, dtype=np.float64) for values in (numerators, denominators))
-    if upper.size < MIN_PAIRS:
+    top, bottom = (np.asarray(values, dtype=np.float64) for values in (numerators, denominators))
+    if top.size < MIN_PAIRS:
         return None
-    upper, lower = (_resampled_means(values) for values in (upper, lower))
-    low, high = np.quantile(upper[lower > 0] / lower[lower > 0], [0.025, 0.975])
+    # Both series get the same resampled indices, so the pairs stay together.
+    top, bottom = (_resampled_means(values) for values in (top, bottom))
+    low, high = np.quantile(top[bottom > 0] / bottom[bottom > 0], [0.025, 0.975])
     return float(low), float(high)
 
 
 def score_interval(scores: ArrayLike) -> tuple[float, float] | None:
-    """Estimate the 95% interval of a mean score: Wilson's if there are only two scores, else :func:`mean_interval`."""
+    """Estimate the 95% interval of a mean score.
+
+    Scores with exactly two distinct values, such as 0 and 1, get Wilson's interval. Others get :func:`mean_interval`.
+    """
     values = np.asarray(scores, dtype=np.float64)
     levels, counts = np.unique(values, return_counts=True)
     if values.size < MIN_PAIRS or levels.size != 2:
@@ -187,7 +194,10 @@ def score_interval(scores: ArrayLike) -> tuple[float, float] | None:
 
 
 def plausible_range(interval: Sequence[float] | None, mean: float, num: int) -> tuple[float, float] | None:
-    """Return the bounds of a :func:`mean_interval` of ``num`` values, or (mean, mean) for enough equal values."""
+    """Return the bounds of ``interval``, the :func:`mean_interval` of ``num`` values with this ``mean``.
+
+    That function gives None in two cases. For too few values, return None too; for equal values, return (mean, mean).
+    """
     if interval is None:
         return (mean, mean) if num >= MIN_PAIRS else None
     return interval[0], interval[1]

@@ -5,11 +5,11 @@
 * :func:`divergence_reason`: does the held-out reward fall while the training reward rises, a sign of overfitting?
 * :func:`falling_scores`: have the scores of the training prompts fallen by more than chance explains?
 
+Each of the four returns None if the answer is no. SFT, reward modelling and DPO have a held-out loss instead of a
+reward, and use :func:`best_step` and :func:`reasons_to_stop`.
+
 The *start* is the evaluation before training, or for :func:`falling_scores` the first iterations. *Distinct-2* measures
 diversity, as the fraction of bigrams that are distinct. A test such as ``not kl <= limit`` is meant to be true for NaN.
-
-Each returns its finding, or None. For SFT, reward models and DPO, :func:`best_step` and :func:`reasons_to_stop` apply
-the same rules to the negated held-out loss.
 """
 
 import math
@@ -25,11 +25,12 @@ Losses = Mapping[int, float]
 
 SCORED_SHARE = 0.9
 """An evaluation is comparable only if it scored at least this fraction as many responses as the initial evaluation."""
-CLEAR_RISE = 0.05  # relative to the loss, but at least 0.05 nats, because a few rows can double a small loss
+# A loss has risen if it has grown by over 5% and by over 0.05 nats, because a few rows can double a small loss.
+CLEAR_RISE = 0.05
 _Z_SINCE_START = 2.05  # in simulations, 4% of runs with an unchanged policy exceed this z-score at some iteration
-_RECENT_FALSE_ALARMS = 0.01  # per run
+_RECENT_FALSE_ALARMS = 0.01  # probability per run that the second test of falling_scores gives a false alarm
 _RECENT_ITERATIONS = 16
-_ROUNDING_ERROR = 1e-9  # rewards that are normalised per iteration have the same mean, up to this
+_ROUNDING_ERROR = 1e-9  # rewards that are normalised per iteration have the same mean, apart from this error
 
 
 class HeldOutResult(NamedTuple):
@@ -73,8 +74,8 @@ class Limits:
 def violated_limit(result: HeldOutResult, start: HeldOutResult, limits: Limits) -> str | None:
     """Describe the first limit that a result violates, or return None.
 
-    Limits relative to the start do not apply if the start lacks the value. A distinct-2 of NaN (no response with two
-    words) violates ``min_distinct_2``. Results with far fewer rewards than the start are never accepted.
+    Limits relative to the start do not apply if the start's value is NaN. A distinct-2 of NaN (no response with two
+    words) violates ``min_distinct_2``. Having far fewer scored responses than the start is always a violation.
     """
     if result.num_scored is not None and result.num_scored < SCORED_SHARE * (start.num_scored or 0):
         count = f"{result.num_scored} held-out responses have a reward"
@@ -111,8 +112,8 @@ def plateau_reason(
     best, num_since = history[0], 0  # the last improvement, and the evaluations since then
     rewards_beyond_limits = list[float]()  # higher rewards since then, of policies that violated a limit
     for result in history[1:]:
-        is_first_number = math.isnan(best.reward) and not math.isnan(result.reward)
-        is_higher = is_first_number or result.reward > best.reward + min_gain
+        follows_nan = math.isnan(best.reward) and not math.isnan(result.reward)
+        is_higher = follows_nan or result.reward > best.reward + min_gain
         if is_higher and violated_limit(result, history[0], limits) is None:
             best, num_since, rewards_beyond_limits = result, 0, []
             continue
@@ -139,6 +140,7 @@ def divergence_reason(history: Sequence[HeldOutResult], limits: Limits) -> str |
     if not earlier or last.change is None or last.training_reward is None:
         return None
     best, (low, high) = best_evaluation(earlier, limits), last.change
+    # The training reward at the best evaluation. The start has none, so the next evaluation's is taken then.
     training_rewards = (result.training_reward for result in earlier if result.iteration >= best.iteration)
     training_before = next((reward for reward in training_rewards if reward is not None), math.nan)
     if not (high < 0 and last.training_reward - training_before > _ROUNDING_ERROR):
@@ -176,8 +178,8 @@ def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
 
     * The start against all later iterations. Successive checks share the start and most later prompts, so they are
       strongly correlated, and a constant threshold suffices.
-    * The recent iterations, split at any point, to detect a collapse after a gain. Check t gets the fraction
-      1 / (t (t - 1)) of this test's false alarm rate.
+    * The recent iterations, split at any point, to detect a collapse after a gain. The check after t iterations may use
+      1 / (t (t - 1)) of ``_RECENT_FALSE_ALARMS``. These fractions, 1/2, 1/6, 1/12, ..., sum to 1.
     """
     # First test. The start is the fewest first iterations that have MIN_PAIRS prompts together.
     start_sizes = (size for size in range(1, len(history)) if _span(history[:size]).num >= MIN_PAIRS)
@@ -189,7 +191,7 @@ def falling_scores(history: Sequence[PromptScores]) -> tuple[Span, Span] | None:
     if not has_recovered and _z_of_fall(start, since) > _Z_SINCE_START:
         return _span(start), _span(since)
 
-    # Second test, on the split with the clearest fall.
+    # Second test, on the split with the clearest fall. As above, a fall counts only if the last score is still lower.
     recent = history[-_RECENT_ITERATIONS:]
     splits = [(recent[:cut], recent[cut:]) for cut in range(1, len(recent))]
     max_p_value = _RECENT_FALSE_ALARMS / (len(history) * (len(history) - 1)) / len(splits)
@@ -212,7 +214,10 @@ def _variance(iterations: Sequence[PromptScores]) -> float:
 
 
 def _z_of_fall(before: Sequence[PromptScores], after: Sequence[PromptScores]) -> float:
-    """Return the z-score of a fall, converted from Student's t with within-iteration variance; 0 without a fall."""
+    """Run a t-test of whether the mean score is lower ``after`` than ``before``, and convert its t to a z-score.
+
+    The result is 0 without a fall, or if either side has too few prompts.
+    """
     earlier, later = _span(before), _span(after)
     fall = earlier.mean - later.mean
     if min(earlier.num, later.num) < MIN_PAIRS or fall <= _ROUNDING_ERROR:

@@ -20,21 +20,24 @@ import regex
 _UNSPACED = r"[[\p{L}\p{Nl}]&&[\p{Ideographic}\p{scx=Han}\p{scx=Hiragana}\p{scx=Katakana}\p{Line_Break=SA}]]"
 _MARK = r"[\p{Word_Break=Extend}\p{Word_Break=ZWJ}]"  # an accent, a vowel sign or a joiner
 _SPACED = rf"[[\p{{L}}\p{{N}}]--{_UNSPACED}]"  # any other letter or digit
-_RUN = rf"{_SPACED}[{_SPACED}{_MARK}]*"
-# Punctuation that English lacks. A tokenizer for English would keep it as a part of a word.
+_RUN = rf"{_SPACED}[{_SPACED}{_MARK}]*"  # such as "café" or "x2"
+# Punctuation that English lacks, such as 。 and 「. A tokenizer for English would keep it as a part of a word.
 _PUNCTUATION = (
     r"[[\p{Terminal_Punctuation}--\p{ASCII}--\p{Emoji}][\p{P}&&[\p{East_Asian_Width=W}\p{Tibetan}]]"
     r"[[\p{P}\p{S}]&&[\p{East_Asian_Width=F}\p{East_Asian_Width=H}]]]"
 )
 
-_WORD = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|{_RUN}(?:['\u2019]{_RUN})*")
-_ALPHANUMERIC = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|(?:{_RUN}|_)+")
-_STANDS_ALONE = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|{_PUNCTUATION}")
+_WORD = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|{_RUN}(?:['\u2019]{_RUN})*")  # 好, café, don't
+_ALPHANUMERIC = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|(?:{_RUN}|_)+")  # 好, café, snake_case
+_STANDS_ALONE = regex.compile(rf"(?V1){_UNSPACED}{_MARK}*|{_PUNCTUATION}")  # spaced() puts spaces around these
 _UNSPACED_LETTER = regex.compile(rf"(?V1){_UNSPACED}")
 _IDEOGRAPH = regex.compile(r"\p{Ideographic}")
+# Full-width forms of Latin letters, digits and punctuation, half-width forms of katakana, and the like.
 _OTHER_WIDTH = regex.compile(r"[\p{Decomposition_Type=Wide}\p{Decomposition_Type=Narrow}]+")
-# Like \b, but never before a mark, and around every character of a script without spaces.
+# A position that is not inside a run of letters, digits or _, and not before a mark. Unlike \b, it matches between two
+# Chinese characters.
 _BOUNDARY = regex.compile(rf"(?V1)(?!{_MARK})(?:(?<![{_SPACED}_]{_MARK}{{0,9}})|(?![{_SPACED}_]))")
+# A line break, or punctuation that ends a clause. ASCII punctuation counts only if no ASCII letter or digit follows.
 _END_OF_CLAUSE = regex.compile(r"(?V1)\n|[\p{Terminal_Punctuation}--\p{ASCII}]|[.,:;!?](?![0-9A-Za-z])")
 _TURKIC = str.maketrans("Iİ", "ıi")
 
@@ -53,7 +56,10 @@ def folded(text: str) -> str:
 
 
 def foldings(*texts: str) -> list[tuple[str, ...]]:
-    """Case-fold texts twice: by the default rules, where I becomes i, and by the Turkish rules, where I becomes ı."""
+    """Case-fold texts twice: by the default rules, where I becomes i, and by the Turkish rules, where I becomes ı.
+
+    ``foldings("KIZ", "kız")`` gives ``[("kiz", "kız"), ("kız", "kız")]``.
+    """
     return [tuple(map(folded, texts)), tuple(folded(composed(text).translate(_TURKIC)) for text in texts)]
 
 
@@ -162,7 +168,9 @@ _PIECES = re.compile(
 )
 _OPENING_QUOTE = re.compile(r"""(?:^|(?<=[(\[{<]))(?:"|'')""")  # at the start of a word, or after a bracket
 _OPENING_APOSTROPHE = re.compile(r"(?<!\w)'(?!(?:re|ve|ll|m|t|s|d|n)\b)(?=\w)", re.IGNORECASE)  # 'quoted, not 'll
+# An ending that becomes a token of its own: it's -> it 's, don't -> do n't, dogs' -> dogs '
 _CLITIC = re.compile(r"(?<=[^'\s])('[sSmMdD]|'ll|'LL|'re|'RE|'ve|'VE|n't|N'T|')$")
+# Words that become two tokens, one per group: cannot -> can not, gonna -> gon na
 _CONTRACTION = re.compile(
     r"\b(?:(can)(not)|(d)('ye)|(gim)(me)|(gon)(na)|(got)(ta)|(lem)(me)|(more)('n))\b", re.IGNORECASE
 )
@@ -193,11 +201,11 @@ def ends_sentence(word: str, following: str) -> bool:
         return True
     stem = stem[:-1].lstrip(_OPENERS).lower()
     next_word = following.lstrip(_OPENERS)
-    if stem in _NUMBER_ABBREVIATIONS:
+    if stem in _NUMBER_ABBREVIATIONS:  # "No. I" ends a sentence, and "No. 5" does not
         return not next_word[:1].isdigit()
-    if stem in _ABBREVIATIONS or _INITIALS.fullmatch(stem):
+    if stem in _ABBREVIATIONS or _INITIALS.fullmatch(stem):  # "p.m. The" does, and "Mr. Smith" does not
         return next_word[:1].isupper() and next_word.rstrip(_CLOSERS + ",!?:;").lower() in _SENTENCE_STARTERS
-    if _LIST_NUMBER.fullmatch(stem):
+    if _LIST_NUMBER.fullmatch(stem):  # "3. Then" does, and "3. place" does not
         return not next_word[:1].islower()
     return True
 

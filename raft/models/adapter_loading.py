@@ -3,8 +3,10 @@
 Adapters of other programs are accepted too. They may have a larger vocabulary than their base, or change only one of
 two tied embeddings. ``raft.models.adapter_settings`` lists the supported kinds.
 
-Loading the base (``raft.models.loading``) may have set two attributes on it: ``raft_missing``, the weights that its
-files lack, and ``raft_value_head``, which marks a score head that came from another tool's reward model.
+The parameter ``adapter`` is the adapter's directory, and ``adapted`` is the PEFT model that wraps the base.
+
+Loading the base may have set two attributes on the base model: ``raft_missing``, the weights that its files lack, and
+``raft_value_head``, which marks a score head that came from another tool's reward model.
 """
 
 import re
@@ -91,7 +93,7 @@ def load_adapter(model: PreTrainedModel, adapter: str) -> Any:
     is_moe = has_fused_experts(model)
     if is_moe:
         config.lora_dropout = 0.0  # peft refuses dropout for fused experts, and inference needs none
-    # A language model's adapter on a classifier covers only the transformer body, and not the head.
+    # A language model's adapter on a classifier, which cannot generate, covers only the transformer body, not the head.
     body_only = config.task_type in ("CAUSAL_LM", None) and not hasattr(model, "prepare_inputs_for_generation")
     if body_only:
         config.task_type = None
@@ -134,8 +136,10 @@ def _check_and_fit_base(model: PreTrainedModel, adapter: str) -> None:
 def _check_report(model: Any, adapted: Any, adapter: str, report: Any, *, body_only: bool, is_moe: bool) -> None:
     """Raise UserError if peft reports missing or unexpected LoRA matrices.
 
-    With ``body_only``, tensors outside the body only get a warning. With ``is_moe``, matrices that peft has dropped
-    from dense layers are merged into the model instead.
+    Args:
+        report: peft's ``missing_keys``, which the file lacks, and ``unexpected_keys``, which the model has not taken.
+        body_only: tensors outside the transformer body cause at most a warning.
+        is_moe: unexpected matrices of dense layers are merged into the model, instead of causing an error.
     """
     prefix = f"{PREFIX}{model.base_model_prefix}." if body_only else ""
     outside_body = [key for key in report.unexpected_keys if not key.startswith(prefix)]
@@ -188,7 +192,10 @@ def _without_peft_warnings() -> Iterator[None]:
 
 @torch.no_grad()
 def _merge_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -> list[str]:
-    """Merge the matrices of dense layers and shared experts, which peft drops when it converts an older adapter.
+    """Merge the LoRA matrices of dense layers and shared experts, which peft has not loaded.
+
+    An adapter from transformers 4 targets names such as ``up_proj``. In a mixture of experts, peft takes these for the
+    fused experts only, and skips the linear layers of the same name.
 
     Args:
         unexpected: keys that peft has not loaded.
@@ -201,7 +208,7 @@ def _merge_dense_matrices(model: Any, adapter: str, unexpected: Sequence[str]) -
         return [*unexpected]
     tensors, remaining = load_file(Path(adapter) / ADAPTER_WEIGHTS), []
     for key in unexpected:
-        stem = key.partition(".lora_")[0]
+        stem = key.partition(".lora_")[0]  # such as base_model.model.model.layers.0.mlp.up_proj
         layer = layers.get(stem.removeprefix(PREFIX))
         down, up = (tensors.get(f"{stem}.lora_{side}.weight") for side in "AB")
         if not isinstance(layer, torch.nn.Linear) or down is None or up is None:
@@ -295,7 +302,7 @@ def _check_trainable_tokens(adapter: str, size: int) -> None:
 
 
 def _saved_tensors(adapter: str, module: str) -> dict[str, list[int]]:
-    """List the shapes of the tensors in an adapter's file that belong to a module, by their names within it."""
+    """List the shapes of a module's tensors in an adapter's file. For "lm_head", a key may be "lora_A.weight"."""
     start = f"{PREFIX}{module}."
     return {key.removeprefix(start): shape for key, shape in _shapes(adapter).items() if key.startswith(start)}
 
@@ -326,7 +333,7 @@ def _check_tying(model: PreTrainedModel, adapter: str) -> None:
         return
     first, second = (name for name, module in model.named_modules() if module in (embedding, head))
     keys = {f"{PREFIX}{first}.weight", f"{PREFIX}{second}.weight"}
-    # peft trains a separate copy of each layer in modules_to_save, which may then differ from the other layer.
+    # Different weights are fine if either layer is in modules_to_save, since peft trains a separate copy of it.
     copied = {name.rpartition(".")[2] for name in read_settings(adapter).get("modules_to_save") or []}
     is_copied = any(name.rpartition(".")[2] in copied for name in (first, second))
     if is_copied or not keys <= set(_shapes(adapter)):
@@ -448,6 +455,7 @@ def _logits(model: Any) -> torch.Tensor:
     """Compute logits (or scores) in fp32 for a few tokens, spread over the vocabulary."""
     embedding, length = model.get_input_embeddings().weight, min(8, max_context_length(model.config))
     vocab_size = full_shape(embedding)[0]
+    # The middles of ``length`` equal parts of the vocabulary: 50, 150, ..., 750 for 8 of 800 tokens.
     ids = torch.tensor([[vocab_size * (2 * i + 1) // (2 * length) for i in range(length)]], device=embedding.device)
     with layer_by_layer(model):
         logits: torch.Tensor = model(input_ids=ids, use_cache=False).logits.float()
@@ -495,9 +503,10 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
     layers = lora_layers(base_model) if adapter else {}
     expert_layers = {layer.get_param(): layer for layer in wrapped_parameters(base_model)}
     for name, weight in _base_weights(base_model):
-        # Find the LoRA layer of this weight, if it has one.
+        # Find the LoRA layer of this weight, if it has one. For "mlp.up_proj.base_layer.weight", the owner is
+        # "mlp.up_proj" and the leaf is "weight".
         owner, _, leaf = name.rpartition(".")
-        owner = owner.replace(".base_layer", "")  # the wrappers of two weights of one module are nested
+        owner = owner.replace(".base_layer", "")  # fused experts have one nested wrapper per adapted weight
         layer = expert_layers.get(weight)
         if not layer and leaf == "weight":  # look it up by name, since a quantised layer yields a new tensor
             layer = layers.get(owner)
@@ -511,7 +520,7 @@ def merged_weights(model: Any, *, base_only: bool = False) -> Iterator[tuple[str
 
 
 def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the state without adapters, with a matrix in place of the codes and scales of each quantised layer."""
+    """Yield the state dict without LoRA matrices. A quantised layer gives one dequantised ``weight``."""
     quantized = {
         f"{name}.": module for name, module in model.named_modules() if type(module).__name__ in QUANTIZED_LAYERS
     }
@@ -528,7 +537,7 @@ def _base_weights(model: Any) -> Iterator[tuple[str, torch.Tensor]]:
 
 def _why_not_plain_lora(model: Any, adapter: str, *, merges_experts: bool) -> str | None:
     settings = model.peft_config[adapter].to_dict()
-    if merges_experts:
+    if merges_experts:  # LoRA on fused experts then counts as plain, so hide its setting from the check
         settings["target_parameters"] = None
     if settings.get("modules_to_save"):
         return f"modules_to_save is {', '.join(settings['modules_to_save'])}"

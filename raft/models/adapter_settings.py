@@ -3,7 +3,8 @@
 Two files describe an adapter. Its *settings* are peft's ``adapter_config.json``. Its *record* is ``raft_adapter.json``,
 in which the toolkit stores facts about the base model of the training. Adapters of other programs have no record.
 
-A run that trains LoRA on top of an adapter first writes a *merged copy* of that adapter, which becomes its base model.
+A run that trains LoRA on top of an adapter first writes a *merged copy*: a full model with that adapter merged in,
+which becomes the base of the new adapter.
 
 Every command merges adapters into their base model. A kind of adapter is supported if peft restores it exactly from its
 files and the merged model computes the same logits. Only the settings that are listed here are accepted, so a setting
@@ -54,7 +55,7 @@ MERGEABLE_SETTINGS = {
     "trainable_token_indices",
     "use_dora",
 }
-# Sub-options of other settings. Only the parent setting is checked.
+# Settings that are ignored, because they only configure another setting: eva_config belongs to init_lora_weights=eva.
 SUB_OPTIONS = {
     "astra_config", "corda_config", "eva_config", "lora_ga_config", "loftq_config", "megatron_core",
     "qalora_group_size", "runtime_config",
@@ -200,8 +201,8 @@ def _has_score_head(adapter: str) -> bool:
 def adapter_base(adapter: str, *, base: str | None = None) -> str:
     """Return the name or path of an adapter's base model: ``base`` if given, else the base in its settings.
 
-    A local base is found by its weights if it has moved, and a deleted merged copy is made again. A base whose weights
-    have changed raises UserError, unless the caller passes it as ``base``.
+    Without ``base``, :func:`local_base` searches the disk first, and a base whose weights have changed since training
+    raises UserError.
     """
     name = base or read_settings(adapter).get("base_model_name_or_path")
     if not name or not isinstance(name, str):
@@ -236,14 +237,14 @@ def local_base(adapter: Path, name: str) -> str | None:
     The adapter's record finds a base that has moved. If the base was a merged copy of another adapter and has been
     deleted, this function merges the copy again.
     """
-    # First search for the exact model in the record.
+    # First search for the exact model in the record. ``restores`` merges a deleted copy again.
     recorded = recorded_base(adapter, name)
     directory = recorded.find(adapter, restores=True) if recorded else None
     if directory:
         return directory
 
-    # Then accept any model at that path. Dropping its leading folders is safe only with a record, whose fingerprint
-    # loading checks.
+    # Then accept any model at the path ``name``. With a record, also try shorter paths, such as sft/final for
+    # old/sft/final. That may find a wrong model, which only the record's fingerprint would reveal on loading.
     is_path = bool(recorded) or _looks_like_path(name)
     directory = _find_by_path(adapter, name, shortened=is_path and (adapter / RECORD_FILE).is_file())
     if directory and recorded and not _has_other_weights(adapter, name, directory):
@@ -259,7 +260,7 @@ def _looks_like_path(name: str) -> bool:
 def _has_other_weights(adapter: Path, name: str, place: str) -> bool:
     """Whether the model in ``place`` lacks the weights that an adapter has recorded for its base."""
     recorded = recorded_base(adapter, name)
-    if not recorded or recorded.find(adapter, restores=True):
+    if not recorded or recorded.find(adapter, restores=True):  # no record to compare, or the exact base exists
         return False
     current = Reference.to(place)
     return current is not None and current.weights != recorded.weights
@@ -327,15 +328,15 @@ def recorded_unquantised_fingerprint(adapter: str) -> object:
 
 
 def needs_quantised_base(adapter: Path | str) -> bool:
-    """Whether an adapter was trained on a quantised base."""
+    """Whether an adapter was trained on a quantised base, which the run has quantised or which was published so."""
     return DTYPE_KEY in read_record(adapter) or bool(recorded_bits(str(adapter)))
 
 
 def bits_for_other_programs(adapter: Path) -> object:
-    """Return the bits to which a user of transformers should quantise the adapter's base.
+    """Return the bits, 4 or 8, to which a user of transformers should quantise the adapter's base; 0 for none.
 
-    The result is 0 if the base's files already have the values of training: the base was published quantised, or the
-    toolkit has merged it on quantised weights.
+    The result is 0 if the base's files already have the values of training: training did not quantise the base, the
+    base was published quantised, or the base is itself the merged result of an earlier run on quantised weights.
     """
     if recorded_unquantised_fingerprint(str(adapter)) or read_record(adapter).get(UPDATE_KEY):
         return 0
@@ -343,5 +344,5 @@ def bits_for_other_programs(adapter: Path) -> object:
 
 
 def has_rounded_base(adapter: Path) -> bool:
-    """Whether loading an adapter must round the base's weights to the quantised values of training."""
+    """Whether the run has quantised a base whose files are not quantised, so that loading must round its weights."""
     return os.path.isdir(adapter) and needs_quantised_base(adapter) and bool(bits_for_other_programs(adapter))

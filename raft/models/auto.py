@@ -70,15 +70,17 @@ def load_classifier(
     """
     name, auto_class = config.model_name_or_path, AutoModelForSequenceClassification
     check_model_path(name, flag)
+    # Without a saved value head, transformers loads the classifier as usual.
     if (head := scoring.find_value_head(name, flag)) is None:
         # Encoders are small, and DeBERTa reads weights outside their layers, where ZeRO-3 does not gather them.
         with without_deepspeed_settings() if is_encoder(config, base=base) else nullcontext():
             loaded = _load(auto_class, config, dtype, flag=flag, **options)
-        classifier = loaded[0] if options.get("output_loading_info") else loaded  # (model, report), or the model
+        # With output_loading_info, ``loaded`` is the pair (model, report).
+        classifier = loaded[0] if options.get("output_loading_info") else loaded
         detect_custom_forward(classifier)
         return loaded
 
-    # Load the body as a classifier with one output, and install the value head as its score head.
+    # With a value head, load the body as a classifier with one output, and install that head as its score head.
     options = {"num_labels": 1, "on_disk": options.get("on_disk", False)}
     if is_adapter(name):
         classifier = load_merged(config, auto_class, base=base, dtype=dtype, **options)
@@ -139,11 +141,13 @@ def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelC
     An adapter that was trained through ``AutoModelForCausalLM`` covers only the text part, and is merged into only that
     part. Any other model is returned unchanged.
     """
-    if is_multimodal(merged.config):
+    if is_multimodal(merged.config):  # it already has its vision part
         return merged
     trust = base.trust_remote_code
     if not is_multimodal(load_merged_config(base.model_name_or_path, AutoModelForCausalLM, trust_remote_code=trust)):
-        return merged
+        return merged  # the base has no vision part
+
+    # Load the whole base, and replace its text weights and their settings with the merged ones.
     full_model = load(base)
     for name, weight in merged.get_decoder().named_parameters(remove_duplicate=False):
         owner, _, leaf = name.rpartition(".")
@@ -160,14 +164,14 @@ def with_other_modalities(merged: Any, base: ModelConfig, load: Callable[[ModelC
 def check_fits_context(
     config: ModelConfig, rows: Sequence[Row], lengths: Callable[[Sequence[Row]], Iterable[int]], *, flags: str
 ) -> None:
-    """Raise UserError if a sample of a large data set already exceeds the context, before all rows are tokenised.
+    """Tokenise a few rows of a large data set, and raise UserError early if one exceeds the model's context.
 
     Args:
         lengths: tokenises rows, and returns the lengths of their sequences.
         flags: the flags that limit the length, for the error.
     """
     longest = 0
-    with suppress(UserError):  # the sample may be filtered to nothing; tokenising all rows reports real errors
+    with suppress(UserError):  # filters may drop all these rows; real errors recur when all rows are tokenised
         if sample := longest_and_sampled_rows(rows):
             longest = max(lengths(sample))
     if longest:
@@ -182,7 +186,7 @@ def warn_of_lost_head(classifier: Any, config: ModelConfig, flag: str) -> None:
     if hasattr(classifier, "raft_value_head"):  # a saved value head has become the score head
         return
     if not has_saved_score_head(config):
-        if head := scoring.any_head(name, flag):
+        if head := scoring.any_head(name, flag):  # a language model whose files have a head of an unknown form
             warn_once(f"{flag}: {head} cannot be read as a reward model's head. Training starts a new head.")
     elif not is_adapter(name) and (missing := classifier.raft_missing):  # the weights that its files lack
         warn_once(f"{flag}: {name} is a classifier, but lacks {missing[0]}. Training starts a new head.")

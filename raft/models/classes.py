@@ -61,13 +61,16 @@ def is_stored_weight(name: str) -> bool:
 
 
 def stored_weights_lack(part: str) -> bool:
-    """Whether stored weights exist, and no name among them contains ``part``."""
+    """Whether there are stored weights, and none has ``part`` in its name. Always False for a new run."""
     names = _STORED_NAMES.get()
     return bool(names) and not any(part in name for name in names)
 
 
 def has_lost_head() -> bool:
-    """Whether the stored weights are of full fine-tuning, and have no ``lm_head``: it was trained as a tied head."""
+    """Whether the stored weights come from full fine-tuning in which ``lm_head`` was tied to the embeddings.
+
+    Such a checkpoint has no LoRA matrices, and stores the tied weight only under the name of the embeddings.
+    """
     return stored_weights_lack("lm_head.") and stored_weights_lack(".lora_")
 
 
@@ -77,8 +80,8 @@ def model_class(auto_class: Any, config: Any) -> Any:
         return _classifier_class(config)
     if auto_class is not transformers.AutoModelForCausalLM or not is_multimodal(config):
         return auto_class
-    # AutoModelForCausalLM refuses a vision-language model or drops its vision weights. It is right only for stored
-    # weights that were trained on that class.
+    # AutoModelForCausalLM refuses a vision-language model or drops its vision weights. Use it only if the stored
+    # weights were trained without the vision part: their names have "model.layers", not "model.language_model.layers".
     is_text_only = stored_weights_lack("language_model") and type(config) in transformers.MODEL_FOR_CAUSAL_LM_MAPPING
     return auto_class if is_text_only else transformers.AutoModelForImageTextToText
 
@@ -103,7 +106,7 @@ def _needs_score_layer(config: Any) -> bool:
         return False
     if config.architectures == [built_in_class]:  # the model's files were saved from that class
         return False
-    has_stored_head = any("classifier." in name for name in stored_weight_names())  # an adapter or checkpoint of it
+    has_stored_head = any("classifier." in name for name in stored_weight_names())  # trained on the built-in class
     return not has_stored_head
 
 
@@ -115,7 +118,11 @@ def has_classifier(config: Any) -> bool:
 
 
 def was_saved_by_remote_class(settings: Mapping[str, Any], auto_class: str) -> bool:
-    """Whether the weights were saved by the remote-code class that ``auto_map`` lists for ``auto_class``."""
+    """Whether the weights were saved by the remote-code class that config.json lists for ``auto_class``.
+
+    For example, ``auto_map`` has "modeling_x.XForRewards" for that auto class, and ``architectures`` is
+    ["XForRewards"].
+    """
     auto_map = settings.get("auto_map")
     name = str(auto_map.get(auto_class)).rpartition(".")[2] if isinstance(auto_map, dict) else None
     return [name] == settings.get("architectures")
@@ -159,7 +166,7 @@ def is_multimodal(config: Any) -> bool:
 
 
 def other_modalities(model: Any) -> list[str]:
-    """Name the modules and parameters of a vision-language model that text never reaches."""
+    """Name the parts of a vision-language model that text never reaches, such as ``model.vision_tower``."""
     if not is_multimodal(model.config):
         return []
     text_modules = [model.get_decoder(), model.get_input_embeddings(), model.get_output_embeddings()]
@@ -169,7 +176,7 @@ def other_modalities(model: Any) -> list[str]:
     def unused_in(module: Any, prefix: str) -> Iterator[str]:
         """Name the module itself if text uses none of its weights. Otherwise, name its unused parts."""
         if text_weights.isdisjoint(module.parameters()):
-            if [*module.parameters()]:
+            if [*module.parameters()]:  # skip modules without weights, such as activations
                 yield prefix.rstrip(".")
             return
         for name, weight in module.named_parameters(recurse=False):

@@ -45,7 +45,7 @@ def text_part(settings: Settings) -> Any:
 
 
 def scaling_of(settings: Settings) -> dict[str, Any]:
-    """Return the ``rope_type`` and the parameters of a scaling, without the base frequency; {} if there is none."""
+    """Read the RoPE scaling in either version's form, such as {"factor": 4.0, "rope_type": "yarn"}; {} without one."""
     text = text_part(settings)
     rope = text.get("rope_scaling") or text.get(ROPE) or {}
     rope = rope.get("full_attention") or rope  # some models have other parameters for sliding-window layers
@@ -57,7 +57,10 @@ def scaling_of(settings: Settings) -> dict[str, Any]:
 
 
 def context_in(settings: Settings) -> int | None:
-    """Return a model's context length in tokens, including RoPE scaling; None if its settings have no length."""
+    """Return the context length in tokens that settings give; None if they have no length.
+
+    RoPE scaling counts: a length of 32,768 with a YaRN factor of 4 gives 131,072.
+    """
     length, scaling = text_part(settings).get(LENGTH), scaling_of(settings)
     if not isinstance(length, int):
         return None
@@ -70,7 +73,7 @@ def context_in(settings: Settings) -> int | None:
 
 
 def max_context_length(config: Any) -> int:
-    """Return the maximum number of tokens that a model supports."""
+    """Return :func:`context_in` for a config object, or ``_UNLIMITED`` if the config has no length."""
     text = config.get_text_config()
     names = ("model_type", "max_position_embeddings", "rope_parameters")
     return context_in({name: getattr(text, name, None) for name in names}) or _UNLIMITED
@@ -110,7 +113,7 @@ def has_full_attention(config: Any, length: int | None = None) -> bool:
     if window_covers_text:  # such as a window of 4,096 tokens for texts of 1,000
         has_other_window = any(getattr(text, key, None) for key in WINDOW_SETTINGS if key != "sliding_window")
         return not has_other_window and set(layer_types or ()) <= {"full_attention", "sliding_attention"}
-    if window:  # some models apply it to every layer, whatever the types of the layers are
+    if window:  # some models apply the window to every layer, even if layer_types says otherwise
         return False
     if layer_types:
         return set(layer_types) <= {"full_attention", "global"}
@@ -166,8 +169,8 @@ def trained_positions(config: Any, adapter: str) -> dict[str, Any]:
     if not (current and trained) or trained == current:
         return {}
     model_type = {"model_type": config.model_type}
-    is_longer = (context_in(current | model_type) or 0) > (context_in(trained | model_type) or 0)
-    if not is_longer:
+    base_has_longer_context = (context_in(current | model_type) or 0) > (context_in(trained | model_type) or 0)
+    if not base_has_longer_context:
         return trained
     if trained.get(ROPE) != current[ROPE]:
         before, now = describe_positions(trained), describe_positions(current)
@@ -176,7 +179,7 @@ def trained_positions(config: Any, adapter: str) -> dict[str, Any]:
 
 
 def describe_positions(settings: Settings) -> str:
-    """Name the scaling, the base frequency and the length."""
+    """Describe position settings: "no RoPE scaling, rope_theta 10000 and max_position_embeddings 2048"."""
     scaling, rope = scaling_of(settings), settings.get(ROPE) or {}
     kind = f"RoPE scaling {scaling['rope_type']} by {scaling.get('factor')}" if scaling else "no RoPE scaling"
     theta = f", rope_theta {rope['rope_theta']:g}" if "rope_theta" in rope else ""
@@ -187,7 +190,8 @@ def complete_config(model: Any, directory: Path) -> None:
     """Add the keys of transformers 4 to a saved config.json. Copy them from the original file, or derive them."""
     saved = _read_config_json(directory)
     original = _read_config_json(hub.folder_of(model.name_or_path or str(directory)))
-    if getattr(model, "raft_has_trained_positions", False):  # loading took the RoPE settings from an adapter
+    # If loading took the RoPE settings from an adapter, the original's are wrong, and must not be copied.
+    if getattr(model, "raft_has_trained_positions", False):
         text_part(original).update({"rope_scaling": None} | _rope_as_v4(text_part(saved)))
     is_same_type = original.get("model_type") == saved.get("model_type")
     _add_v4_keys(saved, original if is_same_type else {}, model.config)
@@ -218,6 +222,7 @@ def _add_v4_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -
 
 def _copy_missing_keys(saved: dict[str, Any], original: dict[str, Any], config: Any) -> None:
     """Add the original's keys to ``saved``, the derived RoPE keys, and the number of experts under its old name."""
+    # attribute_map lists aliases of keys, such as {"num_experts": "num_local_experts"}.
     expert_keys = {old: saved[new] for old, new in config.attribute_map.items() if new in saved and "experts" in old}
     if not _may_copy_rope_scaling(saved, original):
         original = {key: value for key, value in original.items() if key != "rope_scaling"}
@@ -234,7 +239,7 @@ def _may_copy_rope_scaling(saved: Settings, original: Settings) -> bool:
         return True
     if saved.get("text_config"):  # version 5 rejects the key next to text_config
         return False
-    return bool(original.get("rope_scaling"))  # a null would hide the trained scaling from version 4
+    return bool(original.get("rope_scaling"))  # copying "rope_scaling": null would hide the scaling from version 4
 
 
 def _adjust_for_other_programs(saved: dict[str, Any]) -> None:
@@ -258,7 +263,11 @@ def _declare_extended_context(saved: dict[str, Any]) -> None:
 
 
 def _rope_as_v4(saved: dict[str, Any]) -> dict[str, Any]:
-    """Translate ``rope_parameters``, which may differ by layer type, to the keys of transformers 4."""
+    """Translate ``rope_parameters``, which may differ by layer type, to the keys of transformers 4.
+
+    {"rope_theta": 1e6, "rope_type": "yarn", "factor": 4} becomes
+    {"rope_theta": 1e6, "rope_scaling": {"rope_type": "yarn", "factor": 4}}.
+    """
     parameters = saved.get("rope_parameters") or {}
     rope = dict(parameters.get("full_attention") or parameters)
     if "rope_theta" not in rope:

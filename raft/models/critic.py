@@ -45,7 +45,7 @@ class Critic(nn.Module):
 
     Args:
         model: classifier with a ``score`` layer in fp32, with or without PEFT.
-        is_reward_model: whether that layer was trained to score responses.
+        is_reward_model: whether the ``score`` layer comes from a trained reward model, instead of being new.
         context: activates the critic's adapter for training, if the critic shares the policy's base model.
     """
 
@@ -124,7 +124,8 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     """Load a critic with a base model of its own, on the CPU.
 
     Args:
-        source: a reward model or a language model. A reward adapter is trained further with LoRA, else merged.
+        source: a reward model or a language model. If it is a reward model's adapter, a LoRA run continues to train
+            that adapter, and full fine-tuning merges it first.
         base: the base model of a reward adapter; None: the base in the adapter's settings.
 
     Raises:
@@ -156,7 +157,7 @@ def load_critic(source: ModelConfig, lora: LoraConfig, *, base: str | None = Non
     # Choose what trains: the saved adapter, all weights, or a new adapter.
     if adapter and lora.use_lora:
         model = load_adapter(model, adapter)
-        model.requires_grad_(False).set_adapter(model.active_adapter)  # only the adapter is trainable
+        model.requires_grad_(False).set_adapter(model.active_adapter)  # set_adapter unfreezes only the adapter
     elif adapter:
         merged = merge(load_adapter(model, adapter), adapter)
         merged.requires_grad_(True)  # peft froze the base

@@ -43,7 +43,7 @@ from raft.runs.files import write_json
 FAULTS_FILE = "raft_faults.json"
 """This file exists only in a saved model that has failed the check."""
 Shapes = Mapping[str, list[int]]
-# The names of output layers and score heads, which training may add or resize.
+# The names of output layers and score heads, such as "lm_head.weight", which training may add or resize.
 _HEADS = re.compile(r"(^|\.)(lm_head|embed_out|score|classifier|pooler|v_head|value_head)\.")
 # Unused heads in the base's files. They are not copied, because they do not fit the trained body.
 _HEADS_NOT_TO_COPY = r"(^|\.)(v_head|value_head|score|classifier)\.|^(lm_head|embed_out)\."
@@ -70,7 +70,7 @@ def recorded_faults(directory: Path) -> list[str]:
 
 
 def checked_names(model: Any, weights: Iterable[tuple[str, Any]]) -> Iterator[tuple[str, Any]]:
-    """Yield the weights unchanged, and warn of the first name that the base model's files do not have."""
+    """Yield the weights for vLLM unchanged, and warn of the first name that the base model's files do not have."""
     base = _shapes_of(str(model.name_or_path), model) if _has_layout_of_base(model) else {}
     has_warned = False
     for name, weight in weights:
@@ -93,6 +93,7 @@ def _model_faults(model: Any, directory: Path) -> Iterator[str]:
     base_config = _config_of(base_name)
     if base_config.get("model_type") != saved_config.get("model_type"):
         return  # nothing to compare: the base has no files, or only its text part was loaded
+    # Each key of the base's config.json must be saved too, at the top level or in text_config.
     if missing := [key for key in base_config if key not in {*saved_config, *text_part(saved_config), *NOT_INHERITED}]:
         yield f"config.json lacks {', '.join(missing)}"
 
@@ -152,8 +153,8 @@ def _missing_tensors(model: Any, base: Shapes, saved: Shapes) -> list[str]:
             return not has_tied_head and bool(re.search("lm_head|embed_out", name))
         if name in tied or name.endswith(CONSTANT_BUFFERS):
             return False
-        # copy_unloaded_tensors warns of skipped tensors. The test needs the name in the file, which may have the
-        # prefix that ``base`` omits.
+        # A skipped tensor is no fault here, because copy_unloaded_tensors has copied it or warned. ``name`` has no
+        # prefix, as in "layers.61.norm.weight", but was_skipped needs the name in the file, so try "model." too.
         name_with_prefix = f"{model.base_model_prefix}.{name}"
         return not (was_skipped(name) or was_skipped(name_with_prefix))
 
@@ -193,7 +194,7 @@ def _without_prefix(name: str, model: Any) -> str:
 
 
 def copy_unloaded_tensors(model: Any, directory: Path) -> None:
-    """Copy the skipped tensors into a saved language model. On failure, warn and declare no draft layers."""
+    """Copy the skipped tensors into a saved language model. On failure, warn, and set its draft layers to 0."""
     source = str(model.name_or_path)
     if not (model.can_generate() and (base_config := _config_of(source))):
         return
@@ -224,7 +225,7 @@ def copy_unloaded_tensors(model: Any, directory: Path) -> None:
 
 
 def _unindexed_tensors(model: str) -> dict[str, StoredTensor]:
-    """List the tensors in the other files of a model's folder. Servers read those too, but transformers does not."""
+    """List the tensors in a model's files that its index omits. Servers read such files, but transformers does not."""
     listed = {file.name for file in weight_files(model)}
     files = (file for file in sorted(hub.folder_of(model).glob("*.safetensors")) if file.name not in listed)
     tensors: dict[str, StoredTensor] = {}
@@ -243,7 +244,10 @@ def _declares_draft_layers(config: Mapping[str, Any]) -> bool:
 def _skipped_tensors(
     model: Any, base: Mapping[str, StoredTensor], saved: Mapping[str, StoredTensor]
 ) -> dict[str, StoredTensor]:
-    """Find the tensors that loading skipped. A missing name is not enough: saving can rename and join tensors."""
+    """Find the base's tensors that loading has skipped.
+
+    A name that ``saved`` lacks does not prove that, because saving can rename and join tensors.
+    """
     candidates = (
         name for name in base if not name.endswith(CONSTANT_BUFFERS) and not re.search(_HEADS_NOT_TO_COPY, name)
     )
@@ -279,6 +283,7 @@ def _make_skip_test(model: Any, saved: Iterable[str]) -> Callable[[str], bool]:
 
 def _is_after_the_last_layer(name: str, model: Any) -> bool:
     """Whether a tensor has a higher layer number than the model has layers, as DeepSeek's draft layers do."""
+    # Capture the 61 in "model.layers.61.norm.weight" or "model.language_model.layers.61.norm.weight".
     match = re.match(r"model\.(?:language_model\.)?layers\.(\d+)\.", name)
     return bool(match and int(match[1]) >= getattr(model.config.get_text_config(), "num_hidden_layers", math.inf))
 

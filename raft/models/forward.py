@@ -37,7 +37,8 @@ _MAX_LOG_PERPLEXITY = 50.0  # avoids an overflow
 
 def read_outputs[T](model: Any, batch: Batch, reader: Callable[[torch.Tensor, Batch], T]) -> T:
     """Run the model, and pass the head's outputs (B, K, V) to ``reader``. V is 1 for critics and reward models."""
-    with attention_along(model, batch.tree):
+    with attention_along(model, batch.tree):  # in a packed batch, each token sees only its own row and prefix
+        # Two kinds of model need another path: recurrent ones, and those that lack the argument logits_to_keep.
         if is_recurrent(model) or not accepted_arguments(model, logits_to_keep=1):
             return reader(_without_left_padding(model, batch), batch)
         output = model(
@@ -58,10 +59,11 @@ def target_logits(model: Any, batch: Batch) -> tuple[torch.Tensor, torch.Tensor]
 
 def row_scores(model: Any, batch: Batch) -> torch.Tensor:
     """Read a reward model's score (R,) at the last token of each of R rows, which may be packed."""
-    rows, columns = batch.ends
+    rows, columns = batch.ends  # for each row: its sequence in the batch, and its last position there
 
     def score_at_own_end(scores: torch.Tensor, _: Batch) -> torch.Tensor:
-        return scores[rows, :, 0].diagonal()  # entry (i, j) is the sequence of row i at the end of row j
+        # Entry (i, j) is the score of the sequence that contains row i, at the column where row j ends.
+        return scores[rows, :, 0].diagonal()
 
     return read_outputs(model, replace(batch, columns=columns), score_at_own_end)
 
@@ -71,6 +73,7 @@ def _without_left_padding(model: Any, batch: Batch) -> torch.Tensor:
     ids, mask, positions = batch.input_ids, batch.attention_mask, batch.position_ids
     columns = batch.columns.expand(len(ids), -1)
     if mask is not None and mask.dim() == 2:
+        # Rotate each row to the left: [pad, pad, a, b] becomes [a, b, pad, pad].
         shift = mask.argmax(1, keepdim=True)  # the length of each row's left padding
         rolled = (torch.arange(ids.shape[1], device=ids.device) + shift) % ids.shape[1]
         ids, mask, positions = (tensor.gather(1, rolled) for tensor in (ids, mask, positions))
@@ -92,7 +95,7 @@ def head_inputs(model: Any, batch: Batch) -> torch.Tensor | None:
         None if the model changes the logits after its head, as Gemma 2 does, or if ZeRO-3 has partitioned the head.
     """
     head, inputs = model.get_output_embeddings(), []
-    # raft_gives_logits caches whether the head's output is the model's logits: see probe_head.
+    # raft_gives_logits caches whether the head's output is the model's logits. It is unset before the first test.
     if is_partitioned(head.weight) or not getattr(head, "raft_gives_logits", True):
         return None
 
@@ -102,7 +105,7 @@ def head_inputs(model: Any, batch: Batch) -> torch.Tensor | None:
 
     with head.register_forward_pre_hook(record_input):
         first_logits, _ = target_logits(model, batch)
-    if not hasattr(head, "raft_gives_logits"):  # do the test of probe_head on that column
+    if not hasattr(head, "raft_gives_logits"):  # test once whether the model changes the head's output
         with torch.no_grad():
             head.raft_gives_logits = first_logits.is_meta or torch.equal(head(inputs[0][:, :1]), first_logits)
     return inputs[0] if head.raft_gives_logits else None
@@ -173,6 +176,7 @@ def split_at_rope_switch(batching: Batching, model: Any) -> Batching:
         return batching
 
     def is_long(row: TokenRow) -> bool:
+        # Positions restart within a packed row, so its highest position counts, not its length.
         return len(row.tokens) > switch and (row.positions is None or max(row.positions) >= switch)
 
     return replace(batching, is_long=is_long)
@@ -272,7 +276,7 @@ def _values_at_targets(
         For every row the values of its targets.
     """
 
-    batches = batching.groups(rows, batch_size)
+    batches = batching.groups(rows, batch_size)  # each is a list of indices into ``rows``
     device = next(model.parameters()).device
 
     def compute(part: Sequence[int]) -> list[list[float]]:
@@ -367,7 +371,7 @@ def policy_statistics(
 class Predictions(TypedDict):
     """A model's likeliest next tokens on a few rows, as JSON values.
 
-    They show how far training has moved the model since then, without a copy of its earlier weights.
+    :func:`kl_since` compares the model with this record later, which needs no copy of the earlier weights.
 
     Attributes:
         tokens, logprobs: for each response token, the likeliest candidates and their log-probabilities.

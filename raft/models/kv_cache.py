@@ -30,7 +30,7 @@ class PreallocatedLayer(DynamicLayer):
 
     Args:
         keys, values: the layer's cache after the prefill, with one row per prompt.
-        rows: for each new row, the index of the prompt that it continues.
+        rows: for each new row, the index of the prompt that it continues: [0, 0, 1, 1] for two samples per prompt.
     """
 
     def __init__(self, keys: torch.Tensor, values: torch.Tensor, rows: torch.Tensor, capacity: int) -> None:
@@ -119,7 +119,7 @@ class StaticLayer(DynamicLayer):
 
 
 def is_plain_kv(cache: Cache) -> bool:
-    """Whether every layer is a growing KV cache, without sliding windows or linear attention."""
+    """Whether every layer of a cache keeps all positions. Unlike :func:`has_kv_cache`, it rejects sliding windows."""
     return all(type(layer) is DynamicLayer for layer in cache.layers)
 
 
@@ -144,7 +144,7 @@ def _test_kv_cache(model: Any) -> bool:
     has_current_api = bool(accepted_arguments(model, logits_to_keep=1))
     if not has_current_api or is_recurrent(model):
         return False
-    cache = _probe_cache(model, 2)
+    cache = _probe_cache(model, 2)  # any short length will do
     layers = getattr(cache, "layers", None) if isinstance(cache, Cache) else None
     if not layers:
         return False
@@ -170,7 +170,7 @@ def measured_cache_bytes(model: Any, width: int) -> int:
     """
     bytes_at_2, bytes_at_3 = (_bytes_in(_probe_cache(model, length)) for length in (2, 3))
     cache_size = bytes_at_2 + (bytes_at_3 - bytes_at_2) * (width - 2)
-    return cache_size or 4 * width * model.config.get_text_config().vocab_size
+    return cache_size or 4 * width * model.config.get_text_config().vocab_size  # 4 bytes per fp32 logit
 
 
 def _bytes_in(value: Any) -> int:

@@ -61,7 +61,7 @@ CONSTANT_BUFFERS = ("inv_freq", "position_ids", "masked_bias", ".attn.bias", ".a
 _HEAD = re.compile(r"(^|\.)lm_head\.weight$")
 _EMBEDDING = re.compile(r"(^|\.)(embed_tokens|wte)\.weight$")
 _ROWS_PER_READ = 4096  # limits the memory for comparing two matrices
-# The heads of language models, which a classifier on the same body does not use.
+# The heads for other tasks, which a classifier on the same body does not use: "lm_head.weight", "cls.predictions.bias".
 OTHER_TASK_HEADS = r"(lm|v|value)_head\.|embed_out\.|^(cls|decoder|vocab_\w+|\w+_predictions)\.|\.pooler\."
 
 
@@ -103,10 +103,11 @@ def load_full_model(
     positions = trained_positions(settings, base_of) if base_of else {}
     if positions:
         warn_once(f"{name} gets the settings with which {base_of} was trained: {describe_positions(positions)}")
+        # A vision-language model has these settings in its text_config.
         options |= positions if settings.get_text_config() is settings else {"text_config": positions}
     is_tied = auto_class is AutoModelForCausalLM and getattr(settings, "tie_word_embeddings", False)
-    has_separate_head = is_tied and has_separate_lm_head(name)
-    resumes_with_tied_head = has_lost_head()  # a checkpoint without lm_head was trained with tied weights
+    has_separate_head = is_tied and has_separate_lm_head(name)  # config.json says tied, but the files are not
+    resumes_with_tied_head = has_lost_head()  # the run's checkpoint has no lm_head, so it was trained tied
     if has_separate_head and not resumes_with_tied_head:
         warn_once(f"{name} has tie_word_embeddings, but another lm_head in its files. It keeps both, and is untied.")
         options["tie_word_embeddings"] = False  # ZeRO-3 and other programs would drop the head
@@ -125,7 +126,7 @@ def load_full_model(
             output_loading_info=True,
             **options | {"ignore_mismatched_sizes": True},  # _check_shapes gives a clearer error
         )
-    if has_separate_head and resumes_with_tied_head:
+    if has_separate_head and resumes_with_tied_head:  # tie the weights, as the checkpoint needs
         model.get_output_embeddings().weight = model.get_input_embeddings().weight
     if stays_on_disk:
         widen_on_demand(model)  # each weight is converted to fp32 only while it is used
@@ -240,6 +241,7 @@ def wrap_flash_attention(name: str) -> None:
 
 
 def _is_classifier_head(model: PreTrainedModel, key: str) -> bool:
+    """Whether the model is a classifier, and this weight is outside its body, as "score.weight" is."""
     return not (isinstance(model, GenerationMixin) or key.startswith(model.base_model_prefix))
 
 
@@ -250,7 +252,7 @@ def _check_shapes(model: PreTrainedModel, mismatched: Collection[tuple[str, Any,
             raise UserError(
                 f"{where} does not match its config.json: {key} has shape {tuple(in_file)}, expected {tuple(in_model)}."
             )
-    if mismatched:
+    if mismatched:  # only the head differs: it has another number of outputs
         num_labels = model.config.num_labels
         kind = "reward model with one output" if num_labels == 1 else f"classifier with {num_labels} outputs"
         expected = f"a language model or a {kind}"
@@ -304,7 +306,10 @@ def fingerprint(model: nn.Module, *, whole: bool = False) -> str:
 
 
 def unquantised_fingerprint(model: Any) -> str:
-    """Identify a model by its embeddings and norms, which quantisation keeps, though perhaps in fp16."""
+    """Like :func:`fingerprint`, but equal for a published quantised model and its original.
+
+    It reads only the embeddings and the norms. Quantisation keeps those, though perhaps in fp16.
+    """
     norms = [parameter for name, parameter in sorted(_base_parameters(model)) if name.endswith("norm.weight")]
     digest = hashlib.sha256()
     for parameter in (model.get_input_embeddings().weight, *norms):

@@ -51,13 +51,13 @@ from raft.models.quantization import (
 from raft.models.sharding import full_weights
 
 ALL_LINEAR, EXPERTS = "all-linear", "experts"  # special values of --lora_target_modules
-# The parameter in transformers 5 for each module name of a mixture in transformers 4.
+# Maps each module name of a mixture in transformers 4, which users still give, to its parameter in transformers 5.
 FUSED = {
     **dict.fromkeys(("gate_proj", "up_proj", "w1", "w3"), "experts.gate_up_proj"),
     **dict.fromkeys(("down_proj", "w2"), "experts.down_proj"),
     "gate": "gate.weight",  # the router
 }
-# Names that meant experts in some families. Other families have linear layers of these names.
+# Names that mean experts only if the model has no linear layer of that name.
 _OLD_EXPERT_NAMES = {"input_linear": "experts.gate_up_proj", "output_linear": "experts.down_proj"}
 _LINEAR_ONLY_INITS = ("pissa", "olora", "orthogonal")  # initialisations that peft has only for linear layers
 _LARGE_FRACTION = 0.1  # report an unadapted part if it has at least this fraction of the weights
@@ -142,7 +142,7 @@ def adapt(
             raise _unknown_module_error(name)
     settings = _peft_settings(model, config, task, modules_to_save, tokens)
     _set_targets(settings, model, config, [*targets.values()])
-    _match_stored_adapter(settings, _fused_targets(model, names))
+    _match_stored_adapter(settings, _fused_targets(model, names))  # only on resume
 
     # Add the adapters.
     tied_layers = _layers_sharing(model, model.get_input_embeddings().weight)
@@ -253,7 +253,10 @@ def _set_targets(settings: Any, model: Any, config: LoraConfig, named: Sequence[
 
 
 def _trained_rows(model: Any, config: LoraConfig, tokens: Sequence[int]) -> list[int] | dict[str, list[int]] | None:
-    """Build peft's ``trainable_token_indices``: a list for tied embeddings, otherwise a dict by layer name."""
+    """Build peft's ``trainable_token_indices``: a list for tied embeddings, otherwise a dict by layer name.
+
+    The dict always has the output layer. It has the embeddings too, unless LoRA adapts them.
+    """
     if not tokens:
         return None
     head, embedding = model.get_output_embeddings(), model.get_input_embeddings()
@@ -293,6 +296,7 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
     paths = [name.partition(".lora_A.")[0] for name in stored_weight_names() if ".lora_A." in name]
     if not paths:
         return
+    # "base_model.model.model.layers.0.mlp.experts.base_layer" becomes "model.layers.0.mlp.experts".
     stored_modules = [path.partition("base_model.model.")[2].replace(".base_layer", "") for path in paths]
     parameters = settings.target_parameters or ()
     owners = [_parent(parameter) for parameter in parameters]  # such as "experts" for "experts.down_proj"
@@ -313,8 +317,9 @@ def _match_stored_adapter(settings: Any, fused: Collection[str]) -> None:
 def _stored_parameters(parameters: Collection[str], stored_modules: list[str], fused: Collection[str]) -> list[str]:
     """Select the parameters of experts and routers that a checkpoint adapts.
 
-    A checkpoint does not name them. ``stored_modules`` only repeats the owning module, such as "layers.0.mlp.experts",
-    once for each of its adapted parameters.
+    A checkpoint names only the module that owns an adapted parameter, once per parameter. If ``stored_modules`` has
+    "layers.0.mlp.experts" twice, both "experts.gate_up_proj" and "experts.down_proj" are adapted. If it has that module
+    once, the parameter is taken from ``fused``, which the user has named.
     """
     num_wanted = Counter(map(_parent, parameters))  # by owning module
     selected = []
@@ -322,7 +327,6 @@ def _stored_parameters(parameters: Collection[str], stored_modules: list[str], f
         owner = _parent(parameter)
         num_stored = max((stored_modules.count(path) for path in stored_modules if _ends_with(path, owner)), default=0)
         are_all_stored = num_stored >= num_wanted[owner]
-        # If the checkpoint adapts only some of the owner's parameters, take those that the user has named.
         if are_all_stored or (num_stored > 0 and parameter in fused):
             selected.append(parameter)
     return selected
@@ -374,6 +378,7 @@ def _targets_of(model: Any, name: str) -> Targets:
     expert_paths = [*routed_experts(model)]
     name = _as_in_transformers_5(name, expert_paths)
 
+    # Find the fused experts that the name means. For "up_proj", their paths end with "experts.gate_up_proj".
     spellings = [name, f"{name}.weight", FUSED.get(name, name)]
     if name in _OLD_EXPERT_NAMES and not has_layers:
         spellings.append(_OLD_EXPERT_NAMES[name])
@@ -381,11 +386,13 @@ def _targets_of(model: Any, name: str) -> Targets:
     if has_layers:  # such as "q_proj", or "up_proj" in a model with both dense layers and experts
         return Targets([name], _path_suffixes(experts, at_least=name))
 
+    # No layer has this name, so a module of this name that has a matrix is a router.
     routers = [f"{path}.weight" for path, module in modules.items() if _has_matrix(module)]
     parameters = _path_suffixes([*experts, *routers], at_least=name)
     if not parameters:  # such as a misspelled name, which raises an error later
         return Targets([name], [])
-    # gate_proj and up_proj are the halves of one fused parameter. peft doubles its rank if both are among the modules.
+    # gate_proj and up_proj are the halves of one fused parameter. Keep such a name among the modules too, because peft
+    # doubles the parameter's rank if it finds both names there.
     if FUSED.get(name) == FUSED["up_proj"] and any(_ends_with(path, FUSED[name]) for path in experts):
         return Targets([name], parameters)
     return Targets([], parameters)  # such as the router "gate", or "down_proj" if only experts have it
@@ -407,8 +414,8 @@ def _all_experts(model: Any, name: str) -> Targets:
     layers = [path for path, module in model.named_modules() if _is_linear(module) and f".{name}." in f".{path}"]
     if name == EXPERTS:
         return Targets(layers, _path_suffixes(routed_experts(model)))
-    fused = (path.rpartition(".") for path in routed_experts(model))
-    return Targets(layers, sorted({f"{name}.{weight}" for parent, _, weight in fused if _ends_with(parent, name)}))
+    splits = (path.rpartition(".") for path in routed_experts(model))
+    return Targets(layers, sorted({f"{name}.{weight}" for parent, _, weight in splits if _ends_with(parent, name)}))
 
 
 def _has_matrix(module: Any) -> bool:
@@ -515,7 +522,7 @@ def is_frozen(model: Any, layer: Any, lora: LoraConfig) -> bool:
 
 @torch.no_grad()
 def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
-    """List the tokens whose row of an embedding or output layer is nearly that of another token, or the mean of all."""
+    """List those ``tokens`` whose row in an embedding or output layer nearly equals another row, or the mean row."""
     with full_weights([weight := layer.weight]):
         valid = [token for token in tokens if token is not None and token < len(weight)]
         if not (valid and weight.is_floating_point()):
@@ -534,10 +541,13 @@ def untrained_tokens(layer: Any, tokens: Iterable[int | None]) -> list[int]:
 
 @torch.no_grad()
 def look_learned(head: Any, tokens: Collection[int]) -> bool:
-    """Whether all these rows of an output layer look like those of ordinary tokens, and not newly initialised.
+    """Whether the rows of all ``tokens`` in an output layer look trained, and not newly initialised.
 
-    New rows are initialised in three ways, and each has a test. A mean of other rows never has the highest logit, a
-    copy resembles one row closely, and random noise resembles no row.
+    A new row is initialised in one of three ways. Unlike :func:`untrained_tokens`, this function also detects noise.
+
+    * A mean of other rows never has the highest logit (``can_be_top``).
+    * A copy resembles one row closely (``has_copy``).
+    * Random noise resembles no row (``has_noise``).
     """
     with full_weights([weight := head.weight]):
         if not (tokens and weight.is_floating_point()):
@@ -549,7 +559,7 @@ def look_learned(head: Any, tokens: Collection[int]) -> bool:
         margin = lengths - _highest_projection(weight, ids, lambda rows: rows - mean)
         cosine = _highest_projection(weight, ids, normalize)
         centred_cosine = _highest_projection(weight, ids, lambda rows: normalize(rows - mean))
-    tested, ordinary = slice(len(tokens)), slice(len(tokens), None)
+    tested, ordinary = slice(len(tokens)), slice(len(tokens), None)  # the two parts of ``ids``
     can_be_top = margin[tested].min() > MIN_DISTANCE * lengths[ordinary].median()
     has_copy = centred_cosine[tested].max() > MAX_COSINE
     has_noise = any(
@@ -565,7 +575,10 @@ def _mean_row(weight: torch.Tensor) -> torch.Tensor:
 def _highest_projection(
     weight: torch.Tensor, ids: torch.Tensor, prepare: Callable[[torch.Tensor], torch.Tensor]
 ) -> torch.Tensor:
-    """For each row in ``ids``, find the largest projection of another row onto it. ``prepare`` transforms all rows."""
+    """For each row in ``ids``, find the largest projection of any other row onto its direction.
+
+    ``prepare`` first transforms all rows. With ``normalize``, the result is the highest cosine with another row.
+    """
     directions, highest = normalize(prepare(weight[ids].float())), []
     for part_ids in torch.arange(len(weight), device=ids.device).split(_ROWS_AT_ONCE):
         projections = directions @ prepare(weight[part_ids].float()).T

@@ -66,7 +66,7 @@ def check_weights(directory: Path, *, flag: str) -> None:
         if not isinstance(listed, dict) or not all(isinstance(name, str) for name in listed.values()):
             raise UserError(f"{flag}: {index}: expected a weight_map from tensors to files.")
         for name in sorted(set(listed.values())):
-            if Path(name).name != name:
+            if Path(name).name != name:  # such as "../other.safetensors"
                 raise UserError(f"{flag}: {index}: {name!r} is not a file in the same directory.")
             if not (directory / name).is_file():
                 raise UserError(f"{flag}: {directory} lacks {name}, which {INDEX} lists (incomplete copy?).")

@@ -1,11 +1,14 @@
 """Cache an endpoint's answers on disk, so that an interrupted command does not pay twice, and forecast a run's cost.
 
 A client cannot tell whether a served model has changed. So by default, answers are reused only to resume an interrupted
-command, with a warning. The option ``cache=true`` makes answers *lasting*: any later command may reuse them.
+command, with a warning. The option ``cache=true`` makes answers *lasting*: any later command may reuse them. Lasting
+answers are in the folder ``stable``, and the others in ``changing``.
 
-Each process appends to files of its own, which needs no locks, even on a network's file system. A line has the digest
-of a request, and its answer. Neither requests nor API keys are stored. A *reply* is whatever one request returns. An
-*answer* is the reply that the caller gets: the last one, if the request was repeated with a higher token limit.
+Each process appends to files of its own, which needs no locks, even on a network's file system. A line has a *key*, the
+digest of a request, followed by the answer as JSON. Neither requests nor API keys are stored.
+
+A *reply* is whatever one request returns. An *answer* is the reply that the caller gets: the last one, if the request
+was repeated with a higher token limit.
 
 Every answer, cached or not, also counts towards the *demand*: the requests and tokens that a part of a run has needed.
 :func:`forecast` extrapolates the demand to the whole run.
@@ -54,7 +57,8 @@ class CachedEndpoint(ChatEndpoint):
     :meth:`reply` always sends its request. A *reduced* request has a lower ``max_tokens`` than the caller allows.
 
     Attributes:
-        reuses: the option ``cache``; None: cached answers are used only to resume an interrupted command.
+        reuses: the option ``cache``. True: answers are lasting. False: no cache. None: cached answers are used only to
+            resume an interrupted command.
         is_judge: True for a judge, False for a sampler.
     """
 
@@ -112,9 +116,9 @@ class CachedEndpoint(ChatEndpoint):
         if not usual_tokens or limit >= fields["max_tokens"]:
             return [self.reply(messages, fields, tools)]
         reduced = self._reply_unless_refused(messages, {**fields, "max_tokens": limit}, tools)
-        if reduced is None:
+        if reduced is None:  # the server has refused the reduced request
             full = self.reply(messages, fields, tools)
-            if not full.lost:  # the server has refused only the reduced limit, so do not try that again
+            if not full.lost:  # the reduced limit was the cause, so stop reducing
                 self._min_token_limit = fields["max_tokens"]
             return [full]
         if reduced.cut_off in AT_THE_LIMIT:
@@ -141,7 +145,7 @@ class CachedEndpoint(ChatEndpoint):
             return None
         address = self.client.address
         is_local_server = is_local(address.hostname or "")
-        # llama.cpp ignores the name in a request. Its reply to a judge's example shows which model it has.
+        # llama.cpp ignores the model's name in a request, so a local judge is also identified by the name in its reply.
         served_model = self._served_model if is_local_server and self.is_judge else ""
         endpoint = (address.geturl(), self.model, served_model)
         return _cache_of(endpoint, self.client.flag, is_lasting=bool(self.reuses))
@@ -212,14 +216,18 @@ def caching_answers(config: Any) -> Iterator[None]:
 
 
 def _cache_of(endpoint: object, flag: str, *, is_lasting: bool) -> AnswerCache | None:
-    """Return the cache of an endpoint; None if no answer could be reused. ``endpoint`` is any JSON identifier."""
+    """Return the cache of an endpoint; None if no answer could be reused.
+
+    Args:
+        endpoint: any JSON value that identifies the endpoint, such as its URL and model.
+    """
     command = next(iter(_commands), _NO_COMMAND)  # the outermost command
     if command.is_server and not is_lasting:
         return None
     with _lock:
-        if is_lasting:  # one folder per endpoint; otherwise, one per endpoint and command
+        if is_lasting:  # one folder per endpoint
             folder = home() / "stable" / _digest([endpoint, True])
-        else:
+        else:  # one folder per endpoint and command
             folder = home() / "changing" / _digest([endpoint, f"{command.kind} {command.outputs}"])
         if folder not in command.caches:
             _delete_expired()
@@ -246,7 +254,11 @@ class AnswerCache:
     def get_or_send(
         self, request: object, send: Callable[[], Reply], is_worth_keeping: Callable[[Reply], bool], *, is_random: bool
     ) -> Reply:
-        """Return a cached answer, or else send the request. Only lasting, deterministic answers are served twice."""
+        """Return a cached answer, or else send the request.
+
+        Identical requests share one answer only if it is lasting and not random. Otherwise, each cached answer is used
+        once per command: if 3 of 8 samples for a prompt are cached, the other 5 are requested.
+        """
         digest = _digest(request)
         key = (_digest([digest, 1]) if is_random else digest).encode()  # random answers have keys of their own
         if is_random or not self._is_lasting:
@@ -258,7 +270,7 @@ class AnswerCache:
             request_lock = self._request_locks.setdefault(key, threading.Lock())
         with request_lock:
             reply, location = self._take_or_send(key, send, is_worth_keeping)
-            if location:  # make the answer available again
+            if location:  # the answer is not in _locations now, so add it for the next identical request
                 self._locations[key] = [location]
             return reply
 
@@ -276,7 +288,7 @@ class AnswerCache:
         return reply, location
 
     def finish(self) -> None:
-        """Delete the answers that were only kept to continue the command."""
+        """After the command has succeeded, delete the answers that were only kept for a resume."""
         if self._is_lasting:
             return
         files_with_unused = {path for locations in self._locations.values() for path, _ in locations}
@@ -287,15 +299,19 @@ class AnswerCache:
             self._folder.rmdir()
 
     def _clear_file(self, path: Path, *, has_unused: bool) -> None:
-        """Remove this command's answers from a file. Commands without outputs share a folder, and keep the others'."""
+        """Remove this command's answers from a file.
+
+        A command with an output file or directory has a folder of its own. Commands of one kind without outputs share a
+        folder, so each must keep the answers of the others.
+        """
         owns_folder, wrote_file = bool(self._command.outputs), path.name.startswith(self._name)
         if owns_folder or wrote_file:
             path.unlink()
         elif path not in self._used_offsets:  # this command has read nothing in it
             return
-        elif has_unused:  # another command may still need those answers
+        elif has_unused:  # another command may still need the unread answers
             _mark_as_spent(path, self._used_offsets[path])
-        else:
+        else:  # this command has read every answer in the file
             path.unlink()
 
     def _index(self, path: Path) -> None:

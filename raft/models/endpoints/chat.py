@@ -25,7 +25,7 @@ from raft.models.endpoints.hosted_services import ServiceTools
 
 Messages = Sequence[Mapping[str, Any]]
 NEUTRAL = {"top_p": 1.0, "top_k": 0, "min_p": 0.0, "repetition_penalty": 1.0}
-"""Values without an effect. They are sent because local servers would otherwise apply values of their own."""
+"""Field values that change nothing. They are sent because local servers would otherwise apply their own defaults."""
 # Patterns for a server's error text. The request exceeds the model's context:
 _TOO_LONG = re.compile(r"(?i)context[ _](length|size|window)|max_model_len|max_\w*tokens\W* (is too large|exceeded)")
 # The fault lies in the messages or in the model's output, so changing a field would not help:
@@ -35,7 +35,8 @@ _ERROR_AFTER_OUTPUT = re.compile(rf"{UNPARSED}|failed_generation|output limit wa
 _TOOL_ERROR = re.compile(r"(?i)tool|function|schema")
 SENT_BACK = ("reasoning_details", *REASONING_KEYS)
 """Reasoning keys of an earlier answer. Some servers require them in the next request, and others refuse them."""
-_TOP_K_ZERO = "top_k=0"  # among the refused fields, it means that the server wants -1 for "no limit", as SGLang does
+# An entry in the set of refused fields: the server accepts top_k, but wants -1 for "no limit", as SGLang does.
+_TOP_K_ZERO = "top_k=0"
 _TEST_MESSAGES = [{"role": "user", "content": "Hi"}]
 _TEXT_SCHEMA = {"type": "object", "properties": {"text": {"type": "string"}}}
 _TEST_TOOLS = [
@@ -118,8 +119,8 @@ class ChatEndpoint:
     def reply(self, messages: Messages, fields: Mapping[str, Any], tools: Messages = ()) -> Reply:
         """Send a request. On failure, set ``Reply.lost``, or raise UserError if a short test request fails too."""
         failures: list[TransientError] = []
-        # Unless the user has set the retries, retry only briefly. After the test request has waited for the server,
-        # send the request once more.
+        # By default, there are two rounds: QUICK_RETRIES retries, and then one attempt with 0 retries, after the test
+        # request has waited for the server. If the user has set the retries, there is one round, and None selects them.
         retry_limits = (QUICK_RETRIES, 0) if self.client.settings.retries is None else (None,)
         for retries in retry_limits:
             try:
@@ -127,9 +128,10 @@ class ChatEndpoint:
                 return self._record_outcome(reply, failures)
             except (Refused, Unanswered) as error:
                 failure = error
-            if UNPARSED not in str(failure):  # that error is about the model's output, so the server works
+            # Test the server, unless it has only failed to parse the model's output, which shows that it works.
+            if UNPARSED not in str(failure):
                 self._require_server(failure, fields, tools)
-            if isinstance(failure, Refused):
+            if isinstance(failure, Refused):  # a second round would be refused too
                 break
 
         # Only this request fails, so return a lost reply.
@@ -158,6 +160,7 @@ class ChatEndpoint:
         test_fields = {**fields, "max_tokens": 16}
         test_fields.pop("continue_final_message", None)
         try:
+            # retries=None uses the client's setting, which may wait for the server. The failures, [], are not kept.
             self._negotiate(_TEST_MESSAGES, test_fields, _TEST_TOOLS if tools else (), None, [])
         except Unanswered:
             raise  # its message says how long the run has waited
@@ -176,6 +179,7 @@ class ChatEndpoint:
         """Send a request; while the server refuses it, translate its tools, or omit the field that is to blame.
 
         Args:
+            retries: attempts after a transient failure; None: the client's setting.
             failures: receives the error of each attempt that is retried.
         """
         tools_hash = hash(json.dumps([*tools]))
@@ -214,7 +218,7 @@ class ChatEndpoint:
             )
         self._refused = self._refused | refused
         self._has_worked = True
-        omitted = refused - {"max_tokens"}  # that one is sent under another name
+        omitted = refused - {"max_tokens"}  # a refused max_tokens is sent as max_completion_tokens
         if dropped := [name for name in fields if name in omitted and not _is_neutral(name, fields)]:
             warn_once(f"{self.client.flag}: the endpoint refuses {', '.join(sorted(dropped))}, so that is not sent")
 
@@ -240,7 +244,7 @@ class ChatEndpoint:
             except (UserError, LookupError, TypeError, AttributeError, ValueError) as cause:
                 raise TransientError(f"expected a chat completion, got {data[:100]!r}") from cause
             code = str(error.get("code") if isinstance(error, dict) else "")
-            if not re.fullmatch(r"[45]\d\d", code):
+            if not re.fullmatch(r"[45]\d\d", code):  # not an HTTP status such as 429 or 503
                 raise TransientError(f"its reply reports {brief(error, 300)}")
             error_body = json.dumps(error).encode()
             raise self.client.error_for_status("POST /chat/completions", int(code), "in its reply", error_body)
@@ -296,17 +300,17 @@ class _Draft:
 
         sent_fields = _without_refused(self.fields, self.refused)
         to_drop = _fields_to_drop(sent_fields, self._sent_messages(), error.body, is_untried=self.is_server_untried)
-        blamed = to_drop - self.refused
+        blamed_fields = to_drop - self.refused
         # Try the tools first: a complaint about a tool may name an argument such as temperature, which is also a field.
-        may_blame_tools = _TOOL_ERROR.search(error.body) or not blamed
+        may_blame_tools = _TOOL_ERROR.search(error.body) or not blamed_fields
         if may_blame_tools and not self.translated:
             translation = ServiceTools(self.messages, self.tools)
             if translation.differs:
                 self.translated = translation
                 return True
-        if not blamed:
+        if not blamed_fields:
             return False
-        self.refused |= blamed
+        self.refused |= blamed_fields
         if not were_tools_refused:  # the field may have been the only fault, so try the original tools again
             self.translated = None
         return True
@@ -321,7 +325,11 @@ def _fields_to_drop(
 ) -> set[str]:
     """Choose the fields to drop: the least important of the fields that the server's error names.
 
-    ``is_untried`` means that the server has not answered yet, so it may be rejecting a field without naming it.
+    Neutral fields go first, and ``temperature`` goes last. If the error names temperature=0.7 and top_p=1.0, the result
+    is {"top_p"}.
+
+    Args:
+        is_untried: whether no request has succeeded yet. An error that names no field then drops all neutral fields.
     """
     candidates = {*sent_fields, *(key for message in messages for key in message if key in SENT_BACK)}
     named = {name for name in candidates if re.search(rf"\b{name}\b", error_text)}
@@ -425,7 +433,8 @@ def _usage_in(body: Any) -> dict[str, float]:
     if isinstance(details, dict) and details.get("reasoning_tokens"):
         reported["reasoning_tokens"] = details["reasoning_tokens"]
     valid = {name: n for name, n in reported.items() if isinstance(n, int | float) and 0 <= n < 1e12}  # not nonsense
-    # Gemini counts its thoughts only in the total. Without prompt_tokens, the difference is -inf, and so is ignored.
+    # Gemini counts its thoughts only in the total: total 100, prompt 10 and completion 20 mean 70 hidden tokens.
+    # Without prompt_tokens, num_hidden is -inf, and nothing is added.
     num_total = valid.pop("total_tokens", 0)
     num_generated = num_total - valid.get("prompt_tokens", math.inf)
     if (num_hidden := num_generated - valid.get("completion_tokens", 0)) > 0:
@@ -434,7 +443,10 @@ def _usage_in(body: Any) -> dict[str, float]:
 
 
 def _text(content: Any, kind: str) -> str:
-    """Join the parts of one kind, such as text or thinking, if the content is a list of parts."""
+    """Read a message's content, which is a string or a list of parts. Of a list, join the parts of one ``kind``.
+
+    For [{"thinking": "Hm."}, {"text": "Yes."}], the kind "text" gives "Yes.", and "thinking" gives "Hm.".
+    """
     if not isinstance(content, list):
         return "" if content is None else str(content)
     texts = []

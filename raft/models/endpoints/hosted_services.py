@@ -27,7 +27,7 @@ TIMEOUT = 600.0  # seconds, as in OpenAI's client: a model may think for minutes
 SHORT_REQUEST_SECONDS = 60.0  # a working server needs no longer for a short request
 # Seconds of silence after which the run gives up on a judge: before its first answer, and after its first answer.
 FIRST_SILENCE, LATER_SILENCE = 480.0, 840.0
-_SHORT_WAIT = 120.0  # a wait of up to N seconds is worth a retry, as some daily limits refill gradually
+_SHORT_WAIT = 120.0  # seconds; a Retry-After up to this is awaited even for a daily limit, as some refill gradually
 _SECONDS_PER_DAY = 86400
 # Patterns for the text of a reply with status 429, "too many requests".
 _QUOTA_USED_UP = re.compile(rb"(?i)per.?day|daily|(insufficient|no) (balance|credit|funds)|credits? are depleted")
@@ -36,7 +36,8 @@ _RETRY_SOON = re.compile(rb"(?i)per min|try again in [\d.]+ ?m?s")
 
 REPORTED_AFTER = 100.0  # seconds of silence after which the user gets a note
 _MAX_NAME_LENGTH = 64
-_INVALID_IN_TOOL_NAME = re.compile(r"[^\w-]|\A(?=[\d-]|\Z)", re.ASCII)  # also matches before a leading digit or "-"
+# Each match becomes "_": the tool "math.add" becomes "math_add", "3d" becomes "_3d", and an empty name becomes "_".
+_INVALID_IN_TOOL_NAME = re.compile(r"[^\w-]|\A(?=[\d-]|\Z)", re.ASCII)
 _INVALID_IN_ARGUMENT_NAME = re.compile(r"[^\w.-]|\A\Z", re.ASCII)
 _INVALID_AT_TOP_LEVEL = ("$ref", "anyOf", "oneOf", "allOf", "not", "enum", "const")
 _ARGUMENT_IN_REF = re.compile(r"(?<=\A#/properties/)[^/]*")  # "city" in the reference "#/properties/city/items"
@@ -63,7 +64,8 @@ class ServiceClient(HttpClient):
         error = super().error_for_status(request, code, reason, reply, retry_after)
         if code != 429 or isinstance(error, UserError):
             return error
-        # The endpoint then tries a short request, to tell an oversized request from an exhausted quota.
+        # A wait of a day may mean an oversized request or an exhausted quota. After Refused, ChatEndpoint sends its
+        # test request, which fails only in the second case.
         if re.search(rb"(?i)request too large|retry after 86400", reply) or (retry_after or 0) >= _SECONDS_PER_DAY:
             return Refused(f"{self.flag}: the request exceeds a limit; a lower max_tokens may help ({error}).")
         refills_soon = retry_after <= _SHORT_WAIT if retry_after else _RETRY_SOON.search(reply)
@@ -82,11 +84,12 @@ class ServiceClient(HttpClient):
         if not isinstance(self.settings, DefaultTimeout):
             return self.settings.timeout
         remaining = self._longest_silence() - self._silence.seconds
-        if not self._silence.seconds:
-            remaining -= SHORT_REQUEST_SECONDS  # for the test request, which tells a slow judge from a hung one
+        if not self._silence.seconds:  # leave time for the test request, which tells a slow judge from a hung one
+            remaining -= SHORT_REQUEST_SECONDS
         return min(self.settings.timeout, max(remaining, SHORT_REQUEST_SECONDS))
 
     def _hang_message(self) -> str | None:
+        """Return the end of the error message if the server counts as hung; None to keep trying."""
         if not isinstance(self.settings, DefaultTimeout) or self._silence.seconds < self._longest_silence():
             return None
         minutes = self._silence.seconds / 60
@@ -102,7 +105,8 @@ class ServiceClient(HttpClient):
 
     def _headers(self, body: bytes | None) -> dict[str, str]:
         headers = super()._headers(body)
-        # Only Azure's addresses have a query. A token of Entra ID, which is a JWT, stays a bearer token.
+        # Only Azure's addresses have a query (?api-version=...). Azure wants an API key in the header api-key, but a
+        # token of Entra ID as a bearer token. Such a token is a JWT, which has two dots.
         is_azure_key = self.token and self.address.query and self.token.count(".") != 2
         if is_azure_key:
             headers["api-key"] = headers.pop("Authorization").removeprefix("Bearer ")
@@ -145,9 +149,9 @@ class Silence:
         finally:
             ended.set()
             with self._lock:
-                if has_hung:
+                if has_hung:  # the silence began with this attempt or the last sign of life, unless it began earlier
                     self._since = min(self._since, max(started, self._last_sign_of_life))
-                else:
+                else:  # an answer or a quick failure ends the silence
                     self._last_sign_of_life = time.monotonic()
                     self._since, self._is_reported = math.inf, False
 
@@ -225,7 +229,7 @@ def _translate_tool(tool: Mapping[str, Any], name: str, argument_names: Mapping[
         "type": "object",
         "properties": {argument_names[key]: dict(subschema) for key, subschema in schema.properties.items()},
     }
-    # With alternatives, keep only the arguments that the top level itself requires.
+    # With anyOf or oneOf, keep only the top level's "required", since no single alternative is mandatory.
     required = top.get("required") if schema.keyword("anyOf") or schema.keyword("oneOf") else schema.required
     if required and isinstance(required, list):
         top["required"] = [argument_names.get(key, key) for key in dict.fromkeys(map(str, required))]
@@ -263,7 +267,8 @@ def _simplify_schema(schema: Any, argument_names: Mapping[str, str]) -> Any:
 def _move_constraints_to_description(schema: dict[str, Any]) -> None:
     """Remove ``additionalProperties``, and an enum such as [1, 2] that has other values than strings, in place.
 
-    Those that are an object or a list are appended to the description as JSON, so that the model still reads them.
+    The description gets them as JSON, such as '{"enum": [1, 2]}', so that the model still reads them. A Boolean
+    ``additionalProperties`` is only dropped.
     """
     constraints = {"additionalProperties": schema.pop("additionalProperties", None)}
     if isinstance(schema.get("enum"), list) and not all(isinstance(value, str) for value in schema["enum"]):
