@@ -58,6 +58,7 @@ def as_stored(name: str) -> Iterator[None]:
         """Return a 16-bit replacement for a new parameter, or None to keep it."""
         if weight is None or not weight.is_meta or weight.dtype != torch.float32 or weight.ndim < 2:
             return None
+        # {"BF16"} gives bfloat16. {"F32"}, or a mix such as {"BF16", "F32"}, leaves the parameter in fp32.
         dtypes = dtypes_by_shape.get(tuple(weight.shape), all_dtypes)
         dtype = HALF_DTYPES.get(next(iter(dtypes))) if len(dtypes) == 1 else None
         return nn.Parameter(weight.to(dtype), weight.requires_grad) if dtype else None
@@ -97,14 +98,14 @@ def _unchanged_mappings() -> list[range]:
     In /proc/self/smaps, each mapping starts with a line such as ``7f00-7f10 r--p 00000000 08:01 123 /path``. Lines
     with sizes follow. Pages that the process has written to count as ``Anonymous`` or as ``Swap``.
     """
-    try:
+    try:  # split the file before each line that starts with a range of addresses
         mappings = re.split(rb"(?m)^(?=\w+-\w+ )", Path("/proc/self/smaps").read_bytes())[1:]
     except OSError:
         return []
     ranges = []
     for mapping in mappings:
-        is_unchanged = len(re.findall(rb"(?m)^(?:Anonymous|Swap): +0 kB", mapping)) == 2
-        fields = mapping.partition(b"\n")[0].split(maxsplit=5)
+        is_unchanged = len(re.findall(rb"(?m)^(?:Anonymous|Swap): +0 kB", mapping)) == 2  # both sizes are 0
+        fields = mapping.partition(b"\n")[0].split(maxsplit=5)  # addresses, permissions, offset, device, inode, path
         if is_unchanged and len(fields) == 6 and os.path.isfile(fields[5]):
             start, end = fields[0].split(b"-")
             ranges.append(range(int(start, 16), int(end, 16)))
@@ -153,15 +154,15 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
     model.config.dtype = dtype
     model.config.save_pretrained(directory)
 
-    # Divide the weights among files, unless they fit into one.
+    # Up to SHARD_BYTES: one file. Up to max_file_bytes: one file and an index. Otherwise: several files and an index.
     weights = saved_weights(model)
     shards = list(_shards(weights, dtype))
-    has_index = len(shards) > 1  # a large model has an index even if it fits one file, since some programs expect it
+    has_index = len(shards) > 1  # some programs expect a large model to have an index
     max_file_bytes = min(_SINGLE_BYTES, 0.9 * memory.host_memory())  # Linux maps no file larger than the memory
     if sum(map(torch.numel, weights.values())) * dtype.itemsize <= max_file_bytes:
         shards = [list(weights)]
 
-    files: dict[str, str] = {}  # by tensor
+    files: dict[str, str] = {}  # the name of the file for each tensor
     num_bytes = 0
     for number, names in enumerate(shards, 1):
         file = SINGLE_FILE if len(shards) == 1 else f"model-{number:05}-of-{len(shards):05}.safetensors"
@@ -177,7 +178,8 @@ def save(model: Any, directory: Path, dtype: torch.dtype) -> None:
 def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.dtype, path: Path) -> dict[str, int]:
     """Write a safetensors file with only one layer in memory, and return the bytes of each tensor.
 
-    ``save_file`` needs all tensors together. Here a first pass without values gives the header.
+    The ``save_file`` of safetensors needs all tensors in memory together. Here a first pass over the layers finds only
+    the shapes and dtypes, for the header. A second pass computes the values and writes them.
     """
 
     def tensors(convert: Callable[..., torch.Tensor]) -> Iterator[tuple[str, torch.Tensor]]:
@@ -185,7 +187,7 @@ def _write(model: Any, layers: Sequence[dict[str, torch.Tensor]], dtype: torch.d
             yield from layer_in_files(model, {name: convert(weight, dtype) for name, weight in layer.items()}).items()
 
     meta_tensors = dict(tensors(_without_values))
-    # Wide dtypes first, for alignment.
+    # Sort by the bytes per value, largest first, so that each tensor is aligned in the file; then by name.
     ordered = sorted(meta_tensors.items(), key=lambda item: (-item[1].itemsize, item[0]))
     with path.open("wb") as file:
         starts = write_header(
@@ -216,7 +218,7 @@ def _values_to_save(weight: torch.Tensor, dtype: torch.dtype) -> torch.Tensor:
 
 
 def layer_of(name: str) -> str:
-    """Name the numbered layer of a weight, such as ``model.layers.7.``, or else its module."""
+    """Name a weight's layer: ``model.layers.7.`` for ``model.layers.7.mlp.bias``, ``head`` for ``head.weight``."""
     layer = re.match(r".*?\.\d+\.", name)
     return layer[0] if layer else name.rpartition(".")[0]
 

@@ -33,7 +33,8 @@ from raft.models.config_json import has_full_attention
 
 TREE_ATTENTION = "raft_tree"
 _VARLEN_TOLERANCE = 0.02  # relative; bf16 rounds by 0.004, and a wrong mask is off by about 1
-# Restores the current tree when gradient checkpointing repeats a forward pass during the backward pass.
+# Gradient checkpointing repeats a forward pass during the backward pass, after ``attention_along`` has ended. So
+# ``attention_along`` stores here how to restore its tree, and ``enable_checkpointing`` reads that in the forward pass.
 _RECOMPUTE_CONTEXT: ContextVar[Callable[[], AbstractContextManager[None]]] = ContextVar(
     "attention", default=nullcontext
 )
@@ -64,8 +65,9 @@ def tree_attention(
         paths: returns the tree's layout for the GPU's varlen kernel, which is used only without dropout.
 
     Returns:
-        (1, T, H, size).
+        The outputs (1, T, H, size), and None in place of the attention weights, which transformers also expects.
     """
+    # On a GPU, one call of the kernel covers all segments.
     if paths and varlen_runs_on(query.device) and not dropout:
         heads = tuple((tensor.shape[1], tensor.shape[3]) for tensor in (query, key, value))
         if not is_varlen_proven(heads, query.dtype, query.device):
@@ -104,7 +106,8 @@ def _align_with_last_keys(
 ) -> tuple[torch.Tensor, torch.Tensor | None]:
     """Return a segment's queries and its mask, or None for the mask if sdpa's ``is_causal`` is enough.
 
-    ``is_causal`` aligns the queries with the first keys, but a segment's own keys come last.
+    ``is_causal`` aligns the queries with the first keys, but a segment's own keys come last. With 2 queries and 5 keys,
+    the first query must see 4 keys, and ``is_causal`` would show it only 1.
     """
     length = query.shape[2]
     num_before = num_keys - length  # the tokens of the segment's ancestors
@@ -157,7 +160,7 @@ def enable_checkpointing(model: Any) -> None:
 
 
 def can_pack(model: Any, length: int | None = None) -> bool:
-    """Return :func:`supports_packed_attention`, tested once per model and device."""
+    """Whether a model can run packed rows: :func:`supports_packed_attention`, cached by model and device."""
     if not may_pack(model.config, length):
         return False
     by_device, device = _CAN_PACK.setdefault(model, {}), model.get_input_embeddings().weight.device
@@ -167,7 +170,7 @@ def can_pack(model: Any, length: int | None = None) -> bool:
 
 
 def may_pack(config: Any, length: int | None = None) -> bool:
-    """Whether every layer attends to all previous tokens with sdpa or FlashAttention, according to the config."""
+    """Check only the config, with no self-test: every layer attends to all previous tokens, with sdpa or flash."""
     return attention_name(config).startswith(("sdpa", "flash")) and has_full_attention(config, length)
 
 
@@ -207,11 +210,12 @@ def _outputs(model: Any, **inputs: torch.Tensor) -> torch.Tensor:
 
 @dataclass(frozen=True)
 class Paths:
-    """A tree in the kernel's format.
+    """A tree in the format of the varlen kernel. The examples are for a prompt of 2 tokens with responses of 1 and 2.
 
     Attributes:
-        columns: the token positions of all paths, concatenated.
-        bounds: the cumulative lengths of queries and of keys, and the maximum length of each.
+        columns: the token positions of all paths, concatenated: [0, 1] + [0, 1, 2] + [0, 1, 3, 4].
+        bounds: the cumulative lengths of queries and of keys, and the maximum length of each:
+            ([0, 2, 3, 5], [0, 2, 5, 9], 2, 4).
     """
 
     columns: torch.Tensor
@@ -222,11 +226,11 @@ class Paths:
         """Lay out a tree, once for all layers."""
         paths = paths_of(tree)
         query_lengths, key_lengths = [segment.length for segment in tree], [len(path) for path in paths]
-        queries, keys = (
+        query_bounds, key_bounds = (
             torch.tensor([0, *accumulate(x)], dtype=torch.int32, device=device) for x in (query_lengths, key_lengths)
         )
         columns = torch.tensor([column for path in paths for column in path], device=device)
-        return cls(columns, (queries, keys, max(query_lengths), max(key_lengths)))
+        return cls(columns, (query_bounds, key_bounds, max(query_lengths), max(key_lengths)))
 
 
 def varlen_runs_on(device: torch.device) -> bool:
@@ -253,7 +257,7 @@ def is_varlen_proven(heads: tuple[tuple[int, int], ...], dtype: torch.dtype, dev
     """Test the kernel against separate rows in output and gradients, and warn if it fails.
 
     Args:
-        heads: number and size of the heads of query, key and value.
+        heads: (number of heads, head size) for query, key and value, such as ((9, 64), (3, 64), (3, 64)).
     """
     if device.type == "cuda" and (dtype == torch.float32 or torch.cuda.get_device_capability() < (8, 0)):
         return False  # FlashAttention has no such kernel, which is not a fault
@@ -272,11 +276,12 @@ def is_varlen_proven(heads: tuple[tuple[int, int], ...], dtype: torch.dtype, dev
 
 def _varlen_error(heads: Sequence[tuple[int, int]], dtype: torch.dtype, device: torch.device) -> float:
     """Return the largest relative error of the kernel's output and gradients, on a random tree with three levels."""
+    # The arguments of a Segment are its length and the index of its parent.
     tree = [Segment(70), Segment(1, 0), Segment(130, 0), Segment(9, 2), Segment(64, 2), Segment(30)]
     length, generator = sum(segment.length for segment in tree), torch.Generator().manual_seed(0)
     inputs = [torch.randn(1, num, length, size, generator=generator).to(device, dtype) for num, size in heads]
     query, key, value = (tensor.requires_grad_() for tensor in inputs)
-    separate = []
+    separate = []  # each segment's outputs from plain causal attention over its path, in fp32
     for segment, path in zip(tree, paths_of(tree), strict=True):
         q, k, v = (x[:, :, path].float().repeat_interleave(query.shape[1] // x.shape[1], 1) for x in inputs)
         row = functional.scaled_dot_product_attention(q, k, v, is_causal=True, scale=0.1)

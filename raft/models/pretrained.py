@@ -30,7 +30,7 @@ from raft.models.config_json import warn_of_ignored_scaling
 
 _HUB_HINT = " Hub names include the owner, such as openai-community/gpt2."
 MODEL_FLAG = "--model_name_or_path"
-PREPARED = "output_models/SmolLM2-135M-Instruct"  # where `raft prepare` writes the base of some stored adapters
+PREPARED = "output_models/SmolLM2-135M-Instruct"  # the base that some adapters name; `raft prepare` writes it
 # The error of transformers for an attention implementation that an architecture does not have.
 _UNSUPPORTED_ATTENTION = re.compile(r"(\w+) does not support (an attention implementation|Flash Attention)")
 
@@ -74,7 +74,10 @@ def load_pretrained(auto_class: Any, name: str, flag: str, **options: Any) -> An
 
 
 def check_model_path(name: str, flag: str) -> None:
-    """Raise UserError unless ``name`` is a model directory or a hub name. The error suggests models that are nearby."""
+    """Raise UserError if ``name`` is a missing directory, or a run or checkpoint instead of a model.
+
+    The error suggests models that are nearby. :func:`check_model_available` also checks that the hub has a name.
+    """
     directory = Path(name)
     if _looks_local(name) and not directory.is_dir():
         hint = "" if "/" in name else _HUB_HINT
@@ -123,13 +126,13 @@ def check_model_available(name: str, flag: str, *, base: str | None = None) -> N
     if not Path(name).is_dir():
         hub.check_available(name, "models", flag)
     if is_adapter(name):
-        path, where = adapter_base(name, base=base), f"{flag}: base model of {named(name)}"
+        base_path, base_flag = adapter_base(name, base=base), f"{flag}: base model of {named(name)}"
         try:
-            check_model_available(path, where)
+            check_model_available(base_path, base_flag)
         except UserError as error:
             is_reward = flag.startswith(("--reward ", "--judge ", "--reward_model_or_path"))
             # Add a remedy only if the adapter's own base is missing, and the user has a way to name another one.
-            has_remedy = not base and (is_reward or flag == MODEL_FLAG) and not Path(path).exists()
+            has_remedy = not base and (is_reward or flag == MODEL_FLAG) and not Path(base_path).exists()
             if not has_remedy:
                 raise
             remedy = "Pass its path as --reward_base_model." if is_reward else merge_remedy(name)
@@ -180,17 +183,19 @@ def is_encoder(config: ModelConfig, *, base: str | None = None) -> bool:
     if is_adapter(name):
         return is_encoder(replace(config, model_name_or_path=adapter_base(name, base=base)))
     settings = text_files.read_json_object(file, MODEL_FLAG) if (file := hub.file_in(name, "config.json")) else {}
-    is_masked = str(settings.get("model_type")) in MODEL_FOR_MASKED_LM_MAPPING_NAMES
-    return is_masked and not (settings.get("is_decoder") or settings.get("is_encoder_decoder"))
+    is_masked_lm = str(settings.get("model_type")) in MODEL_FOR_MASKED_LM_MAPPING_NAMES
+    return is_masked_lm and not (settings.get("is_decoder") or settings.get("is_encoder_decoder"))
 
 
 def refuse_attention(error: Exception, requested: str | None, name: str) -> None:
     """Raise UserError if transformers reports that a model does not support the requested attention."""
+    # The architecture lacks this kind of attention.
     if requested and (unsupported := _UNSUPPORTED_ATTENTION.match(str(error))):
         raise UserError(
             f"--attn_implementation: got {requested}, which {name} ({unsupported[1]}) does not support. Use eager or "
             "auto."
         ) from error
+    # Any other error about attention, such as an unknown name or a missing package. Quote its first sentence.
     if requested and ("attn_implementation" in str(error) or "FlashAttention" in str(error)):
         reason = " ".join(str(error).split()).partition(". ")[0][:300]
         message = f"--attn_implementation: got {requested}, expected sdpa, eager or auto ({reason})."
@@ -201,6 +206,7 @@ def refuse_attention(error: Exception, requested: str | None, name: str) -> None
 
 def refuse_architecture(error: Exception, auto_class: Any, name: str, flag: str) -> None:
     """Raise UserError if transformers reports that an architecture has no model of this kind."""
+    # From "Unrecognized configuration class <class 'transformers.models.t5.configuration_t5.T5Config'>", take T5Config.
     if match := re.match(r"Unrecognized configuration class <class '[\w.]*?(\w+)'>", str(error)):
         kind = auto_class.__name__.removeprefix("AutoModelFor")
         raise UserError(f"{flag}: transformers has no {kind} model for {name} ({match[1]}).") from error

@@ -3,7 +3,7 @@
 The linear layers are replaced after the adapter is attached, so peft needs no support for them. The output head, the
 embeddings and the adapter itself keep their precision. Training, sampling and scoring use the same weights.
 
-An adapter learns to make up for the errors of the quantisation, so it gives another model on the original weights.
+An adapter learns to make up for the errors of the quantisation, so it would behave differently on unquantised weights.
 Loading such an adapter therefore rounds its base to the quantised values (:func:`round_base`).
 
 After merging, the weights are the quantised values plus a small low-rank *update*, which quantising again would round
@@ -99,7 +99,10 @@ def linear_layers_in(dtype: torch.dtype | None) -> Iterator[None]:
 
 @contextmanager
 def with_fp32_placeholders(model: nn.Module) -> Iterator[None]:
-    """Give the layers of :func:`linear_layers_in` dummy fp32 weights, since peft casts adapters to their dtype."""
+    """In this block, give the layers of :func:`linear_layers_in` dummy fp32 weights, so that new adapters are in fp32.
+
+    peft casts an adapter to the dtype of the layer that it wraps.
+    """
     if (head := getattr(model, "get_output_embeddings", lambda: None)()) is not None:
         _restore_fp32(head)  # peft copies the rows of trained tokens from it
     layers: list[Any] = [layer for layer in model.modules() if getattr(layer, "raft_is_16bit", False)]
@@ -129,7 +132,7 @@ def quantizable_layers(model: Any) -> Iterator[tuple[str, nn.Linear]]:
 
 
 def is_published_quantised(model: Any) -> bool:
-    """Whether a model's files have quantised weights."""
+    """Whether a model's files already have quantised weights, as opposed to a run quantising them after loading."""
     return bool(getattr(model.config, "quantization_config", None))
 
 
@@ -259,7 +262,7 @@ class QuantizedWithUpdate(_FrozenLinear):
 
     def __init__(self, layer: nn.Linear, bits: int, up: torch.Tensor, down: torch.Tensor) -> None:
         super().__init__(layer)
-        rest = _linear_with(layer.weight.detach().float() - up @ down)
+        rest = _linear_with(layer.weight.detach().float() - up @ down)  # the weights without the update
         self.rest = Ragged4bit(rest) if bits == 4 else Linear8bit(rest)
         self.up, self.down = (nn.Parameter(factor.to(layer.weight.dtype), requires_grad=False) for factor in (up, down))
 
@@ -279,7 +282,7 @@ def to_nf4(weight: torch.Tensor) -> tuple[torch.Tensor, Any]:
     from bitsandbytes.functional import QuantState, get_4bit_type, quantize_blockwise
 
     levels = get_4bit_type("nf4", device="cpu")
-    bounds = ((levels[:-1] + levels[1:]) / 2).tolist()
+    bounds = ((levels[:-1] + levels[1:]) / 2).tolist()  # the midpoints between the 16 values of NF4
     codes, absmax = _encode(weight.detach().reshape(-1, BLOCK_SIZE), bounds)
     # Double quantisation: the blocks' scales are centred, and stored in 8 bits.
     offset = absmax.mean()
@@ -311,13 +314,13 @@ def _encode(blocks: torch.Tensor, bounds: list[float]) -> tuple[torch.Tensor, to
         for bound in bounds:
             codes += torch.gt(scaled, bound, out=above)
         high, low = codes[:, ::2], codes[:, 1::2]  # the two halves of each byte
-        packed.append(low.add(high, alpha=16).int().to(torch.uint8).cpu())
+        packed.append(low.add(high, alpha=16).int().to(torch.uint8).cpu())  # 16 * high + low
         magnitudes.append(absmax.cpu())
     return torch.cat(packed), torch.cat(magnitudes)
 
 
 def layer_name(name: str) -> str:
-    """Name a layer without peft's wrappers."""
+    """Name a layer without peft's wrappers: ``base_model.model.mlp.up_proj.base_layer`` gives ``mlp.up_proj``."""
     return name.removeprefix(PREFIX).removesuffix(".base_layer")
 
 
@@ -338,7 +341,8 @@ def update_after_merge(adapted: Any) -> Update:
     for name, layer in lora_layers(adapted.get_base_model()).items():
         if type(layer.base_layer) is torch.nn.Linear and active in layer.lora_A:
             up, down = layer.scaling[active] * layer.lora_B[active].weight.float(), layer.lora_A[active].weight.float()
-            earlier_up, earlier_down = update.get(name, (up[:, :0], down[:0]))
+            earlier_up, earlier_down = update.get(name, (up[:, :0], down[:0]))  # by default, empty factors of rank 0
+            # The product of the joined factors is earlier_up @ earlier_down + up @ down.
             update[name] = torch.cat([earlier_up, up], 1), torch.cat([earlier_down, down])
     return update
 
@@ -372,6 +376,7 @@ def round_base(adapted: Any, adapter: str) -> None:
     if recorded_unquantised_fingerprint(adapter):  # the base was published quantised, so the run did not round it
         return
 
+    # UPDATE_KEY says whether the base had an update in training. If the record lacks the key, use any update there is.
     update = read_update(adapted) if record.get(UPDATE_KEY, True) else {}
     problem = f"{adapter} was trained on a base in {bits} bits"
     if bits == 4 and find_spec("bitsandbytes") is None:
@@ -384,7 +389,7 @@ def round_base(adapted: Any, adapter: str) -> None:
     # Repeat what training did to each layer, and keep the dequantised result.
     dtype = torch.bfloat16 if record.get(DTYPE_KEY) == "bf16" else torch.float32  # fp32 keeps the files' own values
     layers = [(name, layer) for name, layer in quantizable_layers(adapted) if ".lora_" not in name]
-    # Skip other modalities, which text never reached.
+    # Skip parts such as a vision tower, which training on text has not used.
     unused = tuple(f"{PREFIX}{name}." for name in other_modalities(adapted.get_base_model()))
     layers = [(name, layer) for name, layer in layers if not f"{name}.".startswith(unused)]
     for name, layer in tqdm(layers, desc="quantising the base", unit="layer", leave=False, delay=1):

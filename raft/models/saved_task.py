@@ -80,6 +80,7 @@ class ModelTask:
     @classmethod
     def of_run(cls, settings: Mapping[str, Any], shared: Mapping[str, Any]) -> ModelTask:
         """Build the task from a run's flattened settings and the result of :func:`shared_by` for its prompts."""
+        # ``record_task`` stores these three keys separately. The other keys are fields of this class.
         values = {name: value for name, value in shared.items() if name not in ("system", SETTINGS_KEY, TOOL_FORM)}
         if database := settings.get("sql_schema"):
             values["sql_schema"] = Path(database).name if database.startswith("/") else database  # hide local paths
@@ -141,11 +142,12 @@ class ModelTask:
             The removed settings with their values, such as "repetition_penalty 1.1". The run has ignored them.
         """
         decoding = self.generate_options
-        if self.temperature is None:
+        if self.temperature is None:  # the run sampled nothing, so keep the model's own do_sample and temperature
             decoding = {"do_sample": settings.do_sample, "temperature": settings.temperature}
             if settings.do_sample:
                 decoding["top_k"] = 0  # the default of transformers is 50
 
+        # Give each sampling setting its value in ``decoding``, and reset the others to None.
         removed = []
         default_config = type(settings)()
         for name in vars(default_config):
@@ -179,7 +181,11 @@ def _omits_bos(template: ConversationTemplate, messages: Sequence[Message]) -> b
 
 
 def shared_by(conversations: Iterable[Sequence[Message]], template: ConversationTemplate) -> dict[str, Any]:
-    """Find the system message, the start of the answer and the chat template's settings that all conversations have."""
+    """Find the system message, the start of the answer and the chat template's settings that all conversations have.
+
+    The result may be ``{"system": "Be brief.", "prefill": "Answer:", "rendered_prefill": "Answer:"}``. Its other
+    possible keys are ``SETTINGS_KEY``, and the fields ``has_own_prefills`` and ``omits_bos`` of :class:`ModelTask`.
+    """
     systems, prefills, settings = set[str](), set[str](), set[str]()
     for messages in conversations:
         systems.add(messages[0]["content"] if messages[0]["role"] == "system" else "")
@@ -187,7 +193,7 @@ def shared_by(conversations: Iterable[Sequence[Message]], template: Conversation
         settings.add(json.dumps(settings_of(messages), sort_keys=True))
 
     shared: dict[str, Any] = {}
-    if (common_settings := _only_value(settings)) not in ("", "{}"):
+    if (common_settings := _only_value(settings)) not in ("", "{}"):  # "": they differ; "{}": there are none
         shared[SETTINGS_KEY] = common_settings
     if system := _only_value(systems):
         shared["system"] = system
@@ -224,9 +230,10 @@ def record_task(tokenizer: Any, settings: Mapping[str, Any], shared: Mapping[str
     if SETTINGS_KEY in shared:  # from a data column; --chat_template_kwargs is already in the template
         set_defaults(exported, shared[SETTINGS_KEY], warns=False)
         tokenizer.raft_chat_template = exported.chat_template
+    # If the template has no system role, training has merged the system message into the first user message.
     template = exported.chat_template
     if isinstance(template, str) and _MERGES_SYSTEM not in template and markup_of(exported).system_messages == "merged":
-        tokenizer.raft_chat_template = _MERGES_SYSTEM + template  # as training did; the template itself would fail
+        tokenizer.raft_chat_template = _MERGES_SYSTEM + template  # exports then do the same
     record_tool_form(tokenizer, shared.get(TOOL_FORM))
 
     # Store only the fields that differ from their defaults.

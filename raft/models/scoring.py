@@ -37,7 +37,7 @@ DEEPSPEED_CHAT = "v_head"  # the name of the value head in DeepSpeed-Chat
 _VALUE_HEAD_NAMES = ("v_head.summary", DEEPSPEED_CHAT, "value_head")
 BODY_NAMES = {r"^(?:rwtransformer|rwtranrsformer|pretrained_model)\.": ""}
 """Prefixes that other tools put before the names of the body's weights; early DeepSpeed-Chat has the misspelled one."""
-# Heads that need their own code: a value head with numbered layers, as GRM has, or a regression head, as UltraRM has.
+# Heads that need their own code: "v_head.summary.0.weight" (several layers, as in GRM), "regression_head." (UltraRM).
 _CUSTOM_HEAD = re.compile(r"(v|value)_head\..*\d|(regression|reward)_head\.")
 
 
@@ -65,7 +65,7 @@ def use_float32_head(classifier: Any) -> None:
 
 
 def output_layer(classifier: Any) -> tuple[str, Any]:
-    """Find the linear layer that gives a classifier's scores, with its name; the layer is None if it is unknown."""
+    """Return the name and the linear layer that gives a classifier's scores; ("", None) if that layer is unknown."""
     modules = {} if has_custom_forward(classifier) else dict(classifier.named_modules())
     names = ("score", "classifier", "classifier.out_proj")
     return next(((name, modules[name]) for name in names if isinstance(modules.get(name), nn.Linear)), ("", None))
@@ -78,6 +78,7 @@ def head_modules(classifier: Any) -> list[str]:
     names = [
         name for name, child in classifier.named_children() if child is not _body(classifier) and [*child.parameters()]
     ]
+    # ``raft_missing`` lists the weights that the model's files lacked, and that loading has initialised at random.
     has_new_pooler = any(".pooler." in key for key in getattr(classifier, "raft_missing", ()))
     return [*names, "pooler"] if has_new_pooler else names
 
@@ -142,7 +143,8 @@ def detect_custom_forward(classifier: Any) -> None:
     tolerance = 1e-4 if classifier.dtype == torch.float32 else 2e-2
     is_standard = actual.shape == expected.shape and torch.allclose(actual, expected, rtol=tolerance, atol=tolerance)
     classifier.raft_custom_forward = not (is_standard and hasattr(classifier, "score"))
-    if len(actual) not in (0, classifier.config.num_labels):  # remote code may ignore num_labels
+    # Remote code may ignore num_labels, so record its real number of outputs, unless the pass failed and gave none.
+    if len(actual) not in (0, classifier.config.num_labels):
         classifier.config.num_labels = len(actual)
 
 
@@ -224,6 +226,7 @@ class ScoringModel(nn.Module):
         if logits_to_keep is not None:
             scores = self._score(classifier.score(hidden[:, logits_to_keep]))
             return CausalLMOutput(logits=scores.view(len(input_ids), -1, 1))
+        # Score the last real token of each row: the mask [0, 1, 1, 0] gives [0, 2, 3, 0], whose maximum is at index 2.
         positions_from_1 = torch.arange(1, attention_mask.shape[1] + 1, device=input_ids.device)
         last_positions = (attention_mask * positions_from_1).argmax(1)
         rows = torch.arange(len(input_ids), device=input_ids.device)
@@ -332,12 +335,15 @@ def find_value_head(model: str, flag: str) -> ValueHead | None:
 
 
 def unknown_head(model: str, flag: str) -> str | None:
-    """Name a weight of a head that needs its own code; None if there is none."""
+    """Name a weight of a head that only the model's own code can run, such as ``regression_head.weight``; or None."""
     return min(filter(_CUSTOM_HEAD.match, _files_by_tensor(model, flag)), default=None)
 
 
 def any_head(model: str, flag: str) -> str | None:
-    """Name a tensor or a pickled file of a head in any layout, also in an adapter's base; None if there is none."""
+    """Find evidence that a model has a reward head, such as "score.weight of MODEL"; None if there is none.
+
+    The evidence is a tensor or a pickled file, in the layout of any tool. An adapter's base is searched too.
+    """
     keys, pickled = [*_files_by_tensor(model, flag)], [hub.file_in(model, "value_head.bin")]
     if is_adapter(model):
         keys += [key.removeprefix(PREFIX) for key in shapes(Path(model, ADAPTER_WEIGHTS), flag=flag)]

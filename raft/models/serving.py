@@ -115,8 +115,9 @@ def server_commands(
     """
     needs = _template_needs(directory, tool_form)
     file = directory / "config.json"
+    # An adapter has no config.json, but its record has the context length and the RoPE settings of its base.
     config = text_files.read_json_object(file) if file.is_file() else recorded_positions(directory)
-    parser = "hermes" if tool_form == HERMES else (needs.call_parser or "PARSER")
+    parser = "hermes" if tool_form == HERMES else (needs.call_parser or "PARSER")  # the reader must replace PARSER
 
     # Choose what vLLM serves: the model, the adapter on its base, or a model that the user must merge first.
     introduction = "Either command starts a server with the prompt format and decoding of the run."
@@ -186,15 +187,18 @@ def _with_context_length(vllm: str, config: Mapping[str, Any], context: int | No
     Args:
         context: the number of tokens that the run needed; None if the usual context suffices.
     """
-    text, scaling = text_part(config), scaling_of(config)
-    length, scaled, kind = text.get(LENGTH), context_in(config), scaling.get("rope_type")
-    if kind == "yarn" and scaled != length:  # vLLM computes all positions, but reads the length as already scaled
-        return f"VLLM_ALLOW_LONG_MAX_MODEL_LEN=1 {vllm} --max-model-len {scaled}"
-    if kind == "dynamic" and scaled != length:  # vLLM accepts the longer prompts, and has no positions for them
-        return f"{vllm} --max-model-len {length}"
-    original = scaling.get(ORIGINAL) or text.get(ORIGINAL)
-    if kind == "longrope" and context and scaled and context > (original or scaled):
-        return f"{vllm} --max-model-len {min(context, scaled)}"  # its default is the original length
+    text_config, scaling = text_part(config), scaling_of(config)
+    stated_length, scaled_length, kind = text_config.get(LENGTH), context_in(config), scaling.get("rope_type")
+    # YaRN: raise the limit. vLLM computes all positions, but takes the length in config.json as already scaled.
+    if kind == "yarn" and scaled_length != stated_length:
+        return f"VLLM_ALLOW_LONG_MAX_MODEL_LEN=1 {vllm} --max-model-len {scaled_length}"
+    # Dynamic scaling: lower the limit. vLLM would accept longer prompts, but has no positions for them.
+    if kind == "dynamic" and scaled_length != stated_length:
+        return f"{vllm} --max-model-len {stated_length}"
+    # LongRoPE: raise the limit if the run needs more than vLLM's default, the length before the model was extended.
+    original_length = scaling.get(ORIGINAL) or text_config.get(ORIGINAL)
+    if kind == "longrope" and context and scaled_length and context > (original_length or scaled_length):
+        return f"{vllm} --max-model-len {min(context, scaled_length)}"
     return vllm
 
 
@@ -295,7 +299,8 @@ def _flags_for_thoughts(tokenizer: Any) -> tuple[str, str]:
         return f" {flag}", ""
 
     # The model may answer without thinking, as Qwen3's base models do, and this parser would then lose the answer.
-    # The parser deepseek_v4 waits for <think> if thinking is set to off. Use it if that setting keeps the prompt.
+    # With thinking set to off, the parser deepseek_v4 takes text for thoughts only after <think>. So use that parser,
+    # if one of these settings turns thinking off without changing the prompt.
     for setting in ({"thinking": False}, {"enable_thinking": False}):
         if opening == THINK and _test_prompt(tokenizer, **setting) == prompt:
             return (
@@ -321,13 +326,10 @@ def _test_prompt(tokenizer: Any, **settings: bool) -> str:
 
 @dataclass(frozen=True)
 class Layout:
-    """The texts that a chat template writes around messages.
+    """The texts that a chat template writes around messages. A prompt joins them with the messages, here in capitals::
 
-    Attributes:
-        start: before the first user message, if there is no system message.
-        to_system, from_system: around a system message, up to the first user message.
-        to_answer, from_answer: around an earlier answer.
-        end: after the last user message.
+    without a system message:  start USER to_answer ANSWER from_answer USER end
+    with a system message:     to_system SYSTEM from_system USER to_answer ANSWER from_answer USER end
     """
 
     start: str
@@ -346,6 +348,7 @@ class Layout:
     def in_go(self, system: str | None) -> str:
         """Write the layout as a Go template. ``system`` is the default for conversations without a system message."""
         start = self.start if system is None else self.to_system + system + self.from_system
+        # In Go, "gt (len (slice $.Messages $i)) 1" means that another message follows this one.
         return f"""{{{{ if .System }}}}{_to_go(self.to_system)}{{{{ .System }}}}{_to_go(self.from_system)}
 {{{{- else }}}}{_to_go(start)}{{{{ end }}}}
 {{{{- range $i, $message := .Messages }}}}
@@ -375,7 +378,7 @@ def _name_for_converter(tokenizer: Any, directory: Path) -> None:
     rstrip_by_token = {token.content: token.rstrip for token in getattr(tokenizer, "added_tokens_decoder", {}).values()}
     if rstrip_by_token.get("<|end|>") and rstrip_by_token.keys() >= _PHI_3_TOKENS:
         file = directory / "config.json"
-        config = json.loads(file.read_bytes()) | {"_name_or_path": "phi3"}  # it would turn phi-3 into "Phi 3"
+        config = json.loads(file.read_bytes()) | {"_name_or_path": "phi3"}  # the converter turns phi-3 into "Phi 3"
         write_sorted_json(file, config)
 
 
@@ -452,6 +455,7 @@ def layout_of(tokenizer: Any) -> Layout | None:
 
     with suppress(UserError, ValueError, TypeError):  # the template rejects, repeats or omits a message
         layout = _split_at_markers(render(_SYSTEM, [_USER]), render(None, [_USER, _ANSWER, _NEXT]))
+        # Test the layout on other conversations: with and without a system message, and with one and five turns.
         for system, turns in product((None, "Zero"), (["One"], ["One", "Two", "Three", "Four", "Five"])):
             if layout.render(system, turns) != render(system, turns):
                 return None

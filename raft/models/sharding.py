@@ -98,7 +98,7 @@ def layer_by_layer(model: nn.Module | None) -> Iterator[None]:
                 continue
             _layers.append(parameters)
             release(parameters)  # DeepSpeed keeps small ones after a training step
-            before, after = _hooks(len(_layers))
+            before, after = _hooks(len(_layers))  # the number of the layer just added
             stack.enter_context(module.register_forward_pre_hook(before))
             stack.enter_context(module.register_forward_hook(after, always_call=True))
         stack.enter_context(distributed.before_each_collective(_contribute_shards))
@@ -111,7 +111,8 @@ def _gathered_together(module: nn.Module) -> Iterator[nn.Module]:
     """Yield the parts that are gathered as one: each member of a ModuleList, and other modules that own parameters."""
     containers = [child for child in module.children() if isinstance(child, nn.ParameterList | nn.ParameterDict)]
     has_parameters = any(next(part.parameters(recurse=False), None) is not None for part in (module, *containers))
-    if has_parameters or has_patched_tokens(module):  # a layer with trainable tokens reads its children's weights
+    # peft's wrapper for trainable tokens reads the weights of its children directly, so it is gathered as a whole too.
+    if has_parameters or has_patched_tokens(module):
         yield module
         return
     for child in module.children():
@@ -147,7 +148,11 @@ def _contribute_shards() -> None:
 
 
 def _gather_next(needed: int) -> int:
-    """Gather the layer with the highest number that a rank needs, and return its number; 0 if no rank needs one."""
+    """Gather the layer with the highest number that any rank needs, and return its number; 0 if no rank needs one.
+
+    ``needed`` is the number of the layer that this rank needs, or 0 for none. If two ranks need the layers 3 and 5,
+    both gather layer 5. The first rank releases it at once, and asks for layer 3 again.
+    """
     layer_number = distributed.max_without_callback(needed)
     if layer_number:
         parameters = _layers[layer_number - 1]
@@ -173,11 +178,11 @@ def moved_to(model: nn.Module, device: torch.device) -> Iterator[None]:
 
 @contextmanager
 def streamed_to(model: nn.Module, device: torch.device) -> Iterator[Any]:
-    """Move each layer to the device while it runs. A forward pass copies each weight once, like ``moved_to``.
+    """In this block, keep each layer on the device only while it runs, whereas ``moved_to`` moves the whole model.
 
     Embeddings and head stay on the device, because a model's code may read its device from them.
     """
-    if is_sharded(model) or next(model.parameters()).device == device:
+    if is_sharded(model) or next(model.parameters()).device == device:  # no streaming is needed
         with moved_to(model, device):
             yield model
         return
@@ -185,7 +190,7 @@ def streamed_to(model: nn.Module, device: torch.device) -> Iterator[Any]:
         for layer in _transformer_layers(model):
             _move_while_running(layer, device, stack)
         stack.enter_context(moved_to(nn.ParameterList(_outside_layers(model)), device))
-        for module in model.modules():
+        for module in model.modules():  # all buffers stay on the device until the block ends
             for name, buffer in module.named_buffers(recurse=False, remove_duplicate=False):
                 setattr(module, name, buffer.to(device))
                 stack.callback(_move_buffer, module, name, buffer.device)

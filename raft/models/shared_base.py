@@ -4,8 +4,8 @@ The policy's engine holds the base. After the engine is built, a reward model's 
 frozen: optimizer, checkpoints and exports never see it. To score, the base switches to that adapter, runs, and switches
 back. The score head stays outside, in fp32. The reference policy only needs the adapters disabled.
 
-A *fingerprint* is a digest of a base model's weights. The policy carries its base's in ``raft_base_fingerprint``, and
-in ``raft_base_bits`` the bits to which the run has quantised that base.
+A *fingerprint* is a digest of a base model's weights. The policy has two attributes about its base:
+``raft_base_fingerprint``, and ``raft_base_bits``, the bits to which the run has quantised the base (0 if it has not).
 """
 
 from collections.abc import Callable, Iterator
@@ -83,6 +83,7 @@ class SharedBase:
         bits = self.policy.raft_base_bits
         if bits and recorded_bits(adapter) != bits:
             return f"it was not trained with --load_in_{bits}bit, and would score differently on the quantised base"
+        # If only the adapter's base was quantised, the user can still insist on sharing with --share_base_model.
         if not (bits or self.required) and has_rounded_base(Path(adapter)):
             return "it was trained on a quantised base, and would score differently on the policy's"
 
@@ -219,7 +220,7 @@ def _why_not_plain_lora(adapter: str) -> str | None:
 
 
 def _load_tensors(adapter: str) -> tuple[dict[str, torch.Tensor], dict[str, torch.Tensor]]:
-    """Load an adapter's matrices by their names in the file, and its score head by the names in the head."""
+    """Return an adapter's LoRA matrices, by their names in the file, and its score head, as "weight" and "bias"."""
     weights, prefix = load_file(Path(adapter) / ADAPTER_WEIGHTS), f"{PREFIX}score."
     return (
         {name: tensor for name, tensor in weights.items() if not name.startswith(prefix)},

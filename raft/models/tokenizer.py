@@ -125,7 +125,7 @@ def load_tokenizer(
 
 
 def _class_of_base(config: ModelConfig, base: str | None, flag: str) -> dict[str, Any]:
-    """Return the option by which AutoTokenizer finds the class of an adapter's tokenizer, and with it its EOS."""
+    """Return ``{"config": the base's config}``, from which AutoTokenizer infers an adapter's tokenizer class."""
     name = adapter_base(config.model_name_or_path, base=base)
     if is_adapter(name):
         return _class_of_base(replace(config, model_name_or_path=name), None, flag)
@@ -231,7 +231,10 @@ def _use_tokenizer_json(tokenizer: Any, file: Path) -> None:
 
 
 def _match_special_tokens_anywhere(tokenizer: Any) -> bool:
-    """Fix special tokens that are found only after a space (``normalized``); return whether there were any."""
+    """Make special tokens match directly after a letter, as in ``a</s>``; return whether any token needed this.
+
+    A token with the setting ``normalized`` or ``single_word`` may be recognised only after a space.
+    """
     from tokenizers import AddedToken
 
     fixed = [
@@ -277,11 +280,15 @@ def _warn_of_lost_template(tokenizer: Any, name: str) -> None:
 
 
 def export_tokenizer(tokenizer: Any, directory: Path) -> None:
-    """Add a tokenizer to the directory of a saved model, with the template, stop strings and task of its training."""
+    """Add a tokenizer to the directory of a saved model, with the template, stop strings and task of its training.
+
+    :func:`save_tokenizer` writes the files. This function then adds those settings, and checks that the files reload.
+    """
     tokenizer = as_exported(tokenizer)
     save_tokenizer(tokenizer, directory)
     settings = _with_training_settings(text_files.read_json_object(directory / TOKENIZER_CONFIG), tokenizer)
-    if "auto_map" in settings or not hasattr(tokenizer, "backend_tokenizer"):  # remote code may run only on request
+    # Skip the check below for a slow tokenizer, and for remote code (auto_map), which may run only on request.
+    if "auto_map" in settings or not hasattr(tokenizer, "backend_tokenizer"):
         _write_settings(directory, settings)
         return
 
@@ -348,12 +355,12 @@ def save_tokenizer(tokenizer: Any, directory: Path) -> None:
             (directory / name).write_bytes(content)
         current = tokenizer.special_tokens_map
         changes = {role: token for role, token in current.items() if token != original.special_tokens.get(role)}
-    elif original:
+    elif original:  # tokens were added or changed
         _complete_changed(tokenizer, original, directory)
     for file in _files(directory, TOKENIZER_CONFIG, SPECIAL_TOKENS_MAP):
         before = text_files.read_json_object(file)
         settings = before | changes
-        # The forms that both transformers 4 and 5 read.
+        # Replace two names of transformers 5 by names that transformers 4 reads too.
         if settings.get("tokenizer_class") == "TokenizersBackend":
             settings["tokenizer_class"] = _GENERIC_CLASS
         if isinstance(settings.get("extra_special_tokens"), list):
@@ -392,9 +399,9 @@ def _base_vocabularies(tokenizer: Any) -> dict[str, bytes]:
 
 
 def adopt_files(tokenizer: Any, base: Any) -> None:
-    """Make a tokenizer's export include the files of its base that the tokenizer has lost."""
+    """Make a tokenizer's export include the files that only the tokenizer ``base`` has, such as tokenizer.model."""
     lost_vocabularies = _base_vocabularies(base).keys() - _base_vocabularies(tokenizer).keys()
-    if lost_vocabularies:
+    if lost_vocabularies:  # with is_outdated, an export copies only the base's vocabularies and processor files
         tokenizer.raft_original = replace(base.raft_original, is_outdated=True)
     else:  # take only the files of the image and video processors
         processors = {name: content for name, content in base.raft_original.files.items() if "processor" in name}

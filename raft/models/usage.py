@@ -73,7 +73,8 @@ def python_example(
         published_as: the path or hub name under which readers find the model.
         ends, stop: the token IDs and the strings that end a response.
         chats: whether the model has a chat template; otherwise it continues a text.
-        dtype, bits: the precision of an adapter's base model in training; 0 bits if the run did not quantise it.
+        dtype: the dtype in which the snippet loads an adapter's base model.
+        bits: 4 or 8 if the snippet must quantise that base, as the run did; otherwise 0.
     """
     task, name = task or ModelTask(), _literal(published_as)
     imports = ["pipeline"]
@@ -82,7 +83,7 @@ def python_example(
     # Write the code that builds the pipeline.
     arguments = [name]
     model_kwargs: list[str] = []
-    if is_adapter:  # transformers would take the tokenizer and the generation settings from its base
+    if is_adapter:  # by default, transformers takes the tokenizer and the generation settings from the adapter's base
         arguments += [f"tokenizer={name}", f'dtype="{dtype}"']
     arguments.append('device_map="auto"')
     if is_adapter and ends is not None:
@@ -137,6 +138,7 @@ def _message_lines(task: ModelTask, system: str | None) -> Iterator[str]:
         for path in dict.fromkeys(template.paths):
             yield f"    {_literal(path)}: {_literal(_sample_value(path))},"
         yield "}"
+        # The template "Q: {question}" gives the code "Q: " + row["question"].
         parts = [_literal(template.texts[0])]
         for path, text in zip(template.paths, template.texts[1:], strict=True):
             parts += [f"row[{_literal(path)}]", _literal(text)]
@@ -154,7 +156,7 @@ def _message_lines(task: ModelTask, system: str | None) -> Iterator[str]:
 
 
 def _sample_value(path: str) -> str:
-    """Return a text that shows the form of a column."""
+    """Make up a value for a column of the example row: a list of choices, a schema, or else a question."""
     if plain_name(path) in CHOICE_COLUMNS:
         return "A. Sleep\nB. Walk"
     return _EXAMPLE_SCHEMA if plain_name(path) == "schema" else _EXAMPLE_MESSAGE
@@ -189,12 +191,12 @@ def with_model_name(card: str, name: str) -> str:
     """Make the code in a model card load the model from another place, such as its new name on the hub."""
     # A reward model's card has the line `name = '...'` before it loads the tokenizer.
     card = re.sub(r"(?m)^name = .*(?=\ntokenizer = AutoTokenizer)", lambda _: f"name = {name!r}", card)
-    # A language model's card names the model in the call of pipeline; an adapter's card does so twice.
+    # A language model's card has `chat = pipeline("text-generation", "NAME", ...`. An adapter's adds tokenizer="NAME".
     call = re.search(rf'(?m)^{re.escape(_PIPELINE_CALL)}(?P<name>".*?")[,)].*', card)
     if not call:
         return card
     card = card.replace(call[0], call[0].replace(call["name"], _literal(name), 2), 1)
-    # The commands for servers start with the line `model=...`. The placeholder MERGED stays.
+    # Also replace the line `model=NAME` above `vllm serve`. Keep `model=MERGED`, which stands for a merged adapter.
     return re.sub(r"(?m)^model=(?!MERGED$).*(?=\n(?:\w+=1 )?vllm serve)", lambda _: f"model={shlex.quote(name)}", card)
 
 
@@ -204,13 +206,13 @@ def _literal(value: object) -> str:
 
 
 def without_private_paths(text: str) -> str:
-    """Shorten the absolute paths in a setting, which may list several, since cards are published."""
+    """Shorten each absolute path in a setting, since cards are published: /home/ann/models/rm becomes models/rm."""
     absolute_path = r"(?:^|(?<=[,=])|(?<=, ))/[^,]*"  # at the start, or after "," or "="; up to the next comma
     return re.sub(absolute_path, lambda match: _public_path(Path(match[0])), text)
 
 
 def _public_path(path: Path) -> str:
-    """Make a path relative to the folder that a script was called from, or else keep its last two parts.
+    """Make a path relative to ``RAFT_CALLER_DIR``, from which a script was called, or else keep its last two parts.
 
     The relative path is not used if it would reveal the name of the home folder.
     """

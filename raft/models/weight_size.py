@@ -58,7 +58,7 @@ def weight_size(model: str) -> float | None:
     if not matrices:
         return None
     # Sample at even distances among all weights, so that a large matrix is picked more often than a small one.
-    ends = [*accumulate(matrix.length for matrix in matrices)]
+    ends = [*accumulate(matrix.length for matrix in matrices)]  # where each matrix ends, if all weights form one list
     sampled = [matrices[bisect(ends, (i + 0.5) / NUM_SAMPLED * ends[-1])] for i in range(NUM_SAMPLED)]
     rms = {matrix: _root_mean_square(matrix) for matrix in set(sampled)}
     finite = [rms[matrix] for matrix in sampled if math.isfinite(rms[matrix])]

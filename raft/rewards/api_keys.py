@@ -68,7 +68,10 @@ def _api_key(spec: RewardSpec) -> str | None:
 
 
 def _key_variable(spec: RewardSpec) -> str:
-    """Return the environment variable that holds the key. A URL with a query (``?api-version=``) counts as Azure."""
+    """Return the environment variable that holds the key: the option ``key_variable``, or else Azure's or OpenAI's.
+
+    Azure's is for a URL with a query (``?api-version=``), and for an Azure host that ``OPENAI_BASE_URL`` does not name.
+    """
     is_azure = urlsplit(spec.target).query or (_is_on_azure(spec) and not _owns_key(spec, KEY_VARIABLE))
     return spec.options.get("key_variable", AZURE_VARIABLE if is_azure else KEY_VARIABLE)
 
@@ -76,11 +79,10 @@ def _key_variable(spec: RewardSpec) -> str:
 def _may_receive_key(spec: RewardSpec, key: str, *, is_only_recipient: bool) -> bool:
     """Whether it is safe to send a key to an endpoint.
 
-    It is if the user named the key's variable, the key is a placeholder, or the endpoint is the key's own service.
-    If no address is configured for the key, a local server may also have it, and so may Azure for Azure's key.
-
-    Args:
-        is_only_recipient: whether no other server of the command would get the key. The last case requires this.
+    1. Safe: the user has named the key's variable, the key is a placeholder, or the endpoint is the key's own service.
+    2. Unsafe: another server of the command would also get the key (``is_only_recipient`` is false), or a variable
+       such as ``OPENAI_BASE_URL`` assigns the key to another address.
+    3. Otherwise, safe only for a server on this machine, and for Azure's key on an Azure host.
     """
     variable = _key_variable(spec)
     is_placeholder = len(key) < SHORTEST_SECRET  # such as "EMPTY"
@@ -92,7 +94,7 @@ def _may_receive_key(spec: RewardSpec, key: str, *, is_only_recipient: bool) -> 
 
 
 def _owns_key(spec: RewardSpec, variable: str) -> bool:
-    """Whether the key in a default variable belongs to this endpoint, according to ``_ADDRESS_VARIABLES``."""
+    """Whether the endpoint is the key's own service: for OpenAI's key, ``OPENAI_BASE_URL`` or else api.openai.com."""
     default_address = _OPENAI_URL if variable == KEY_VARIABLE else ""
     address = os.environ.get(_ADDRESS_VARIABLES[variable]) or default_address
     try:

@@ -10,9 +10,12 @@
 only answer, be fully worked out (391, not 17 * 23), and not be copied from the question.
 
 Terms: ``expected`` is the reference, and ``given`` is the response. The *final part* of a text follows its thoughts,
-and is narrowed to its last ``<answer>`` tag or ``####``. A *mark* is a box, such a tag or a ``####``. A *reading* is
-one interpretation of an ambiguous answer: "5!" is a factorial or 5. A value's *spelling* is its text without spacing
-and styling. A *label* is the letter of a choice. The *supported* languages are English and Chinese.
+and is narrowed to its last ``<answer>`` tag or ``####``. A *reading* is one interpretation of an ambiguous answer: "5!"
+is a factorial or 5. A value's *spelling* is its text without spacing and styling. A *label* is the letter of a choice.
+The *supported* languages are English and Chinese.
+
+A *mark* is a box, an ``<answer>`` tag or a ``####``. The option ``marked`` requires a mark, and ``is_enclosed`` tests
+for one. ``FoundAnswer.is_marked`` is a different test: it is true for a box, and after a phrase such as "Answer:".
 """
 
 import re
@@ -266,16 +269,16 @@ class Reference:
 
     @cached_property
     def _answer_text(self) -> str:
-        """The answer with decimal points."""
+        """``as_written``, with any decimal commas converted to points."""
         text = self.as_written
         return to_decimal_points(text) if self._has_commas or needs_decimal_commas(text) else text
 
     @cached_property
     def as_written(self) -> str:
-        """The whole text if it is only an answer; else the answer with which the solution ends."""
+        """The text of the answer, with its commas unchanged: "1/2" for "1/2", and "5" for "So it is 5."."""
         part = self._final_part
         is_prose = "\\boxed" in part or has_words(part) or not part.isascii() or _SHORT_WORD_PROSE.search(part)
-        if not is_prose or is_list_of_numbers(part):
+        if not is_prose or is_list_of_numbers(part):  # the whole part is the answer; of "\pi \approx 3.14", keep "\pi"
             return trimmed(" ".join(part.split())).partition("\\approx")[0]
         return next(iter(find_answer(part).readings), "")
 
@@ -294,7 +297,7 @@ class Reference:
         if not labels:
             return []
         letters = multi_select_letters(self._answer_text) or multi_select_letters(self._final_part)
-        return letters if {"A", "B", *letters} <= {*labels} else []
+        return letters if {"A", "B", *letters} <= {*labels} else []  # a real list of choices has at least A and B
 
     @cached_property
     def choice(self) -> Choice | None:
@@ -312,7 +315,10 @@ class Reference:
 
     @cached_property
     def is_unclear(self) -> bool:
-        """Whether the text has several ``$...$`` formulas and marks none, so that picking the answer is a guess."""
+        """Whether the text has several ``$...$`` formulas and marks none, so that picking the answer is a guess.
+
+        "$x=1$ is the minimum, while the maximum is $x=2$" is unclear. "$1$ and $2$" is not: its answer includes both.
+        """
         formulas = _IN_DOLLARS.findall(self._text)
         if len(formulas) < 2 or has_tag_or_hashes(self._text) or find_answer(self._final_part).is_marked:
             return False
@@ -326,8 +332,9 @@ class Reference:
         has_latex = any(symbol in part.replace("\\$", "") for symbol in "\\^=")
         if has_latex or find_answer(part).is_marked:
             return False
-        if read_value(part).is_numeric:
+        if read_value(part).is_numeric:  # "4 July" is a name, "5 apples" is not
             return bool(_PROPER_NOUN.search(part))
+        # "3-5", "Apollo 11" and "H2O" are names, "x + 1" is not.
         is_formula = part.isascii() and part == part.lower() and _FORMULA.search(part)
         return bool(_DATE_OR_RANGE.fullmatch(part) or has_words(part) or not is_formula)
 
@@ -376,7 +383,7 @@ class Response:
 
     @cached_property
     def marks(self) -> list[Response]:
-        """Each marked answer, even if retracted, as its own ``Response``. Empty if the only mark is a single box.
+        """Each mark, even if retracted, as its own ``Response``. Empty if the only mark is a single box.
 
         A mark that also appears in the question is a format example, and is skipped.
         """
@@ -407,7 +414,7 @@ class Response:
     @cached_property
     def _writes_commas(self) -> bool:
         """Whether the response uses decimal commas, judged by the reference column or else by text and question."""
-        if self._has_commas:
+        if self._has_commas:  # assume the column's notation, unless the response is in English or Chinese
             return not self._language.is_supported
         text = f"{self._question_text}\n{self._text}".replace("{,}", ",")
         may_have_commas = needs_decimal_commas(text) or is_list_or_decimal(text)
@@ -415,7 +422,10 @@ class Response:
 
     @cached_property
     def _writes_points(self) -> bool:
-        """Whether the response uses decimal points: it is English or Chinese, and the column has no decimal commas."""
+        """Whether the response uses decimal points: it is English or Chinese, and the column has no decimal commas.
+
+        If both this and ``_writes_commas`` are false, the notation is uncertain.
+        """
         if self._has_commas:
             return False
         if self._language is Language.UNKNOWN:
@@ -427,9 +437,9 @@ class Response:
         if _WORD_BETWEEN_VALUES.search(text) and self._language.is_unsupported:  # the word may mean "and"
             text = _WORD_BETWEEN_VALUES.sub(", ", text)
         texts = self._comma_readings(text)
-        if digits := number_word_to_digits(unwrapped(text)):
+        if digits := number_word_to_digits(unwrapped(text)):  # "five" is also 5
             texts.append(digits)
-        if _FULL_WIDTH_THOUSANDS.search(self._text):
+        if _FULL_WIDTH_THOUSANDS.search(self._text):  # "1，024", normalised to "1, 024", is also 1,024
             texts.append(_SPLIT_THOUSANDS.sub(",", text))
         return [*texts, *map(self.question.without_asked_magnitude, texts)]
 
@@ -461,7 +471,7 @@ class Response:
         """Read a number such as ``1,500`` or ``1.500``. ``converted`` is its German reading: 1.5 or 1500."""
         if self._writes_commas:  # a model may still write an English 1.500
             return [converted] if "," in text else [text, converted]
-        if self._language is Language.EUROPEAN_SCRIPT:
+        if self._language is Language.EUROPEAN_SCRIPT:  # the language may use either notation
             return [text, converted]
         return [text, to_decimal_points(text, converts_thousands=False)]
 
@@ -477,12 +487,12 @@ class Response:
 
     @cached_property
     def marked_letters(self) -> set[str]:
-        """The choice letters that the response boxes, announces, concludes with or starts with."""
+        """The letters that the response clearly chooses: in a box, as in "Answer: B" or "So B", or at its start."""
         return chosen_letters(self._part_without_question, accepts_mention=False)
 
     @cached_property
     def letters(self) -> set[str]:
-        """The marked choice letters, or else the letters mentioned last."""
+        """``marked_letters``, or else the letters that are mentioned last, as in "I like B a lot"."""
         return chosen_letters(self._part_without_question)
 
     def selects(self, letters: list[str]) -> bool:
@@ -557,14 +567,15 @@ class Question:
             return text
         letters = _letters_only(text)
         is_cut_off = sentence.end() == len(sentence.string) and text[-1] not in ".?!"
-        starts_original = is_cut_off and any(original.startswith(letters) for original in self._sentences)
-        return "" if letters in self._sentences or starts_original else text
+        is_cut_off_copy = is_cut_off and any(original.startswith(letters) for original in self._sentences)
+        return "" if letters in self._sentences or is_cut_off_copy else text
 
     def is_copied_by(self, given: Value, expected: Value) -> bool:
         """Tell whether a value that equals the reference only repeats an equation or an expression of the question."""
         if given.spelling == expected.spelling:
             return False
-        if expected.is_numeric and given.quantity and given.quantity.is_equation:  # its number may match by chance
+        # "x + 2 = 5" ends with the reference 5. It is a copy if the question has the same equation.
+        if expected.is_numeric and given.quantity and given.quantity.is_equation:
             return any(given.spelling == part.spelling for equation in self._expressions for part in equation.parts)
         result = given.parts[-1] if len(expected.parts) == 1 else given  # the 391 of "17 * 23, or 391"
         return any(self._is_restated(expression, result, expected) for expression in self._expressions)
@@ -576,9 +587,9 @@ class Question:
         """
         if _are_written_alike(given, expected):
             return False
-        # A written-out number is a copy only in the same form: 0.00001 answers "1 / 100000" for the reference 1e-05.
-        is_written_out = given.quantity and not given.quantity.number.is_fraction
-        if is_written_out and not _are_written_alike(given, expression):
+        # A number other than a fraction is a copy only in the question's notation: 0.00001 is no copy of "1 / 100000".
+        is_non_fraction = given.quantity and not given.quantity.number.is_fraction
+        if is_non_fraction and not _are_written_alike(given, expression):
             return False
         if _symbol_distance(given, expression) >= _symbol_distance(given, expected):
             return False
@@ -596,7 +607,7 @@ def _letters_only(sentence: str) -> str:
 
 
 def _are_written_alike(first: Value, second: Value) -> bool:
-    """Tell whether two values are numbers of one form. If they are equal, they differ only in a unit or in zeros."""
+    """Tell whether two numbers have the same notation: "5 cm" and "5.0" do, 50% and 0.5 do not, and fractions never."""
     if not (first.quantity and second.quantity):
         return False
     left, right = first.quantity.number, second.quantity.number

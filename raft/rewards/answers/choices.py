@@ -156,6 +156,7 @@ def separate_letters(text: str) -> str:
 
 def selects_choice(text: str, letters: list[str]) -> bool:
     """Tell whether a normalised response chooses exactly these letters, in order, and not as "A or C" or "A + C"."""
+    # Check how the last list of these letters is written: "A, C" passes, but "C, A" and "A or C" do not.
     for listing in reversed(_LETTER_LIST.findall(_unwrap_lines(text))):
         listed = _CAPITAL.findall(listing)
         if {*listed} == {*letters}:
@@ -182,7 +183,7 @@ def chosen_letters(text: str, *, accepts_mention: bool = True) -> set[str]:
         if letters or not accepts_mention:
             return letters
     # 3. A letter that is announced anywhere.
-    if letters := _announced_letters(text, answer_phrases(text, [])):
+    if letters := _announced_letters(text, answer_phrases(text, [])):  # with no boxes, the whole text is searched
         return letters
     # 4. A letter in the prose.
     if boxes:  # letters over 100 characters before a boxed value are probably the names of points
@@ -207,7 +208,7 @@ def _unwrap_lines(text: str) -> str:
 
 
 def _mask_a_and_i(text: str) -> str:
-    """Mask the article "A" and the pronoun "I"."""
+    """Hide the article "A" and the pronoun "I", which are not choices: "I think B" becomes "_ think B"."""
     return _PRONOUN.sub("_", _ARTICLE.sub("_", text))
 
 
@@ -216,14 +217,15 @@ def _leading_letters(text: str) -> set[str]:
     first = _FIRST_LETTER.match(text)
     if not first:
         return set()
-    letters, end = {(first[1] or first[2]).upper()}, first.end()
+    letters, end = {(first[1] or first[2]).upper()}, first.end()  # group 1 is a capital, group 2 a lower-case letter
     has_text = text.startswith((". ", ") ", ": "), end)
     while next_letter := _NEXT_LETTER.match(text, end):
         if not _continues_list(next_letter, has_text=has_text):
             break
         letters.add((next_letter[1] or next_letter[2]).upper())
         end = next_letter.end()
-    if item := _NEXT_ITEM.match(text, end):  # "A. Mars or B. Jupiter", or the next line of a list
+    # "A. Mars or B. Jupiter" lists both letters. On a new line, only the next letter of the alphabet counts.
+    if item := _NEXT_ITEM.match(text, end):
         _, line_break, letter = item.groups()
         if not line_break or ord(letter) == ord(max(letters)) + 1:
             letters.add(letter)
@@ -304,6 +306,7 @@ class _Sentence:
 
     @property
     def values(self) -> list[str]:
+        """The sentence's clauses without introductory words: ["24"] for "The answer is 24"."""
         return _offered_values(self.text)
 
     @property
@@ -315,7 +318,7 @@ class _Sentence:
 def final_guesses(response: str) -> list[str]:
     """List the different values that a response offers at its end, with no work between them.
 
-    The response guesses only if the list has several values.
+    "Maybe 389. Or 390. The answer is 391." gives 389, 390 and 391. A list of fewer than two values means no guessing.
     """
     # The last sentence must offer only plain values, all of one quantity: "x = 3 or x = 4", but not "x = 3 or y = 4".
     *earlier_texts, last_text = _closing_sentences(response) or [""]
@@ -344,7 +347,8 @@ def final_guesses(response: str) -> list[str]:
         return guesses
     if any(sentence.is_hedged for sentence in guessing_sentences):  # "Maybe 23. The answer is 24."
         return guesses
-    answer_wordings = (_without_number(last_text), "####")  # "The answer is 23. The answer is 24."
+    # An earlier value has the wording of the last one, or follows "####": "The answer is 23. The answer is 24."
+    answer_wordings = (_without_number(last_text), "####")
     return guesses if any(_without_number(sentence.text) in answer_wordings for sentence in guessing_sentences) else []
 
 
@@ -368,7 +372,7 @@ def _is_work_step(sentence: _Sentence, later_sentences: list[_Sentence], later_g
 
 
 def _closing_sentences(response: str) -> list[str]:
-    """List the normalised sentences at the end of a response. Each ``####`` or ``<answer>`` starts one, as ``####``."""
+    """List the normalised sentences at the end of a response. ``<answer>5</answer>`` becomes the sentence "#### 5"."""
     ending = after_retraction(response.rpartition("</think>")[2])[-MAX_LINE_LENGTH:]
     ending = normalised(plain_numbers(_NUMBERED_HEADING.sub("", ending)))
     ending = _HASHES_OR_TAG.sub("\n#### ", _LIST_MARKER.sub("", ending))
@@ -394,7 +398,7 @@ def _last_distinct(guesses: list[str]) -> list[str]:
 
 
 def _without_number(guess: str) -> str:
-    """Remove the number from a guess, which leaves the quantity that it is about, such as "x=" or "hours"."""
+    """Return what a guess is about: "x=" for "x = 3", "hours" for "5 hours", and "letter" for any choice letter."""
     return "letter" if only_letter(guess) else _NUMBER_CHARACTER.sub("", guess)
 
 

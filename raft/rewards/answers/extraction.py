@@ -164,8 +164,9 @@ class FoundAnswer:
 
     Attributes:
         readings: the most literal comes first. Empty if the text has no answer.
-        is_marked: whether a box or a phrase such as "Answer:" shows that it is the answer.
-        is_boxed: whether a box shows it.
+        is_marked: whether the answer is in a box or follows a phrase such as "Answer:". Tags and ``####`` do not set
+            this, since ``final_part`` has removed them.
+        is_boxed: whether the answer is in a box.
     """
 
     readings: tuple[str, ...]
@@ -240,22 +241,27 @@ def _narrow(text: str) -> tuple[str, bool]:
 def find_answer(part: str, question_numbers: Container[str] = ()) -> FoundAnswer:
     """Find the answer in a final part: in the last box or after the last "Answer:", else the last expression.
 
+    "Answer: 5", "So \\boxed{5}." and "She has 3, so 5 are left." all give the reading "5". Only the last is unmarked.
+
     Args:
         question_numbers: the numbers that appear in the question.
     """
     boxes = boxes_in(part)
     word_answer: tuple[str, ...] = ()  # an announced answer without any expression, such as "Answer: east"
+    # First try the answer phrases that follow the last box, starting with the last phrase.
     for phrase in answer_phrases(part, boxes):
         sentence, rest = _first_sentence(phrase)
         if _starts_reasoning(phrase, sentence, rest):
             continue
-        may_continue = _OPEN_ENDED.search(phrase[0]) and has_digit(rest)
+        may_end_later = _OPEN_ENDED.search(phrase[0]) and has_digit(rest)
         # If a box or a later number could be the answer, the phrase counts only if a value directly follows it.
-        is_strict = bool(boxes or may_continue)
+        is_strict = bool(boxes or may_end_later)
         if readings := _announced_readings(phrase[0], sentence, question_numbers, is_strict=is_strict):
             return FoundAnswer(readings, is_marked=True)
         if not (word_answer or boxes or has_digit(sentence)):
             word_answer = _reading_if_short(sentence)
+
+    # No phrase gave a value. Fall back to a box, the last expression, an announced word, or the whole of a short text.
     if boxes:
         return FoundAnswer(_boxed_readings(part, boxes), is_marked=True, is_boxed=True)
     if readings := _last_expression(part):
@@ -356,9 +362,10 @@ def _boxed_readings(part: str, boxes: list[Box]) -> tuple[str, ...]:
     listed_boxes = last_boxes(part, boxes)
     readings: list[str] = []
     # Try three lists of boxes as the answer: those in one sentence, those with only "and" or a comma between, and all.
+    # "\boxed{2} cats and \boxed{3} dogs" may mean "2, 3" or "3", but "\boxed{2} and \boxed{3}" means only "2, 3".
     for group in (last_boxes(part, boxes, _SAME_SENTENCE), listed_boxes, last_boxes(part, boxes, _ANYTHING)):
         if len(group) >= len(listed_boxes):
-            readings += _readings(Span(0, 0, ", ".join(map(trimmed, group)), is_latex=True))
+            readings += _readings(Span(0, 0, ", ".join(map(trimmed, group)), is_latex=True))  # the position is unused
     if scale_match := _SCALE_AFTER_BOX.match(part, boxes[-1].end):
         scaled = [f"{reading} {scale_match['scale']}" for reading in readings]
         readings = readings + scaled if scale_match["percent"] else scaled  # 3% may answer 3, but 3 million may not
@@ -417,7 +424,7 @@ def boxes_in(text: str) -> list[Box]:
     """List the boxes that are closed and not empty. For nested boxes, list only the innermost."""
     boxes = []
     for match in [*_BOX.finditer(text)][-MAX_MARKS:]:
-        if match[1]:
+        if match[1]:  # "\boxed 5", without braces
             boxes.append(Box(*match.span(), match[1]))
             continue
         end = _closing_brace(text, match.end())
@@ -466,14 +473,17 @@ def last_boxes(text: str, boxes: list[Box], between: re.Pattern[str] = _BETWEEN_
 
 
 def answer_phrases(text: str, boxes: list[Box]) -> list[re.Match[str]]:
-    """List the answer phrases after the last of ``boxes``, last first. Skip those that do not replace that box."""
+    """List the answer phrases, last first. With ``boxes``, list only those that follow the last box and overrule it."""
     box_end = boxes[-1].end if boxes else 0
     phrases = [*_ANSWER_PHRASE.finditer(text, box_end)][-MAX_MARKS:]
     return [phrase for phrase in reversed(phrases) if not boxes or _replaces_box(phrase, box_end)]
 
 
 def _replaces_box(phrase: re.Match[str], box_end: int) -> bool:
-    """Tell "Answer: 4" and "Oops, the answer is 4" from "We check our answer: 4 + 4 = 8"."""
+    """Tell whether an answer phrase overrules the box before it.
+
+    "Answer: 4", "The final answer is 4" and "Oops, the answer is 4" do. "We check our answer: 4 + 4 = 8" does not.
+    """
     text, start = phrase.string, phrase.start()
     is_label = ":" in phrase[0] and not _CHECKING.search(text[:start][-20:])
     is_final = "final" in text[max(start - len("final "), 0) : phrase.end()].lower()
@@ -499,7 +509,7 @@ def _mask_formulas(line: str) -> str:
     line, position = _FORMULA.sub(hide, line), 0
     while match := _INLINE_MATH.search(line, position):
         is_money = match[1][0].isdigit() and _PLAIN_WORD.search(LATEX_COMMAND.sub("", match[1]))
-        if is_money:
+        if is_money:  # "$5 and 6$" is no formula, but its second dollar may open one
             position = match.start() + 1
         else:
             position = match.end()
@@ -508,7 +518,10 @@ def _mask_formulas(line: str) -> str:
 
 
 def expressions_in(line: str) -> list[Span]:
-    """List the numbers and expressions between the words of a line. A final ``3 and 5`` is a single expression."""
+    """List the numbers and expressions between the words of a line. A final ``3 and 5`` is a single expression.
+
+    "She sold 48 clips, so 48 + 24 = 72 in all" gives "48" and "48 + 24 = 72". A value after "not" is skipped.
+    """
     prose, start = _mask_formulas(line), 0
     spans: list[Span] = []
     breaks = [match.span() for match in _WORD_OR_BREAK.finditer(prose) if not match["letters"] or _is_word(match, line)]

@@ -110,7 +110,10 @@ def plain_numbers(text: str) -> str:
 
 
 def normalised(text: str) -> str:
-    """Remove Markdown, write symbols as LaTeX and punctuation as ASCII, and put each formula on one line."""
+    """Remove Markdown, write symbols as LaTeX and punctuation as ASCII, and put each formula on one line.
+
+    ``**2π** cm²`` becomes ``2\\pi cm^{2}``.
+    """
     text = composed(text.translate(_SYMBOLS))  # Unicode composition: a letter and its accent become one character
     text = _SUPERSCRIPT_RUN.sub(lambda match: "^{" + match[0].translate(_SUPERSCRIPTS) + "}", text)
     text = DISPLAY_MATH.sub(lambda match: match[0].replace("\n", " "), text)
@@ -158,10 +161,10 @@ def num_open_brackets(text: str) -> int:
 def trimmed(text: str) -> str:
     """Remove the delimiters of LaTeX, and the punctuation and unpaired brackets at the ends of an expression."""
     text = _MATH_DELIMITER.sub("", text)[-MAX_LINE_LENGTH:]
-    while True:
+    while True:  # until nothing changes: "($x = 5$." becomes "x = 5"
         previous = text
         text = text.lstrip(" \n,:;=&!'").rstrip(" \n,:;'\\").removeprefix(". ")
-        if not text.endswith("\\right."):
+        if not text.endswith("\\right."):  # that point is LaTeX for an invisible bracket
             text = text.removesuffix(".")
         if num_unclosed := num_open_brackets(text):
             unpaired = ("(", "[", "{") if num_unclosed > 0 else (")", "]", "}")
@@ -296,7 +299,8 @@ def _translate_chinese(text: str) -> str:
 def reverse_verdicts_if_asked(text: str, response: str, question: str) -> str:
     """Make "A is false" choose A, and "B is right" reject B, if a Chinese question asks for the false statement.
 
-    ``text`` is the normalised ``response``. A single "B is right" means that B is the answer, so it is not reversed.
+    ``text`` is the normalised ``response``, in which A错误 has become "A is false". The result has "A is correct"
+    instead. A single "B is right" means that B is the answer, so it is not reversed.
     """
     judges_statements = " is false" in text or text.count(" is right") > 1
     if not (judges_statements and is_chinese(response) and _ASKS_FOR_FALSE.search("".join(question.split()))):
@@ -309,6 +313,7 @@ def _chinese_to_digits(number: str, *, may_omit_magnitude: bool) -> str:
     total = power = 0
     for digits, magnitudes in _CHINESE_TERM.findall(number):
         value = int(digits.removeprefix("零"))
+        # The 5 of 3万5 counts in the next lower power of ten after 万, and so is 5000.
         if may_omit_magnitude and len(digits) == 1 and not magnitudes:
             value *= 10 ** (power - 1)
         for magnitude in magnitudes:
@@ -330,7 +335,8 @@ def chinese_result_index(
 ) -> int:
     """Choose the answer among the expressions of a Chinese sentence; return its index.
 
-    Chinese puts the given quantities first and the result last, as in 3个人一共有12个, unless a remark follows.
+    Chinese puts the given quantities first and the result last, as in 3个人一共有12个 (3 people have 12 in total).
+    Expressions in a later remark, such as one that starts with 因为 (because), are ignored.
 
     Args:
         ends: where each expression ends.

@@ -3,7 +3,15 @@
 A comma is ambiguous: ``2,5`` is a decimal or a list, and ``1,500`` is 1.5 or 1500.
 
 ``read_number`` and ``same_number`` are the main functions. The functions after them collect evidence on what the commas
-of an expression mean; their callers decide. A *magnitude* is a word for a power of ten, such as "million".
+of an expression mean, and their callers decide. Each is true for examples such as these::
+
+    needs_decimal_commas       0,05   1.234,5
+    suggests_decimal_commas    0,05   1.234,5   0,125
+    is_list_or_decimal         2,5    0,125
+    has_thousands_or_decimal   1,500  1.500
+    needs_decimal_points       0.5    1,2,3
+
+A *magnitude* is a word for a power of ten, such as "million".
 """
 
 import re
@@ -146,7 +154,7 @@ def are_roundings(texts: list[str]) -> bool:
 def _is_rounded(exact: Number, rounded: Number) -> bool:
     """Tell whether ``rounded`` differs from ``exact`` by less than one unit of its last digit."""
     values = [exact.value]
-    if exact.is_percent != rounded.is_percent:
+    if exact.is_percent != rounded.is_percent:  # also compare 0.333 with 33% as 33.3 with 33
         values.append(exact.value / 100 if exact.is_percent else exact.value * 100)
     if rounded.is_fraction:  # a fraction has no last digit, so allow it an error of an eighth: 0.3 is about 1/3
         return any(abs(value - rounded.value) <= abs(rounded.value) / 8 for value in values)
@@ -205,7 +213,7 @@ def to_decimal_points(text: str, *, converts_thousands: bool = True) -> str:
             continue
         if _VALID_WITH_DECIMAL_COMMA.fullmatch(number[0]):
             text = text[: number.start()] + number[0].replace(".", "").replace(",", ".") + text[number.end() :]
-    return _IN_BRACKETS.sub(lambda pair: pair[0].replace(";", ","), text)
+    return _IN_BRACKETS.sub(lambda pair: pair[0].replace(";", ","), text)  # the point (2.5; 3) becomes (2.5, 3)
 
 
 def needs_decimal_commas(text: str) -> bool:

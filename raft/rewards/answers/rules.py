@@ -119,7 +119,8 @@ class Math:
     def __call__(self, candidate: Candidate) -> float | NoScore:
         cell = candidate.column(self.column)
         answers = accepted_answers(candidate, self.column, self.index_from)
-        has_several = isinstance(answers, list) and len(answers) > 1  # they may be alternatives, or parts of one answer
+        # This rule refuses a list such as [2, 3], whose items may be alternatives or the parts of one answer.
+        has_several = isinstance(answers, list) and len(answers) > 1
         if isinstance(cell, Mapping) or has_several:
             remedy = "name one field with column=NAME.FIELD, or write the parts of an answer as one text"
             return NoScore(f"was given an {self.column} that is not a text or a number", f"{cell!s:.80}; {remedy}")
@@ -261,7 +262,7 @@ class Exact:
     def _last_match(self, candidate: Candidate, answer: str) -> str:
         """Return the last match of ``pattern``, or its first group. A pattern with a think tag sees the thoughts."""
         text = candidate.completion.strip() if names_markup(self.pattern) else answer
-        if names_markup(self.pattern) and "<think" in self.pattern:
+        if names_markup(self.pattern) and "<think" in self.pattern:  # the prompt may have written the opening tag
             text = candidate.opening + text
         matches = [*re.finditer(self.pattern, text)]
         if not matches:
@@ -307,7 +308,7 @@ def _object_refusal(answer: object, column: str) -> NoScore:
 
 
 def _is_object_text(text: str) -> bool:
-    """Whether a text holds an object with named fields. An object with a single scalar field does not count."""
+    """Whether a text holds an object such as {"x": 1, "y": 2} or {"x": [1, 2]}. {"x": 1} counts as a plain answer."""
     value = parse_nested(_without_fence(text))
     if isinstance(value, dict) and len(value) == 1:
         return any(isinstance(item, dict | list) for item in value.values())
@@ -352,7 +353,7 @@ def accepted_answers(candidate: Candidate, column: str, index_from: str) -> list
         return texts
     if number in choices.values() and _has_type_of_choices(answer, number, candidate):  # the text of a choice
         return texts
-    # Do not guess whether indices start at 0 or 1. Only a 0 is unambiguous, so only the first choice could be rewarded.
+    # Do not guess whether indices start at 0 or 1. Refuse even a 0, or else only the first choice would be rewarded.
     remedy = "write the letter of the choice; rule:math and rule:exact also take index_from=0 or index_from=1"
     return NoScore(f"was given an {column} that is the {_INDEX_REASON}", f"{number} may count from 0 or 1; {remedy}")
 
@@ -375,12 +376,15 @@ def _has_type_of_choices(answer: object, text: str, prompt: Candidate) -> bool:
 
 
 def _has_qa_layout(fields: Mapping[str, object]) -> bool:
-    """Whether an object is an answer in the layout of SQuAD, NQ, MRQA or TriviaQA: texts with metadata."""
+    """Whether an object is an answer in the layout of a question-answering data set: texts with metadata."""
     filled = {str(name) for name, value in fields.items() if value is not None}
+    # SQuAD: {"text": ["Paris"], "answer_start": [3]}
     if "text" in fields and filled & {"answer_start", "answer_starts"}:
         return True
-    if "text" in fields and fields.keys() & _POSITION_FIELDS:  # entities have positions too, but also a label
+    # Natural Questions and MRQA: {"text": "Paris", "start_token": 3}, but not a named entity, which also has a "label"
+    if "text" in fields and fields.keys() & _POSITION_FIELDS:
         return all(map(_LOCATION_FIELD.fullmatch, filled - {*TEXT_FIELDS}))
+    # TriviaQA: {"value": "Paris", "aliases": ["City of Light"]}
     has_aliases = bool(filled & {"aliases", "normalized_aliases"})
     return has_aliases and (bool(filled & {"text", "value"}) or filled <= _TRIVIA_QA_FIELDS)
 
@@ -447,7 +451,7 @@ class Notation:
             warn_once(
                 f"the column {self.column} is read with decimal commas, because it has {example}. {_COMMA_REMEDY}."
             )
-        if self.has_commas is not None:
+        if self.has_commas is not None:  # some references, such as 0,05 or 0.5, have shown the notation
             return
         self._decide_by_language(rows, language)
         if language is Language.EUROPEAN_SCRIPT and (unclear := [*filter(has_thousands_or_decimal, answers)]):
@@ -457,7 +461,7 @@ class Notation:
             )
 
     def _decide_by_language(self, rows: Sequence[Sequence[str]], language: Language) -> None:
-        """Read ``2,5`` as a list, unless the questions are in another language than English or Chinese."""
+        """Read ``2,5`` as a list. If the questions are in an unsupported language, leave ``has_commas`` at None."""
         unclear_rows = [row for row in rows if any(map(is_list_or_decimal, row))]
         if not unclear_rows:
             return

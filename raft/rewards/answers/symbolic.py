@@ -95,7 +95,8 @@ def _within_limit[T](work: Callable[[], T], *, otherwise: T) -> T:
         return otherwise
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
-        signal.signal(signal.SIGVTALRM, previous if callable(previous) else signal.SIG_IGN)  # SIG_DFL would kill us
+        # Without an earlier handler, ignore the signal: by default, a late one would end the process.
+        signal.signal(signal.SIGVTALRM, previous if callable(previous) else signal.SIG_IGN)
 
 
 def _are_close(left: Any, right: Any) -> bool:
@@ -105,7 +106,7 @@ def _are_close(left: Any, right: Any) -> bool:
         first, second = left.doit().evalf(chop=False), right.doit().evalf(chop=False)
         # Both tests say "not greater", so that a NaN counts as close.
         if first.is_zero:
-            return not abs(complex(second)) > 1e-99  # SymPy's residue of x - x
+            return not abs(complex(second)) > 1e-99  # SymPy may evaluate a difference of equal terms to a tiny number
         return not abs(complex(second / first) - 1) > _RELATIVE_TOLERANCE
     except TypeError, ValueError, OverflowError:
         return True

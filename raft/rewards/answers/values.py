@@ -125,8 +125,8 @@ class Brackets:
     opening: str
     closing: str
     is_union: bool
-    numbers: tuple[Value, ...]  # the items in their order, if all are numbers
-    interval: str | None  # the text without "x \in", unless it starts or ends with a set
+    numbers: tuple[Value, ...]  # 1 and 2 for (1, 2); empty after "x \in", or if an item is not a number
+    interval: str | None  # "[1, 2)" for "x \in [1, 2)"; None if the text starts or ends with a set
 
     @property
     def is_set(self) -> bool:
@@ -159,7 +159,7 @@ class Inequality:
         match = _INEQUALITY.fullmatch(unwrapped(text))
         if not match:
             return None
-        low, low_sign, variable, high_sign, high = match.groups("")
+        low, low_sign, variable, high_sign, high = match.groups("")  # a side that is missing gives ""
         is_greater_sign = [sign.startswith((">", "\\g")) for sign in (low_sign, high_sign) if sign]
         if len(set(is_greater_sign)) != 1:  # no sign, or opposite signs
             return None
@@ -287,6 +287,7 @@ def _same_form(expected: Value, given: Value) -> bool | None:
         case Name(), _:  # a name matches only by its spelling, which the caller has compared
             return False
         case Time() as left, Time() as right:
+            # 8:00 equals both 8 am and 8 pm, but those two differ.
             return (left.hour, left.minute) == (right.hour, right.minute) and {left.half, right.half} != {"a", "p"}
         case Ratio(terms), Ratio(others):  # cross-multiply, so that 2:4:6 equals 1:2:3
             return any(others) and [term * sum(others) for term in terms] == [other * sum(terms) for other in others]
@@ -294,12 +295,14 @@ def _same_form(expected: Value, given: Value) -> bool | None:
             return False
         case Brackets() as brackets, Brackets() as other_brackets:
             return _same_brackets(brackets, other_brackets)
+        # An interval against inequalities, in either order: (0, 4) equals 0 < x < 4. The pattern str(...) skips None.
         case Brackets(interval=str(interval)), Inequality(interval=str(solution)) | MultiPart(interval=str(solution)):
             return _same_formula(interval, solution)
         case Inequality(interval=str(solution)) | MultiPart(interval=str(solution)), Brackets(interval=str(interval)):
             return _same_formula(interval, solution)
         case MultiPart(parts), MultiPart(other_parts) if len(parts) == len(other_parts) <= MAX_PARTS:
             return _same_in_any_order(parts, other_parts)
+        # The reference "a = 4, b = 9" against the point (4, 9).
         case MultiPart(point=str(point)), _ if len(given.parts) == 1 and given.latex.startswith(("(", "\\left(")):
             return _same_formula(point, given.latex)  # math-verify would ignore the order of the variables
     return None
@@ -312,9 +315,9 @@ def _same_numbers(expected: Value, given: Value) -> bool | None:
     left, right = expected.quantity, given.quantity
     if left is None or right is None:
         return False  # the lists differ in length
-    if left.is_equation:
+    if left.is_equation:  # the reference x + y = 5 must be compared as a formula
         return None
-    if left.variable and right.variable and left.variable != right.variable:
+    if left.variable and right.variable and left.variable != right.variable:  # x = 5 is not y = 5
         return False
     return same_number(left.number, right.number)
 
@@ -342,7 +345,7 @@ def _same_in_any_order(expected: tuple[Value, ...], given: tuple[Value, ...]) ->
 
 
 def is_finished(given: Value, expected: Value) -> bool:
-    """Tell whether an answer that equals the reference is worked out as far: ``17 * 23`` is not, if that is 391.
+    """Tell whether an answer that equals the reference is fully worked out: ``17 * 23`` is not, for the reference 391.
 
     A formula has many valid spellings, such as ``1/e`` and ``e^{-1}``, so only the form of a number is judged.
     """
@@ -350,7 +353,7 @@ def is_finished(given: Value, expected: Value) -> bool:
         return all(any(is_finished(part, expected_part) for expected_part in expected.parts) for part in given.parts)
     if given.spelling == expected.spelling or isinstance(given.form, Time | Ratio | Numeral):
         return True
-    if _CALCULUS.search(_right_side(given.parts[-1])) and not _CALCULUS.search(expected.latex):
+    if _CALCULUS.search(_right_side(given.parts[-1])) and not _CALCULUS.search(expected.latex):  # an unsolved integral
         return False
     if not (expected.is_numeric and expected.quantity):
         return True
@@ -390,7 +393,10 @@ def _has_digits_of(given: Value, expected: Number, *, allows_fraction: bool) -> 
 
 
 def _abbreviates(given: Value, expected: Number) -> bool:
-    """Tell whether an answer is a short form of the number, not plain arithmetic, such as ``2^{10}`` for 1024."""
+    """Tell whether an answer is a short form of the number: ``2^{10}`` is one for 1024, but ``32 * 32`` is not.
+
+    A short form needs more than plain arithmetic, and has no more symbols than the number has digits.
+    """
     symbols = _ARITHMETIC_SIGN.sub("", _right_side(given))
     num_digits = sum(map(str.isdigit, str(expected.value)))
     return not symbols.isdigit() and len(_SYMBOL.findall(symbols)) <= num_digits
