@@ -3,7 +3,8 @@
 * A sample is *cut off* if it reached a length limit. Favouring it teaches the model not to stop, so selection discards
   it, and the other algorithms rank it below the finished samples. If all samples are cut off, their rewards decide.
 * A bad sample must not be selected merely because all its competitors are as bad. A *checker*, a reward that says
-  whether a response is correct, marks such samples. A plain reward function does not, but *low ties* reveal them.
+  whether a response is correct, marks such samples. A plain reward function does not, so a *low tie* counts as wrong:
+  a low score that several samples share, such as the 0 of a 0/1 reward.
 * A sample is *aborted* if the model wrote something that prevents continuing or encoding it. It counts as cut off.
 
 A *group* is the samples that compete for selection: those of one prompt, or the whole batch under
@@ -80,6 +81,8 @@ def with_cut_off_last(samples: Sequence[Sample], prompts: Sequence[Hashable], re
 
     If a finished sample is wrong (by a checker, or by a low tie), nothing is subtracted, so that the wrong sample is
     not favoured either. A prompt without a finished sample keeps its rewards.
+
+    With a standard deviation of 2, the rewards [5, 3, 9 (cut off)] become [5, 3, 1], or [5, 3, 3] if the 3 is wrong.
     """
     values = np.array(rewards, dtype=np.float64)  # None becomes NaN
     groups: dict[Hashable, list[int]] = {}  # the indices of the samples that have a reward, by prompt
@@ -124,17 +127,17 @@ def resolve_cut_off(
     Args:
         prompts: equal for the samples of one prompt.
         strategy, batch_size, per_prompt: ``--collection_strategy``, ``--raft_batch_size`` and ``--keep_per_prompt``.
-        skips: a switch for groups whose finished samples are far worse than their cut-off samples. True: discard those
-            too, even if the group then has nothing to train on. False: restore the cut-off samples instead.
+        skips: a switch for groups whose finished samples are far worse than their cut-off samples. True: discard the
+            far worse samples too, even if the group then has nothing to train on. False: restore the cut-off samples.
     """
     num_kept = batch_size if strategy == "top" else per_prompt
     groups: dict[Hashable, list[Sample]] = {}
     for prompt, sample in zip(prompts, samples, strict=True):
-        groups.setdefault(None if strategy == "top" else prompt, []).append(sample)
+        groups.setdefault(None if strategy == "top" else prompt, []).append(sample)  # top: one group, with key None
 
     for group in groups.values():
         _restore(sample for sample in group if sample.discarded == OUTDONE)  # undo any earlier call, and decide again
-        if strategy == "random":  # this control must depend neither on rewards nor on lengths
+        if strategy == "random":  # random selection is a baseline, which must depend neither on rewards nor on lengths
             _restore(_discarded_as_cut_off(group))
             continue
 
@@ -278,7 +281,8 @@ def discard_low_ties(
 ) -> None:
     """If a sample that would be selected has a low tie, discard its group's samples up to that score.
 
-    A sample that a checker calls correct stays.
+    With ``num_kept`` 1 and a 0/1 reward, a group with the scores [0, 0, 0] is discarded whole, and one with [1, 0, 0]
+    loses nothing. A sample that a checker calls correct stays.
 
     Args:
         scores: one per sample, without penalties; NaN for a sample without a score.

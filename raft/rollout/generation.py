@@ -52,7 +52,10 @@ class SamplingParams:
         return replace(self, stop=self.stop or stop_strings(tokenizer))
 
     def limit(self, random_key: Sequence[int]) -> int:
-        """Return the maximum length of the response with this seed. A random limit never changes earlier tokens."""
+        """Return the maximum length of the response with this seed: ``max_tokens``, or a random length up to that.
+
+        The length has its own random generator, so it does not change which tokens are sampled.
+        """
         if self.max_tokens_from is None:
             return self.max_tokens
         num_lengths = self.max_tokens - self.max_tokens_from + 1
@@ -69,7 +72,10 @@ class GeneratedResponse:
     exits: list[Exit] = field(default_factory=list)  # only if ``Backend.notes_exits`` is set
 
     def as_json(self) -> list[Any]:
-        """Return the record that a run stores for a resume. Its third item is None; multi-turn episodes use it."""
+        """Return the record that a run stores for a resume: [tokens, finish reason, None, logprobs, exits].
+
+        Empty items at the end are omitted. The None is the place at which the record of an episode has its turns.
+        """
         if self.exits:
             return [self.tokens, self.finish_reason, None, self.logprobs, [[*item] for item in self.exits]]
         if self.logprobs:
@@ -100,7 +106,7 @@ class Exit(NamedTuple):
 
 
 def likeliest_exits(tokens: Sequence[int], steps: Iterable[Step]) -> list[Exit]:
-    """Find a response's exits with the likeliest beginnings. Stops reading ``steps`` once no later exit can win."""
+    """Find a response's exits with the likeliest beginnings. ``steps`` has one entry per token."""
     exits, prefix_logprob = list[Exit](), 0.0
     for position, (drawn, step) in enumerate(zip(tokens[:LONG_RESPONSE], steps, strict=False)):
         alternatives = (
@@ -109,6 +115,7 @@ def likeliest_exits(tokens: Sequence[int], steps: Iterable[Step]) -> list[Exit]:
         possible = (item for item in alternatives if item.logprob > float("-inf"))
         exits = nlargest(MAX_EXITS, [*exits, *possible], key=lambda item: item.logprob)
         prefix_logprob += step[drawn]
+        # No later exit is likelier than the tokens so far, so none could replace the least likely one that is kept.
         if len(exits) == MAX_EXITS and prefix_logprob <= exits[-1].logprob:
             break
     return exits
@@ -240,7 +247,8 @@ class StopStrings:
         """Whether the last token completes a stop string; few tokens can, and only these need decoding."""
         if not self._stop:
             return False
-        # A token may complete a stop string if it is blank, is part of a character, or has a stop's last character.
+        # A token may complete a stop string if it is blank, is part of a character (which decodes as U+FFFD), or
+        # contains the last character of a stop string, such as ">" for "</answer>". The answer is cached per token.
         if (last := tokens[-1]) not in self._may_complete_stop:
             text = self._tokenizer.decode([last, last], skip_special_tokens=True)  # twice: the first may lose its space
             self._may_complete_stop[last] = (

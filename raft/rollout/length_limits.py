@@ -18,7 +18,7 @@ _NUM_MEASURED = 1000  # prompts to tokenise for the 99th percentile
 _OUTLIER_FACTOR = 2.0  # a prompt is an outlier above N times the 99th percentile of prompt lengths
 _ROUNDED_TO = 32  # tokens
 _PROMPT_MARGIN = 1.1  # a prompt that was not measured may be a little longer than the measured ones
-_RESPONSE_MARGIN = 1.25  # so may a later response
+_RESPONSE_MARGIN = 1.25  # a response in training may be longer than the trial responses
 _MIN_ENDED_FRACTION = 0.9  # if fewer trial responses have ended, the limit must stay at its maximum
 _MIN_EOS_RATE = 0.1  # a model that ends at most this fraction of its responses counts as a base model without EOS
 _MIN_EOS_RATE_RAW = 0.5  # the same for --template raw, where a text is expected to run up to the limit
@@ -42,7 +42,7 @@ def prompt_limit(
     Args:
         least: the minimum limit to return.
         room: maximum prompt tokens that fit in the model's context.
-        reserved: the value of ``--output_max_length`` if the user has set it.
+        reserved: the value of ``--output_max_length`` if the user has set it; only decides the error's advice.
 
     Raises:
         UserError: if no prompt fits.
@@ -51,10 +51,12 @@ def prompt_limit(
     def sorted_lengths(subset: Sequence[Row]) -> list[int]:
         measured = []
         for row in subset:
-            with suppress(UserError):  # encoding all rows reports those that the template rejects
+            with suppress(UserError):  # skip a row that the template rejects; encode_prompts reports it later
                 measured.append(len(template.encode_prompt(row.with_system(system).messages)))
         return sorted(measured)
 
+    # Find the longest prompt that fits and is no outlier. If the 99th percentile is 300 tokens, a prompt of 550 counts,
+    # and one of 5,000 does not.
     typical = sorted_lengths(spread(rows, _NUM_MEASURED))
     if not typical:
         return least
@@ -62,7 +64,7 @@ def prompt_limit(
     cutoff = min(_OUTLIER_FACTOR * percentile_99, room)
     all_measured = typical + sorted_lengths(longest_and_sampled_rows(rows))
     needed = max((length for length in all_measured if length <= cutoff), default=0)
-    if not needed and shortest > least:
+    if not needed and shortest > least:  # no measured prompt fits in ``room``, nor in the minimum limit
         fix = "lower --output_max_length" if shortest < room + reserved else "use a model with a longer context"
         raise UserError(
             f"every prompt is too long for the model's context: the shortest has {shortest} tokens, and {max(room, 0)} "
@@ -80,7 +82,7 @@ def response_limit(responses: Sequence[GeneratedResponse], *, least: int, most: 
         least: the minimum limit. Also returned if a model without a chat template does not end its responses.
         template: the value of ``--template``.
     """
-    lengths = [len(response.tokens) for response in responses if response.finish_reason != "length"]
+    lengths = [len(response.tokens) for response in responses if response.finish_reason != "length"]  # not cut off
     if template != "chat" and not ends_responses(len(lengths), len(responses), is_raw=template == "raw"):
         return least
     if len(lengths) < _MIN_ENDED_FRACTION * len(responses):

@@ -140,6 +140,7 @@ def encode_prompts(
     """
 
     def encode_row(row: Row, _: Tally) -> Parts | None:
+        """Encode one row; None if its prompt is too long."""
         with row.named():
             text = template.render_prompt(row.messages)
             tokens = array("i", template.encode_rendered(text))
@@ -186,6 +187,7 @@ def prompt_tail(template: ConversationTemplate, messages: Sequence[Message]) -> 
     """Return the template's text after the last message, such as the header of the assistant's turn.
 
     The last message is replaced by a marker text that no template contains, and the result is what follows the marker.
+    For ChatML, that is "<|im_end|>", a line break, "<|im_start|>assistant" and another line break.
     """
     with_marker = [*messages[:-1], {**messages[-1], "content": PROBE}]
     return _tail(template, json.dumps(with_marker), run_time())  # as JSON, because the cache needs hashable arguments
@@ -203,8 +205,8 @@ def _tail(template: ConversationTemplate, messages_json: str, *cache_key: object
 def draw_prompts(num_prompts: int, *, seed: int, cursor: int, count: int) -> list[int]:
     """Return the prompt indices at positions ``cursor`` to ``cursor + count - 1`` of all epochs.
 
-    Position p is entry ``p % num_prompts`` of the permutation of epoch ``p // num_prompts``: one number restores the
-    order, and no prompt is dropped when an epoch ends.
+    The epochs form one endless sequence, each with its own permutation. With 10 prompts, cursor 8 and count 4 give the
+    last two prompts of epoch 0 and the first two of epoch 1. A resumed run therefore needs only the cursor.
     """
     indices: list[int] = []
     while len(indices) < count:

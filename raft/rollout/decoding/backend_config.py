@@ -24,11 +24,11 @@ PARALLEL = {
 }  # fmt: skip
 """vLLM arguments that would start more processes."""
 
-VLLM_TEMPERATURES = (0.01, 2.0)  # vLLM raises a lower one silently, and refuses a higher one
+VLLM_TEMPERATURES = (0.01, 2.0)  # vLLM silently increases a temperature below this range, and refuses one above it
 
 
 def refuse_for_vllm(settings: Mapping[str, Any]) -> None:
-    """Raise UserError for the first of a command's flags whose value vLLM does not support."""
+    """Raise UserError if a temperature among a command's flags is neither 0 (greedy) nor in vLLM's range."""
     low, high = VLLM_TEMPERATURES
     for name, value in settings.items():
         if name.endswith("temperature") and value and not low <= value <= high:
@@ -116,7 +116,7 @@ class BackendConfig(Group):
         return self.rollout_backend == "vllm" or self.sampling_weights == "layers"
 
     def llm_arguments(self) -> dict[str, Any]:
-        """Parse ``vllm_options`` to keyword arguments.
+        """Parse ``vllm_options`` to keyword arguments: ["enforce_eager=true"] gives {"enforce_eager": True}.
 
         Raises:
             UserError: for the first option that is malformed or set by another flag, or that adds processes.

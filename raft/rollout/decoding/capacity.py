@@ -54,7 +54,10 @@ class GpuMemory:
 
     @property
     def spare(self) -> int:
-        """The bytes that sampling may take. On a nearly full GPU, this is half of what is free."""
+        """The bytes that sampling may take: enough to reach ``MAX_FILLED_FRACTION``, or half of those free if more.
+
+        Of 80 GB, 44 are spare if 20 are held, and 5 are spare if 70 are held.
+        """
         return max(0, int(MAX_FILLED_FRACTION * self.total) - self.held, (self.total - self.held) // 2)
 
     def tightest(self) -> GpuMemory:
@@ -94,7 +97,8 @@ def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: 
     per_rank = ceil(num_samples / num_processes)
     if may_pack(model.config):  # a model that can run without padding can also use continuous batching
         return min(limit, per_rank)
-    num_batches = ceil(per_rank / limit)  # this model needs fixed batches: equally many for each rank
+    # Other models sample in chunks of equal size: 300 responses per rank with a limit of 256 give 2 chunks of 150.
+    num_batches = ceil(per_rank / limit)
     return ceil(per_rank / num_batches)
 
 
@@ -106,7 +110,7 @@ def vllm_weights(backend: BackendConfig, model: Any, dtype: torch.dtype) -> int:
 
 
 def with_vllm_memory(backend: BackendConfig, room: GpuMemory, model: Any, dtype: torch.dtype) -> BackendConfig:
-    """Give vLLM all spare memory, and in any case more than its weights need, unless a flag sets its fraction."""
+    """Set ``--vllm_gpu_memory_utilization`` if it is unset: the spare memory, or more if vLLM's weights need it."""
     if backend.vllm_gpu_memory_utilization:
         return backend
     fraction = max(room.spare / room.total, vllm_weights(backend, model, dtype) / room.total + VLLM_MIN_CACHE_FRACTION)
@@ -143,12 +147,13 @@ def default_rollout_batch_size(
     limit = min(power_of_two, MAX_SLOTS if device.type == "cuda" else MAX_SLOTS_ON_CPU)
     if num_processes == 1:
         return limit
+    # With 600 samples, 2 ranks and a limit of 256, this gives 4 chunks of 150, so 2 for each rank.
     num_chunks = num_processes * ceil(num_samples / (num_processes * limit))
     return ceil(num_samples / num_chunks)
 
 
 def fitting_batch_size(model: Any, width: int, num_samples: int | None = None) -> int:
-    """Choose the responses per batch of a loaded model; the same on all ranks.
+    """Call :func:`default_rollout_batch_size` with a loaded model's measured cache size. All ranks get one result.
 
     Args:
         num_samples: responses to distribute over the ranks; None: choose as for one process.

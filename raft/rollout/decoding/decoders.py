@@ -51,7 +51,9 @@ Prompts = Sequence[Sequence[int]]
 class Decoder(Protocol):
     """A batch of unfinished responses.
 
-    Callers remove finished rows once the fraction of running rows has fallen to ``compacts_below``.
+    Attributes:
+        compacts_below: the fraction of running rows at which the caller removes the finished rows with :meth:`keep`.
+            With 7/8, a batch of 64 rows shrinks once 8 of them have finished.
     """
 
     compacts_below: float
@@ -147,6 +149,7 @@ class CudaGraphs:
     def __init__(self, model: Any) -> None:
         self._model = model
         self._pool: Any = None  # memory that all graphs share: one runs at a time
+        # By number of rows: the graph and the tensor that it writes the logits to; None if the capture has failed.
         self._captured: dict[int, tuple[Any, torch.Tensor] | None] = {}
         self._num_rows = self._width = 0
         self.layers: list[StaticLayer] = []
@@ -198,7 +201,8 @@ class CudaGraphs:
 
     def _run(self, size: int) -> torch.Tensor:
         """Run the step for the first ``size`` rows, by its graph if possible."""
-        is_on_gpu = self._tokens.is_cuda and self._model.get_input_embeddings().weight.numel()  # empty under ZeRO-3
+        # A graph needs weights that stay on the GPU. Those that ZeRO-3 gathers layer by layer are empty between uses.
+        is_on_gpu = self._tokens.is_cuda and self._model.get_input_embeddings().weight.numel()
         if not is_on_gpu or hasattr(self._model, "raft_graph_fault"):
             return self._forward(size)
         if size not in self._captured:
@@ -374,7 +378,7 @@ def _causes_sync(name: str, args: Sequence[Any], kwargs: Mapping[str, Any], tens
 
 
 def check_drawn(largest: int, num_ids: int) -> None:
-    """Raise UserError if the ``largest`` sampled token is invalid: ``draw_tokens`` marks non-finite logits that way."""
+    """Raise UserError if the ``largest`` sampled ID is ``num_ids`` or more, as it is after non-finite logits."""
     if largest >= num_ids:
         raise UserError(
             "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
@@ -417,7 +421,7 @@ def _groups_by_length(model: Any, texts: Prompts, *, use_cache: bool) -> list[tu
 
 
 class JoinedDecoder:
-    """Decodes all rows in one batch, from one prefill per prompt: each row has its state and a left-padded KV cache."""
+    """Prefills one batch per prompt length, joins their caches, and then decodes all rows in one batch."""
 
     compacts_below = 7 / 8
 
@@ -425,7 +429,7 @@ class JoinedDecoder:
         logits, self._cache, self._mask = prefill_by_length(model, prompts, shared_prefix_length(model, prompts))
         self._model, self.logits = model, logits[rows]
         self._has_attention = any(hasattr(layer, "keys") for layer in self._cache.layers)
-        self.keep(rows)
+        self.keep(rows)  # the cache has one row per prompt, which this repeats for each of the prompt's responses
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""
@@ -450,13 +454,14 @@ class GroupedDecoder:
 
     def __init__(self, model: Any, prompts: Prompts, rows: torch.Tensor) -> None:
         self._groups = _groups_by_length(model, [prompts[i] for i in rows.tolist()], use_cache=self.use_cache)
-        self._active = torch.arange(len(rows), device=rows.device)
+        self._active = torch.arange(len(rows), device=rows.device)  # the original numbers of the rows that are kept
         # ``members`` are the row numbers of a group. argsort() undoes the grouping.
         order = torch.tensor([i for members, _ in self._groups for i in members], device=rows.device)
         self.logits = torch.cat([group.logits for _, group in self._groups])[order.argsort()]
 
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""
+        # A row that keep() has removed is still computed with its group, and gets the dummy token 0.
         all_tokens = tokens.new_zeros(len(self.logits)).index_copy_(0, self._active, tokens)
         logits = torch.empty_like(self.logits)
         for members, group in self._groups:
@@ -499,6 +504,7 @@ def decoder_kind(model: Any) -> DecoderClass:
 
 
 def _matches_expected(model: Any, kind: DecoderClass, expected: torch.Tensor) -> bool:
+    """Whether a decoder runs on this model without an error, and gives the ``expected`` logits up to rounding."""
     try:
         errors = (_trial_logits(model, kind) - expected).norm(dim=1) / expected.norm(dim=1)
     except (RuntimeError, TypeError, ValueError, AttributeError, LookupError, StopIteration) as error:
@@ -541,9 +547,9 @@ class LongRopeDecoder:
         self, model: Any, prompts: Sequence[Sequence[int]], rows: torch.Tensor, switch: int, max_new_tokens: int
     ) -> None:
         self._model, self._switch, self._capacity, self._device = model, switch, max_new_tokens, rows.device
-        self._texts = [[*prompts[i]] for i in rows.tolist()]
-        self._active = [*range(len(rows))]
-        self._batches: list[tuple[list[int], EagerDecoder]] = []
+        self._texts = [[*prompts[i]] for i in rows.tolist()]  # each row's prompt and response so far
+        self._active = [*range(len(rows))]  # the rows that are kept, as indices in _texts
+        self._batches: list[tuple[list[int], EagerDecoder]] = []  # each batch's indices in _texts, and its decoder
         short = [i for i in self._active if len(self._texts[i]) <= switch]
         long = [i for i in self._active if len(self._texts[i]) > switch]
         short_logits = self._start(short)
@@ -574,12 +580,13 @@ class LongRopeDecoder:
             return {}
         row_of_text: dict[tuple[int, ...], int] = {}
         rows = [row_of_text.setdefault(tuple(self._texts[i]), len(row_of_text)) for i in members]
-        logits, cache, mask = prefill(self._model, [*row_of_text], 0)
+        logits, cache, mask = prefill(self._model, [*row_of_text], 0)  # any ID serves as padding
         decoder = EagerDecoder(self._model, cache, torch.tensor(rows, device=self._device), mask, self._capacity)
         self._batches.append((members, decoder))
         return {i: logits[row] for i, row in zip(members, rows, strict=True)}
 
     def _keep_only(self, kept: set[int]) -> None:
+        """Remove all other rows from their batches, and drop the batches that become empty."""
         batches = []
         for members, decoder in self._batches:
             kept_rows = [row for row, i in enumerate(members) if i in kept]

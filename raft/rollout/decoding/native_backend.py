@@ -67,13 +67,13 @@ class NativeBackend(Backend):
     """
 
     def __init__(self, tokenizer: Any, *, merges: bool = False, merges_experts: bool = False) -> None:
-        self.identity = []  # part of the keys of saved samples; empty, so that stored runs can still resume
+        self.identity = []  # this backend adds nothing to the journal keys of its samples
         self._tokenizer, self._merges = tokenizer, merges
         self._merges_experts = merges or merges_experts
         self._fp16_cache = Fp16Cache() if merges else None  # weight copies that later rollouts reuse
         self._model: Any = None
         self._graphs: CudaGraphs | None = None
-        self._takes_slots: dict[bool, bool] = {}  # cached answers of streams(), by its ``ignores_window``
+        self._takes_slots: dict[bool, bool] = {}  # whether a sliding window is ignored -> the answer of streams()
 
     @property
     def model(self) -> Any:
@@ -111,7 +111,8 @@ class NativeBackend(Backend):
                 for response in self.generate(prompts, rows[part], random_keys[part], sampling, on_tokens)
             ]
         uniforms = torch.from_numpy(np.stack([uniforms_of(key, sampling) for key in random_keys]))
-        new_index = {prompt: i for i, prompt in enumerate(dict.fromkeys(rows))}  # of the prompts that this batch needs
+        # Pass on only the prompts that this batch needs: the rows [5, 5, 9] become [0, 0, 1], with prompts 5 and 9.
+        new_index = {prompt: i for i, prompt in enumerate(dict.fromkeys(rows))}
         on_ended = self.on_ended
         try:
             return generate(
@@ -145,7 +146,7 @@ class NativeBackend(Backend):
     def streams(self, length: int | None = None) -> bool:
         """See :class:`Backend`. The answer comes from a self-test of the model in slots, and is cached."""
         config = self._model.config
-        # A sliding window rules out slots, but can be ignored if it covers all ``length`` tokens of a row.
+        # A sliding window rules out slots, unless it covers a whole row, such as a window of 4,096 for 1,000 tokens.
         ignores_window = length is not None and not has_full_attention(config) and has_full_attention(config, length)
         if ignores_window not in self._takes_slots:
             self._takes_slots[ignores_window] = takes_slots(self._model, length if ignores_window else None)
@@ -316,7 +317,12 @@ def generate(
 def _record_stops(
     stops: StopStrings, drawn: torch.Tensor, active: torch.Tensor, running: torch.Tensor, stopped: set[int]
 ) -> torch.Tensor:
-    """Mark the running rows (R,) whose last token completes a stop string, and add their responses to ``stopped``."""
+    """Return a mask (R,) of the running rows that have just completed a stop string. Also update ``stopped``.
+
+    Args:
+        drawn: the tokens so far of all responses.
+        active: for each row, the index of its response in ``drawn``. ``stopped`` holds such indices.
+    """
     has_stopped = torch.zeros_like(running)
     tails = drawn[active, -stops.window :].tolist()
     for row, (response, is_running, tail) in enumerate(zip(active.tolist(), running.tolist(), tails, strict=True)):
@@ -363,13 +369,16 @@ def _start(
     graphs: CudaGraphs | None,
 ) -> tuple[torch.Tensor, Decoder]:
     """Run the prefill. Return the logits (R, V) of every row's first token, and a decoder for the later tokens."""
-    if not has_kv_cache(model):  # such as a recurrent model; these decoders and LongRoPE's run their own prefill
+    # Two kinds of model have decoders that run their own prefill.
+    if not has_kv_cache(model):  # such as a recurrent model
         decoder = decoder_kind(model)(model, prompts, rows)
         return decoder.logits, decoder
     switch, length = rope_switch(model.config), max(map(len, prompts)) + sampling.max_tokens
-    if switch and length > switch:
+    if switch and length > switch:  # a model with LongRoPE, whose rows may outgrow its original context
         long_rope = LongRopeDecoder(model, prompts, rows, switch, sampling.max_tokens)
         return long_rope.logits, long_rope
+
+    # All other models share one prefill, and then get the fastest decoder that the model and the device allow.
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id, length)
     if can_graph(model, cache):
         return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
@@ -382,6 +391,7 @@ def _start(
 
 
 def _response(row: Sequence[int], end_ids: Sequence[int], is_stopped: bool) -> GeneratedResponse:
+    """Convert a row of tokens, padded with ``NO_TOKEN``. ``is_stopped``: a stop string has ended the response."""
     tokens = list(takewhile(lambda token: token != NO_TOKEN, row))
     if is_stopped:
         return GeneratedResponse(tokens, "stop")

@@ -42,7 +42,8 @@ Listener = Callable[[Prompts], Callable[[float], None]]
 """Called with the token rows of a forward pass. Returns a callback that takes the completed fraction of that pass."""
 
 _TOKENS_PER_PART = 2048  # with more, the activations no longer stay in a CPU's cache
-_MIN_PART_PER_PREFIX_TOKEN = 32  # a part ends only once it is N times the prefix that the next part would encode again
+# A new part must encode a shared prefix again. To end before a prompt that shares 100 tokens, a part needs 3,200.
+_MIN_PART_PER_PREFIX_TOKEN = 32
 _TOKENS_PER_PASS = 128  # the overhead of one more forward pass costs about as much as encoding N tokens
 _CAN_SHARE_PREFIX: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # the result of each model's self-test
 _LISTENER: ContextVar[Listener | None] = ContextVar("listener", default=None)
@@ -124,6 +125,8 @@ def _prefill_packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
     """Prefill the prompts as one packed row without padding, in which shared prefixes are encoded once."""
     device = model.get_input_embeddings().weight.device
     # Build the packed row from the pieces of the tree. A piece is a slice of one of the sorted prompts.
+    # The prompts "a b c d e" and "a b c d f" give the row "a b c d e f", with the positions 0 1 2 3 4 4.
+    # A prompt's last token is never shared, so that each prompt has its own logits.
     order = sorted(range(len(prompts)), key=lambda i: [*prompts[i]])
     pieces = prefix_tree([prompts[i] for i in order], [len(prompts[i]) - 1 for i in order])
     tokens, positions = list[int](), list[int]()
@@ -132,7 +135,8 @@ def _prefill_packed(model: Any, prompts: Sequence[Sequence[int]]) -> Encoded:
         tokens += prompts[order[piece.row]][piece.start : piece.end]
         positions += range(piece.start, piece.end)
 
-    # Find each prompt's columns (P, L) in the packed row: the path of its last piece, which overwrites earlier ones.
+    # Find each prompt's columns (P, L) in the packed row: 0 1 2 3 4 and 0 1 2 3 5 in the example.
+    # They are the path of the prompt's last piece, whose entry in this dictionary overwrites those of earlier pieces.
     path_of_prompt = {order[piece.row]: path for piece, path in zip(pieces, paths, strict=True)}
     columns, mask = (tensor.to(device) for tensor in pad_left([path_of_prompt[i] for i in range(len(prompts))], 0))
 
@@ -163,7 +167,7 @@ def shared_prefix_length(model: Any, prompts: Prompts) -> int:
     if _rope_depends_on_length(model.config, max(map(len, prompts))):
         return 0
     num_common = common_prefix_length([[*prompt[:-1]] for prompt in prompts])  # the last token must give the logits
-    num_passes = len({*map(len, prompts)})
+    num_passes = len({*map(len, prompts)})  # prefill_by_length runs one forward pass per distinct length
     num_saved_tokens = num_common * (len(prompts) - 1)
     if num_saved_tokens < _TOKENS_PER_PASS * num_passes:
         return 0
@@ -192,6 +196,8 @@ def prefill_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[to
     if num_shared:
         with reporting_progress(model, prefix):
             prefix_cache = _forward_from(model, torch.tensor(prefix, device=device))[1]
+
+    # Encode the rest of the prompts, one group of equal length at a time.
     order, logits, caches = list[int](), list[torch.Tensor](), list[Any]()
     for length in sorted({*map(len, prompts)}, reverse=True):
         members = [i for i, prompt in enumerate(prompts) if len(prompt) == length]
@@ -204,6 +210,7 @@ def prefill_by_length(model: Any, prompts: Prompts, num_shared: int) -> tuple[to
         order += members
         logits.append(group_logits)
         caches.append(cache)
+
     # Join the groups, and restore the order of the prompts.
     inverse, full_cache = torch.tensor(order, device=device).argsort(), join_caches(caches)
     del caches, cache  # free them before reorder_cache makes another copy
@@ -263,7 +270,7 @@ def reporting_progress(model: Any, texts: Prompts) -> Iterator[None]:
 
 
 def _layers(model: Any) -> Sequence[nn.Module]:
-    """Find the transformer layers; none if the model keeps them in an unusual way."""
+    """Find the transformer layers: the first ModuleList with ``num_hidden_layers`` entries, or [] without one."""
     num_layers = getattr(model.config.get_text_config(), "num_hidden_layers", None)
     lists = (module for module in model.modules() if isinstance(module, nn.ModuleList))
     return next(([*layers] for layers in lists if len(layers) == num_layers), [])

@@ -148,8 +148,12 @@ class _RankWork:
 def _reporting(
     backend: Backend, draw: Draw, total: int, on_ended: Callable[[int, GeneratedResponse], None] | None
 ) -> Iterator[Callable[[Sequence[int], GeneratedResponse], None]]:
-    """Yield a function that passes each response to ``on_ended`` once. The backend gets it too, to report earlier."""
-    unreported = {draw.key(number)[-1]: number for number in range(total)}  # a key ends with its sample's number
+    """Yield a function ``report(random key, response)``, which calls ``on_ended`` once per response.
+
+    A response can be reported twice: by the backend as soon as the response ends, and by the caller after its batch.
+    """
+    # The last item of a random key identifies the sample. With first_id 100, this is {100: 0, 101: 1, ...}.
+    unreported = {draw.key(number)[-1]: number for number in range(total)}
 
     def report(key: Sequence[int], response: GeneratedResponse) -> None:
         if on_ended and key[-1] in unreported:
@@ -172,6 +176,7 @@ def shared_chunks(
     settings = asdict(sampling)
 
     def key(number: int) -> list[Any]:
+        """List all that decides a chunk's responses. The journal reuses a stored chunk only if this is unchanged."""
         chunk = chunks[number]
         tokens = [list(prompts[i]) for i in chunk.prompt_indices]
         return [[*map(draw.key, chunk.sample_ids)], tokens, settings, *identity]
@@ -202,7 +207,8 @@ def in_sample_order(chunks: Sequence[Chunk], results: Sequence[Sequence[Any]]) -
 def share_of_rank(total: int, num_samples: int) -> list[int]:
     """Choose this rank's responses. Ranks get equal counts and mixed prompt lengths, and rarely split a prompt."""
     rank, num_ranks = distributed.rank(), distributed.world_size()
-    # Deal the prompts to the ranks in turn, and then cut that order into equal slices.
+    # Deal the prompts to the ranks in turn, and then cut that order into equal slices. With 3 prompts of 2 responses
+    # and 2 ranks, the order is 0 1 4 5 2 3: rank 0 gets the responses [0, 1, 4], and rank 1 gets [5, 2, 3].
     by_rank = sorted(range(total), key=lambda number: number // num_samples % num_ranks)
     return by_rank[total * rank // num_ranks : total * (rank + 1) // num_ranks]
 
@@ -210,7 +216,8 @@ def share_of_rank(total: int, num_samples: int) -> list[int]:
 class _SamplingBar:
     """A progress bar in tokens, since a whole batch may end in one step. An ended response counts as ``max_tokens``.
 
-    A prompt counts during its first prefill. vLLM does not report prefills, so its prompts count when a response ends.
+    A prompt adds its *cost* (:func:`_prefill_costs`) during its first prefill. vLLM does not report prefills, so it
+    adds a prompt's cost when a response to that prompt ends.
     """
 
     def __init__(self, bar: Any, max_tokens: int, costs: dict[int, int]) -> None:
@@ -238,6 +245,8 @@ class _SamplingBar:
 
     def finish(self, prompts: Prompts) -> None:
         """Advance the bar to the full ``max_tokens`` of each ended response. ``prompts`` has the prompt of each."""
+        # add_tokens() has already moved the bar by the sampled tokens. With max_tokens 100, a lone response that ends
+        # after 30 tokens moves it by the other 70.
         counted = min(self._num_unfinished, len(prompts) * self._max_tokens)
         self._num_unfinished -= counted
         self._advance(len(prompts) * self._max_tokens - counted + self._take_cost(prompts))
@@ -253,7 +262,7 @@ class _SamplingBar:
         if self._num_tokens and (seconds := self._bar.format_dict["elapsed"]):
             counts.append(f"{self._num_tokens:,} sampled, {self._num_tokens / seconds:,.0f} tokens/s")
         self._bar.set_postfix_str(", ".join(counts), refresh=False)
-        self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a batch is repeated after OOM
+        self._bar.update(min(num_tokens, self._bar.total - self._bar.n))  # a repeat after OOM must not overfill it
 
 
 def _prefill_costs(prompts: Prompts) -> dict[int, int]:

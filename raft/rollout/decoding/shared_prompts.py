@@ -119,7 +119,7 @@ class _Band:
         self._mask: torch.Tensor | None = None
 
     def keep(self, needed: Collection[int]) -> None:
-        """Drop the prompts that are not ``needed``, once they are a quarter of the band and worth a copy."""
+        """Drop the prompts that are not ``needed``. This copies the cache, so it waits until a quarter can go."""
         kept_rows = [row for row, prompt in enumerate(self.lengths) if prompt in needed]
         if 4 * len(kept_rows) <= 3 * len(self.lengths):
             self.lengths = {prompt: length for prompt, length in self.lengths.items() if prompt in needed}
@@ -137,6 +137,7 @@ class _Band:
         """Attend with all seats' queries (P * H * S, G, D). Return the outputs and their log-sum-exp (P * H * S, G)."""
         keys, values = self.layers[layer]
         if self._mask is None:
+            # Padding is on the left: with width 4 and a prompt of 3 tokens, [4, 3, 2, 1] > 3 masks the first column.
             is_padding = torch.arange(self.width, 0, -1) > torch.tensor([*self.lengths.values()]).view(-1, 1, 1, 1)
             self._mask = torch.zeros_like(is_padding, dtype=keys.dtype).masked_fill_(is_padding, -torch.inf)
         grouped = query.view(*keys.shape[:2], -1, query.shape[2])
@@ -145,7 +146,10 @@ class _Band:
 
 
 def _split_into_bands(lengths: Mapping[int, int]) -> list[_Band]:
-    """Divide prompts into bands, given their lengths by number."""
+    """Divide prompts into bands, given their lengths by number. A band has at most ``_MAX_PADDING`` padding tokens.
+
+    The lengths 500, 400 and 300 give the bands [500, 400] and [300], since one band would need 100 + 200 of padding.
+    """
     bands, padding = list[list[int]](), 0
     for number in sorted(lengths, key=lambda i: -lengths[i]):
         if bands:
@@ -217,7 +221,11 @@ class PromptAttention:
                 band.layers.append((layer.keys[rows, :, -band.width :], layer.values[rows, :, -band.width :]))
 
     def _arrange(self, owners: torch.Tensor) -> None:
-        """Compute the indices that gather each row's heads into their prompts' seats in all bands, and back again."""
+        """Compute the indices that gather each row's heads into their prompts' seats in all bands, and back again.
+
+        With one head, one band and the owners [0, 0, 1], the seats hold the rows [1, 0, 2, empty]. ``_to_seats`` is
+        then [1, 0, 2, 0], the row of each seat, and ``_from_seats`` is [1, 0, 2], the seat of each row.
+        """
         seats = {band: rows for band in self._bands if (rows := band.seats(owners)).numel()}
         num_heads = self._bands[0].layers[0][0].shape[1]
         heads = torch.arange(num_heads)[:, None]
@@ -245,15 +253,19 @@ class PromptAttention:
         """
         layer, (num_rows, num_heads, _, size) = next(layers), query.shape
         query = query.reshape(num_rows, key.shape[1], -1, size)
-        output, response_lse = attention_with_mass(query, key, value, response_mask, scaling)
+        response_output, response_lse = attention_with_mass(query, key, value, response_mask, scaling)
+
+        # Move the queries to their seats, attend to the prompts band by band, and move the results back to the rows.
         seated = query.flatten(0, 1).index_select(0, self._to_seats).split(self._sizes)
         parts = [band.attend(layer, queries, scaling) for band, queries in zip(self._active_bands, seated, strict=True)]
         prompt_output, prompt_lse = (
             torch.cat(part).index_select(0, self._from_seats).unflatten(0, query.shape[:2])
             for part in zip(*parts, strict=True)
         )
+
         # A softmax over both parts weights each part's output by its share of the exponentiated scores.
-        joined = output.float().lerp_(prompt_output.float(), (prompt_lse - response_lse).sigmoid_()[..., None])
+        # The prompt's share is sigmoid(prompt_lse - response_lse).
+        joined = response_output.float().lerp_(prompt_output.float(), (prompt_lse - response_lse).sigmoid_()[..., None])
         return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1), None
 
 
@@ -273,7 +285,7 @@ class BranchingDecoder:
         rows: (R,), the prompt that each response continues.
     """
 
-    compacts_below = 1.0
+    compacts_below = 1.0  # keep() copies no tensor, so finished responses can leave at once
 
     def __init__(self, decoder: Decoder, rows: torch.Tensor) -> None:
         first_row: dict[int, int] = {}
@@ -298,7 +310,10 @@ class BranchingDecoder:
 
 
 def _order_to_avoid_copies(branches: Collection[Branch]) -> list[Branch]:
-    """Order the branches so that as many as possible stay in their row, whose KV cache then needs no copy."""
+    """Order the branches so that as many as possible stay in their row, whose KV cache then needs no copy.
+
+    If row 0 continues with the tokens 7 and 8, and row 1 with 9, the result is [(0, 8), (1, 9), (0, 7)].
+    """
     staying = {row: (row, token) for row, token in branches if row < len(branches)}
     moving = (branch for branch in branches if staying.get(branch[0]) != branch)
     return [staying.get(row) or next(moving) for row in range(len(branches))]

@@ -55,7 +55,7 @@ from raft.rollout.samplers.interface import LaterTurn, TurnRequest, sample_of
 from raft.rollout.samples import Sample
 
 NUM_GROUPS = 4  # one prefill covers 1/N of the slots, which limits the extra memory for its KV cache
-MAX_PIECE = 512  # new tokens per slot and forward pass, limited because the attention mask has a row for each
+MAX_PIECE = 512  # tokens that extend() appends to a slot per forward pass; each needs a row of the attention mask
 _MIN_SAVED = 64  # sharing prompts must save N cached tokens per row to pay for the separate attention call
 MAX_STEPS = 8  # decode steps that an episode waits for other turns to end, so that their replies share a forward pass
 MAX_PADDING = 0.1  # padding in a forward pass over replies, relative to its real tokens
@@ -100,7 +100,7 @@ class Slots(CudaGraphs):
     """
 
     def put(self, slots: Sequence[int], cache: Cache, prompt: int, length: int) -> None:
-        """Copy one left-padded prompt of a prefill to some slots."""
+        """Copy the KV cache of one prompt to some slots: row ``prompt`` of a prefill, without its left padding."""
         rows = torch.tensor(slots, device=self._tokens.device)
         for static, layer in zip(self.layers, list[Any](cache.layers), strict=True):
             static.keys[rows, :, :length] = layer.keys[prompt, :, -length:]
@@ -119,6 +119,9 @@ class Slots(CudaGraphs):
             )
             for i in too_long:
                 pieces[i], starts[i] = pieces[i][MAX_PIECE:], starts[i] + MAX_PIECE
+
+        # Pieces of 3 and 2 tokens that start at 10 and 20 get the positions [10, 11, 12] and [20, 20, 21]. The first 20
+        # is padding, so it is written to the last column instead.
         device = self._tokens.device
         width = max(start + len(piece) for start, piece in zip(starts, pieces, strict=True))
         tokens, is_text = (tensor.to(device) for tensor in pad_left(pieces, 0))
@@ -158,6 +161,7 @@ class Slots(CudaGraphs):
         return grouped_attention(self._model)
 
     def _positions(self, columns: torch.Tensor) -> torch.Tensor:
+        """Convert columns to position IDs. They differ only in :class:`_SharingSlots`, whose buffers omit prompts."""
         return columns
 
 
@@ -199,7 +203,7 @@ class _PrefillGroup:
 
     @cached_property
     def encoded(self) -> Encoded:
-        return prefill(self.model, self.prompts, 0, max(map(len, self.prompts)))
+        return prefill(self.model, self.prompts, 0, max(map(len, self.prompts)))  # any ID serves as padding
 
 
 class _SharingSlots(Slots):
@@ -219,7 +223,7 @@ class _SharingSlots(Slots):
         """Assign prompt ``index`` of the newest group to some slots. The prefill can wait until the next step."""
         if group is not self._group:
             self._group = group
-            self._prompts.add([*map(len, group.prompts)], lambda: group.encoded[1])
+            self._prompts.add([*map(len, group.prompts)], lambda: group.encoded[1])  # [1] is the KV cache
         for slot in slots:
             self._owners[slot], self._prompt_lengths[slot] = self._prompts.newest[index], len(group.prompts[index])
         self._prompts.keep({*self._owners, *self._prompts.newest})  # the newest prompts may have queued responses
@@ -232,6 +236,7 @@ class _SharingSlots(Slots):
         self._prompts.keep({*self._owners})
 
     def advance(self, tokens: Sequence[int], positions: Sequence[int]) -> torch.Tensor:
+        # After a prompt of 100 tokens, position 103 is column 3. A free slot has position 0, and gets column 0.
         columns = [max(0, position - length) for position, length in zip(positions, self._prompt_lengths, strict=True)]
         return super().advance(tokens, columns)
 
@@ -243,7 +248,10 @@ class _SharingSlots(Slots):
 
 
 def _gains_from_sharing(prompts: Sequence[Sequence[int]]) -> bool:
-    """Whether :class:`_SharingSlots` would cache enough fewer prompt tokens per response than :class:`Slots`."""
+    """Whether :class:`_SharingSlots` saves at least ``_MIN_SAVED`` cached prompt tokens per response.
+
+    ``prompts`` has an entry per response. Four responses to a prompt of 200 tokens each cache 50 tokens instead of 200.
+    """
     when_copied = max(map(len, prompts))  # every slot is as wide as the longest prompt
     when_shared = sum(len(prompt) for prompt, _ in groupby(prompts)) / len(prompts)
     return when_copied - when_shared >= _MIN_SAVED
@@ -307,7 +315,7 @@ class _Response:
     """A response in a slot.
 
     Attributes:
-        number: the index of its prompt.
+        number: its index in the stream, which has one entry of ``prompts`` per response.
         uniforms: its random numbers, one per token.
         limit: its maximum length.
         known: its stored result, if it finished before a resume and is only replayed.
@@ -365,7 +373,7 @@ class Stream(_SlotSampler[_Response]):
         while self._refill():
             drawn = self._draw()
             yield self._append(drawn)
-            if self._needs_model:
+            if self._needs_model:  # a free slot stays in the batch, with a dummy token 0 at position 0
                 tokens = [response.tokens[-1] if response else 0 for response in self.running]
                 positions = [
                     len(response.prompt) + len(response.tokens) - 1 if response else 0 for response in self.running
@@ -379,6 +387,7 @@ class Stream(_SlotSampler[_Response]):
 
     @property
     def _needs_model(self) -> bool:
+        """Whether any response in the slots is being sampled. Replays alone need no forward pass."""
         return any(response and not response.known for response in self.running)
 
     def _queue(
@@ -394,6 +403,7 @@ class Stream(_SlotSampler[_Response]):
     def _refill(self) -> bool:
         """Start queued responses in free slots, or drop free slots if none is queued. Return whether any is in use."""
         free = [slot for slot, response in enumerate(self.running) if response is None]
+        # Pair the free slots with the next queued responses. Those with the same prompt start together.
         starting = ((slot, response, group) for slot, (response, group) in zip(free, self.waiting, strict=False))
         for (prompt, group), same_prompt in groupby(starting, key=_prompt_and_group):
             by_slot = {slot: response for slot, response, _ in same_prompt}
@@ -433,7 +443,7 @@ class Stream(_SlotSampler[_Response]):
         return tokens
 
     def _append(self, tokens: Sequence[int]) -> dict[int, GeneratedResponse]:
-        """Add its new token to each response, and free the slots of those that end. Return these, without replays."""
+        """Extend each response by a token, and free the slots of those that end. Return the ended, except replays."""
         ended = {}
         for slot, response in enumerate(self.running):
             if response is None:
@@ -453,9 +463,10 @@ class _Episode:
     """An episode in a slot.
 
     Attributes:
-        request: its current turn, which ``uniforms``, ``limit`` and ``tokens`` belong to: see :class:`_Response`.
+        request: its current turn.
         num_cached: how many of its tokens are in the slot's KV cache.
         is_writing: false while it waits for a tool or for the user's reply.
+        uniforms, limit, tokens: the random numbers, maximum length and tokens so far of the current turn.
     """
 
     slot: int
@@ -468,6 +479,7 @@ class _Episode:
 
     @property
     def needs_model(self) -> bool:
+        """Whether a turn is being sampled. A replayed turn is writing too, but takes its tokens from ``known``."""
         return self.is_writing and self.request.known is None
 
     @property

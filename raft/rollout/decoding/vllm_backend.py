@@ -38,7 +38,7 @@ from raft.rollout.decoding.backend_config import BackendConfig, refuse_for_vllm
 from raft.rollout.decoding.vllm_process import FLAG, NATIVE, VLLM, check_vllm, import_vllm, start_vllm
 from raft.rollout.generation import NUM_ALTERNATIVES, Backend, GeneratedResponse, SamplingParams, Step, likeliest_exits
 
-MAX_BIASED = 1024  # token IDs in the logit_bias of a request
+MAX_BIASED = 1024  # maximum token IDs in a request's logit_bias, which keeps vLLM from sampling padding IDs
 REQUESTS_PER_SLOT = 16  # limits the size of one call to vLLM, which cannot be interrupted
 PROBE_LENGTH = 16
 NUM_COMPARED = 20  # tokens whose log-probabilities are compared: vLLM's default maximum
@@ -80,6 +80,7 @@ class VllmBackend(Backend):
         self._sampling_params = vllm.SamplingParams
         self.identity: list[Any] = ["vllm", vllm.__version__, config.llm_arguments()]
         self._with_logprobs = with_logprobs
+        # The folder through which vLLM gets the adapter with --vllm_adapter_only; None if vLLM gets merged weights.
         self._adapter_folder = TemporaryDirectory(prefix="raft-") if lora_rank else None
         self._num_syncs = 0
         self._generate_options: dict[str, Any] = {"use_tqdm": False}  # passed to every generate call
@@ -155,7 +156,7 @@ class VllmBackend(Backend):
 
     def _serve_other_ranks(self) -> None:
         """Take part in the sampling of the group's other ranks until none has requests."""
-        while self._group.answers(self._answer, ()) is not None:
+        while self._group.answers(self._answer, ()) is not None:  # (): this rank has no requests of its own
             pass
 
     def _answer(self, requests: Sequence[Request]) -> list[Any]:
@@ -209,6 +210,8 @@ class VllmBackend(Backend):
         if torch.cuda.is_available():
             torch.cuda.empty_cache()  # vLLM cannot use memory that torch's allocator has cached
         self._padding_ids = range(vocabulary_size(self._tokenizer), num_token_ids(module.config))[:MAX_BIASED]
+
+        # Send all weights, or only the base if the adapter goes separately. Such a base is sent only at the first sync.
         self._wake("weights")
         if not self._keeps_base:
             weights = merged_weights(module, base_only=bool(self._adapter_folder))
@@ -219,6 +222,8 @@ class VllmBackend(Backend):
         self._num_syncs += 1
         if self._adapter_folder:
             self._send_adapter(module, self._adapter_folder.name)
+
+        # Check that vLLM now predicts what the policy predicts.
         self._wake("kv_cache")
         difference, limit = self._probe_difference(module), MAX_DIFFERENCE[self._dtype]
         if not difference < limit:  # also true for NaN
@@ -260,6 +265,7 @@ class VllmBackend(Backend):
         return float(np.mean([abs(entry.logprob - expected[token]) for token, entry in logprobs.items()]))
 
     def _wake(self, tag: str) -> None:
+        """Let vLLM allocate one part of its GPU memory again: "weights" or "kv_cache"."""
         if self._can_sleep:
             with VLLM.active():
                 self._llm.wake_up(tags=[tag])
@@ -287,14 +293,15 @@ class _TensorParallelGroup:
             dist.all_gather_object(by_rank, requests, group=self._group)
         if not any(by_rank):
             return None
+        # This rank's results come after those of the group's lower ranks.
         start = sum(map(len, by_rank[: distributed.rank() % self.size]))
         return answer([request for part in by_rank for request in part])[start : start + len(requests)]
 
 
 def _end_settings(name: str) -> Any:
-    """Load the model's generation_config.json, which can name more end tokens; None if there is none.
+    """Load the model's generation_config.json, which can name more end tokens; None if the model has no such file.
 
-    The result stands in for the model in ``end_tokens``.
+    The result is an object with the attribute ``generation_config``, which ``end_tokens`` takes in place of a model.
     """
     from transformers import GenerationConfig
 

@@ -3,7 +3,7 @@
 vLLM expects a process of its own. It makes another CUDA stream current, caps torch's allocator, and sets threads,
 matmul precision and environment variables. vLLM then relies on its values, and training relies on the original values.
 Every call to vLLM therefore runs in ``VLLM.active()``, which exchanges the two sets of values. Training is the
-*host* of the process, and vLLM (also "the library") is its *guest*.
+*host* of the process, and vLLM is its *guest*.
 
 While the policy trains, vLLM *sleeps*: it frees its GPU memory. The *weight sync* then sends it the new weights.
 """
@@ -55,32 +55,33 @@ DEFAULT_ENVIRONMENT = {
     "VLLM_USE_FLASHINFER_SAMPLER": "0",
 }
 Setting = tuple[Callable[[], Any], Callable[[Any], object]]  # a getter and its setter
-_END: Any = object()
+_END: Any = object()  # marks the end of an iterator
 _BACKENDS: Any = torch.backends  # its annotations lack some settings
 
 
 class GuestState:
     """The process-wide settings of vLLM (the guest). They apply only inside :meth:`active`.
 
-    They start as a copy of the settings of training (the host). *Values* are those of :func:`_settings`, and *entries*
-    are those of the mappings in :func:`_tables`.
+    They start as a copy of the settings of training (the host), and are of two kinds. *Values* are single settings,
+    such as the number of threads (:func:`_settings`). *Entries* are items of a mapping, such as one environment
+    variable (:func:`_tables`).
     """
 
     def __init__(self) -> None:
         self._guest_values: dict[str, Any] = {}
-        self._guest_entries: dict[str, dict[str, Any]] = {}  # the library's edits to _tables(); None: deleted
+        self._guest_entries: dict[str, dict[str, Any]] = {}  # vLLM's edits, by table and key; None: deleted
         self._host_values: dict[str, Any] = {}
         self._starts_or_ends = False
         self._host_entries: dict[str, dict[str, Any]] = {}
 
     @contextmanager
     def active(self, *, starts_or_ends: bool = False) -> Iterator[None]:
-        """Use the library's settings in this block. Restore the host's settings afterwards, also after an error.
+        """Use vLLM's settings in this block. Restore the host's settings afterwards, also after an error.
 
         Args:
-            starts_or_ends: whether the library starts or shuts down in this block. Only then does it change the
-                environment, or the random states of Python and NumPy. At other times, such a change comes from another
-                thread, and is kept.
+            starts_or_ends: whether vLLM starts or shuts down in this block. Only then does it change the environment,
+                or the random states of Python and NumPy. At other times, such a change comes from another thread, and
+                is kept.
         """
         self._starts_or_ends = starts_or_ends
         num_frozen = gc.get_freeze_count()  # vLLM exempts all existing objects from garbage collection
@@ -95,7 +96,7 @@ class GuestState:
                     gc.unfreeze()
 
     def from_host[T](self, items: Iterable[T]) -> Iterator[T]:
-        """Yield items to the library, within :meth:`active`. Each is computed with the host's settings."""
+        """Yield items to vLLM, within :meth:`active`. Each is computed with the host's settings."""
         iterator = iter(items)
         while True:
             self._leave()
@@ -122,10 +123,11 @@ class GuestState:
         self._guest_values = {name: read() for name, (read, _) in settings.items()}
         for name, table in _tables().items():
             before, now = self._host_entries[name], dict(table)
-            if self._starts_or_ends:
+            if self._starts_or_ends:  # every entry that differs from the host's is then an edit by vLLM
                 self._guest_entries[name] = {
                     key: now.get(key) for key in {*before, *now} if now.get(key) != before.get(key)
                 }
+            # Give the edited keys the host's values again, and delete those that the host did not have.
             _update(table, {key: before.get(key) for key in self._guest_entries.get(name, ())})
         _apply(reversed(settings.items()), self._host_values)
 
@@ -171,7 +173,7 @@ def _set_matmul_precision(values: tuple[str, str, str]) -> None:
 
 
 def _tables() -> dict[str, MutableMapping[str, Any]]:
-    """Return the process-wide mappings that a library may edit, by name."""
+    """Return the process-wide mappings that vLLM may edit, by name."""
     return {"environment": os.environ, "classes of AutoConfig": registered_configs()}
 
 
@@ -182,6 +184,7 @@ def _apply(settings: Iterable[tuple[str, Setting]], values: dict[str, Any]) -> N
 
 
 def _update(table: MutableMapping[str, Any], entries: dict[str, Any]) -> None:
+    """Write entries to a mapping. The value None deletes its key."""
     for key, value in entries.items():
         if value is None:
             table.pop(key, None)
@@ -207,7 +210,8 @@ def _restoring_random_states() -> Iterator[None]:
 
 
 VLLM = GuestState()  # one per process
-# The running LLM, if any, and whether it can sleep. A garbage-collected LLM would destroy the run's process group.
+# Empty, or one pair (the running LLM, whether it can sleep). This reference keeps the LLM from being garbage-collected,
+# which would destroy the run's process group.
 _RUNNING: list[tuple[Any, bool]] = []
 
 
@@ -336,7 +340,8 @@ def start_vllm(
         gc.collect()
         if can_sleep and (pool := _sleep_allocator()):
             pool.release_pools()
-            pool.sleep(offload_tags=())  # what is left can never be freed, such as the weights of a compiled model
+            # Some tensors are never freed, such as a compiled model's weights. Sleep without offloading discards them.
+            pool.sleep(offload_tags=())
     raise UserError(f"{FLAG}: vLLM failed to start: {reason}") from RuntimeError(details)
 
 
@@ -352,7 +357,7 @@ def shut_down_vllm() -> None:
             try:
                 llm.wake_up()
             except Exception as error:
-                _sleep_allocator().sleep(offload_tags=())  # the part that did wake
+                _sleep_allocator().sleep(offload_tags=())  # release the memory that wake_up() has already taken
                 warn_once(f"vLLM sleeps until the process ends, because it failed to wake: {reason_of(error)}")
                 return
         _RUNNING.pop()

@@ -45,11 +45,11 @@ from raft.rollout.samples import Sample, Turn
 from raft.runs.journal import discard_units
 
 MAX_RESULT_LENGTH = 100_000  # characters
-MAX_BLOCKED_SECONDS = 60.0  # for which an async tool may block all others
+MAX_BLOCKED_SECONDS = 60.0  # how long one async tool may block the event loop that all async tools share
 CALLS_AT_ONCE = 64
 ERROR = "Error: "  # the start of a failed call's result
 _MAX_ERROR_LENGTH = 200  # characters; only a shorter result can be an error that the tool has caught and returned
-_NEARLY_ALL = 0.9
+_NEARLY_ALL = 0.9  # the fraction of failed calls or aborted episodes at which check_calls stops a command
 _VARYING_ID = re.compile(r"0x[0-9a-f]+|[0-9a-f][0-9a-f-]{11,}")  # memory addresses and session IDs, which vary
 # How the error of a call starts if the call cannot be parsed, names no tool, or has arguments that are not an object.
 _INVALID_CALL_ERRORS = ("SyntaxError (the call", "LookupError (no tool", "TypeError (the arguments")
@@ -83,6 +83,7 @@ class Agent:
                 "--environment: got different values of correct_score, expected the same in all or in none."
             )
         self.correct_score = next(iter(declared), None)
+        # Without environments, the only entry is "", with the tools of --tools alone.
         self.schemas = {name: schemas_for(self._tools_of(env)) for name, env in (instances or {"": None}).items()}
         self.sessions = Sessions(config.tool_timeout)
         self.scorers: dict[str, Callable[[Sequence[Candidate], list[Any]], list[Any]]] = {}
@@ -125,6 +126,7 @@ class Agent:
             return call_user_code("--environment", session.environment.reset, **row)
 
         text = self.sessions.run(session, begin)
+        # An SQLite connection works only in the thread that opened it, and scorers do not run in the session's thread.
         if self.scorers and any(map(_is_connection, getattr(session.environment, "__dict__", {}).values())):
             self.sessions.use_main_thread(session, "reward functions read its SQLite connection")
         if not text and prompt.messages[-1]["content"] == PROMPT_PLACEHOLDER:
@@ -144,7 +146,10 @@ class Agent:
         return [] if text is None else [Turn(str(text), role="user")]
 
     def reward(self, session: Session) -> float | None:
-        """Return the environment's reward. Without ``get_reward``, return 0 if other environments have it, or None."""
+        """Return the result of the environment's ``get_reward``.
+
+        An environment without that method gets 0 if another environment has the method, and otherwise None.
+        """
         if not hasattr(session.environment, "get_reward"):
             return 0.0 if self.has_reward else None
         get_reward = partial(call_user_code, "--environment", session.environment.get_reward)
@@ -152,12 +157,15 @@ class Agent:
             reward = self.sessions.run(session, get_reward)
         except UserError as error:
             if session.worker and session.worker.has_moved and needs_main_thread(error):
-                return None  # the environment's SQLite connection belongs to a thread that is still in a call
+                return None  # a call that timed out still occupies the thread that owns the SQLite connection
             raise
         return None if reward is None else float(reward)
 
     def connect(self, rewards: Rewards, *others: Rewards) -> Rewards:
-        """Let all reward functions see the environments, and return ``rewards`` with ``get_reward`` among them."""
+        """Let reward functions see the environments, and return ``rewards`` with ``get_reward`` as one of its sources.
+
+        The functions of ``others``, such as judges, also see the environments, but do not get that source.
+        """
         # Register the reward functions that read environments, so that they run before the environments are closed.
         for i, group in enumerate((rewards, *others)):
             for entry in group.sources:
@@ -231,7 +239,11 @@ class Sessions:
 
     @contextmanager
     def answering(self) -> Iterator[Callable[[Callable[[], Any]], Future[Any]]]:
-        """Yield a ``submit`` function for jobs that wait for episode code. Up to ``CALLS_AT_ONCE`` run in parallel."""
+        """Yield a function ``submit(job)``, which runs a job in a pool of up to ``CALLS_AT_ONCE`` threads.
+
+        A job gets the reply to one turn: it hands the user's code to the episode's own thread, and waits for the
+        result. Once the user's code needs the main thread, ``submit`` runs each job at once, without the pool.
+        """
         self._has_main_thread = threading.current_thread() is threading.main_thread()
         jobs = SimpleQueue[Callable[[], None] | None]()  # None tells a thread to end
         num_threads = 0
@@ -288,8 +300,9 @@ class Sessions:
             self.use_main_thread(session, why)
 
     def use_main_thread(self, session: Session, why: str) -> None:
-        """Raise StartAgain, unless the episode already has the main thread, or cannot get it."""
-        # A worker "has moved" to a new thread if a call that timed out still occupies its first thread.
+        """Move the user's code to the main thread and raise StartAgain; do nothing if it is there or cannot move."""
+        # ``has_moved``: a call has timed out, and the worker has switched to a new thread. That switch can itself cause
+        # an error about threads, which is then no reason to start again.
         if session.worker and not session.worker.has_moved and self._has_main_thread:
             warn_once(
                 f"your code for tools needs the main thread, because {why}. The running episodes start again there, "
@@ -338,7 +351,7 @@ class Sessions:
             # The tool may have caught an error about its thread, and returned the message as its result.
             if len(text) < _MAX_ERROR_LENGTH and (why := needs_main_thread(text)):
                 self.use_main_thread(session, why)
-        return text[:MAX_RESULT_LENGTH].encode(errors="replace").decode()
+        return text[:MAX_RESULT_LENGTH].encode(errors="replace").decode()  # a lone surrogate becomes "?"
 
     def _describe_failure(self, error: BaseException) -> str:
         if isinstance(error, CallTimedOut):
@@ -353,6 +366,7 @@ def _submit(session: Session, job: Callable[[], Any]) -> Future[Any]:
 
 
 def _is_text_blocks(value: Any) -> bool:
+    """Whether a value is a list such as [{"type": "text", "text": "42"}]."""
     if not isinstance(value, list) or not value:
         return False
     return all(isinstance(block, dict) and block.get("type") == "text" for block in value)

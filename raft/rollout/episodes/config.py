@@ -71,7 +71,8 @@ class ActingConfig(Group):
 
     def functions(self) -> Tools:
         """Load the tools of ``--tools``, by name."""
-        # The flag parser has split the value at every comma, also inside one tool's options. Split it correctly.
+        # The flag parser has split the value at every comma, also inside one tool's options. Join those again:
+        # ["a.py", "tool:python", "sandbox=monty"] becomes ["a.py", "tool:python,sandbox=monty"].
         targets = _BETWEEN_TOOLS.split(",".join(self.tools)) if self.tools else []
         loaded = [function for target in targets for function in _load_tools(target)]
         tools = {function.__name__: function for function in loaded}
@@ -103,7 +104,7 @@ def _load_tools(target: str) -> list[Any]:
 
 
 def methods_of(environment: object) -> Tools:
-    """Return the tools of an environment, by name."""
+    """Return the tools of an environment, by name: its public methods, except ``reset`` and ``get_reward``."""
     names = (name for name, _ in inspect.getmembers(type(environment), inspect.isroutine) if not name.startswith("_"))
     methods = {name: getattr(environment, name) for name in names if name not in ("reset", "get_reward")}
     return {name: method for name, method in methods.items() if inspect.ismethod(method)}
@@ -145,6 +146,7 @@ def _names_existing_file(code: str) -> bool:
 def names_data(target: str) -> bool:
     """Whether a value of ``--tools`` is a data file with tool schemas, and not code that defines tools."""
     is_bundled_data = target.startswith(PREFIX)  # raft:NAME
+    # The pattern matches names such as tools.json and tools.jsonl.gz.
     return is_bundled_data or bool(re.search(r"\.(json|jsonl|ndjson|parquet)(\.(gz|bz2|xz|zst))?\Z", target))
 
 

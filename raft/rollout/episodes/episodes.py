@@ -51,7 +51,7 @@ from raft.rollout.samples import POLICY, Episode, Sample, Turn, turns_as_json, t
 from raft.runs.journal import Units
 
 RESET_TOKENS = 1024  # tokens that reset() may add to the longest prompt, if no flag sets a limit
-PATIENCE = 0.25  # seconds that the sampler waits for replies. After one reply takes longer, it stops waiting.
+PATIENCE = 0.25  # seconds that sampling pauses for replies. Once a reply has taken longer, it makes no more pauses.
 Record = list[Any] | None  # an episode as the journal stores it; None if the sampler gave no answer
 OnTokens = Callable[[int], None]
 Replay = deque[TurnRequest]  # the remaining turns of an episode that finished before a resume
@@ -184,8 +184,9 @@ class Episodes(Sampler):
 
     def _play_stream(self, call: _SamplingCall, chunks: Sequence[Chunk], units: Units, on_tokens: OnTokens) -> None:
         """Play this rank's share of the episodes, and journal each when it ends. Every chunk is one episode."""
+        # Map each episode's number to its unit in the journal. The two can differ, since chunks are sorted by length.
         unit_of = {chunks[unit].sample_ids[0]: unit for unit in share_of_rank(len(chunks), call.k)}
-        known = {}
+        known = {}  # the turns of the episodes that the journal already has. A replay needs no sample ID or index.
         for number, unit in unit_of.items():
             if unit in units.known:
                 (record,) = units.known[unit]
@@ -236,7 +237,8 @@ class Episodes(Sampler):
             width = call.limit + call.params.max_tokens
             turn_sampler = TurnSlots(call.slots.model, self.template.tokenizer, call.params, size, width, on_tokens)
         elif self.template:
-            patience = None  # a model without slots would pay for each slow reply with a small batch
+            # A local model without slots waits for all replies, since each late reply would need its own small batch.
+            patience = None
 
         schedule = Scheduler(self.agent, self.template, turn_sampler, partial(self._start, call), size, patience)
         ended: dict[int, RunningEpisode] = {}
@@ -268,14 +270,14 @@ class Episodes(Sampler):
         played = {number: episode for number, episode in episodes.items() if episode.turns}
         samples = [episode.as_sample(self.agent.reward(episode.session)) for episode in played.values()]
         environments = [episode.session.environment for episode in played.values()]
-        scores = {}
+        scores = {}  # by the key of a reward function: one score per played episode
         if played:
-            for key, score in self.agent.scorers.items():
-                scores[key] = score([sample.as_candidate() for sample in samples], environments)
+            for key, scorer in self.agent.scorers.items():
+                scores[key] = scorer([sample.as_candidate() for sample in samples], environments)
         for episode in episodes.values():
             episode.session.close()
 
-        records: dict[int, Record] = dict.fromkeys(episodes)
+        records: dict[int, Record] = dict.fromkeys(episodes)  # an episode without any turn keeps None
         for index, number in enumerate(played):
             episode_scores = {key: values[index] for key, values in scores.items()}
             records[number] = _as_record(samples[index], episode_scores, with_prompt=bool(self.agent.factories))
@@ -309,7 +311,7 @@ class Scheduler:
         """Yield the episodes that have ended, by number, in every step of the schedule.
 
         Args:
-            known: the turns of episodes that were finished before a restart.
+            known: the turns of episodes that finished before a resume. They are replayed, and not yielded.
         """
         waiting = deque(numbers)
         running: dict[int, RunningEpisode | Replay] = {}
@@ -371,7 +373,7 @@ class Scheduler:
             is_idle: whether every episode whose turn has ended is waiting for a reply.
         """
         if wait(replies, self.patience).not_done:
-            self.patience = 0.0
+            self.patience = 0.0  # some replies are slow, so later steps do not pause for them
             if is_idle and not self.turns.is_busy:
                 wait(replies, return_when=FIRST_COMPLETED)
                 time.sleep(0.01)  # replies that started together often end together, and can share a forward pass
@@ -380,9 +382,9 @@ class Scheduler:
         self, number: int, episode: RunningEpisode | Replay, reply: PendingReply | None
     ) -> TurnRequest | None:
         """Return the request for an episode's next turn, or None if the episode has ended."""
-        if not isinstance(episode, RunningEpisode):
+        if not isinstance(episode, RunningEpisode):  # a replay, which is the queue of its remaining turns
             return episode.popleft() if episode else None
-        if reply is None:
+        if reply is None:  # nothing replies to the last turn
             return None
         # This call also appends the replies to the episode.
         continues = episode.continues(reply.result(), self.template, self.agent.config.max_turns)
@@ -450,6 +452,7 @@ class RunningEpisode:
         thoughts = {i: text for i, text in separate_thoughts.items() if text}
         episode = Episode(tuple(self.turns), self.mask, self.session.num_failed_calls, reward, thoughts=thoughts)
         source = self.last.source if self.last else POLICY
+        # The last turn's unstripped text applies only if parsing its tool calls has not changed the answer.
         as_sampled = self.last.as_sampled if self.last and self.last.response == answer else None
         sample = Sample(0, 0, self.prompt, answer, self.tokens, self.finish_reason, source=source, episode=episode)
         return replace(sample, as_sampled=as_sampled, aborted=self.aborted)
@@ -458,6 +461,7 @@ class RunningEpisode:
         """Return the request for the next turn."""
         turn = len(self.answers)
         # A later turn's seed ends with the remaining token budget, which the sampler reads as its length limit.
+        # With a budget of 500 and 120 tokens so far, the second turn has the key [*self.key, 1, 380].
         key = [*self.key, turn, self.budget - len(self.tokens)] if turn else self.key
         return TurnRequest(number, self.as_prompt(), key, self.choice, turn)
 
@@ -523,7 +527,10 @@ def _text_and_calls(
 
 
 def _replayed_turns(number: int, sample: Sample) -> list[TurnRequest]:
-    """Rebuild the turns of a finished episode, so that on resume it occupies its slot for the same steps as before."""
+    """Rebuild the turns of a finished episode, so that on resume it occupies its slot for the same steps as before.
+
+    Each run of sampled tokens is a turn: the loss mask [1, 1, 0, 0, 1] gives a turn of two tokens and a turn of one.
+    """
     turns, end, tokens = list[TurnRequest](), 0, sample.response_tokens
     for is_sampled, run in groupby(sample.loss_mask):
         start, end = end, end + len([*run])

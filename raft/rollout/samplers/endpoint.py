@@ -93,21 +93,22 @@ class Endpoint(Sampler):
         self.identity = spec.options["model"]
         self.flag = spec.flag
         self.num_threads = options.remote.requests
-        self.max_tokens = int(spec.options.get("max_tokens", 0))
+        self.max_tokens = int(spec.options.get("max_tokens", 0))  # 0: the limit of each call's SamplingParams applies
         self.sends_stop = True
         self.unsent: set[str] = set()
         # Variables for the server's chat template, such as enable_thinking.
         self.settings = parse_settings(options.loading.chat_template_kwargs or {}, f"--{SETTINGS_KEY}")
         self.chat = open_endpoint(spec, options.remote, is_judge=False)
         self._background: Prefetcher | None = None  # the requests that asking() has started
-        self._token_counts: dict[str, int] | None = None  # the server's token count per prompt digest
+        # The server's token count per prompt digest; None while counts are not recorded.
+        self._token_counts: dict[str, int] | None = None
 
     def sample(self, prompts: Sequence[Prompt], k: int, params: SamplingParams, draw: Draw) -> list[Sample]:
         """See :meth:`Sampler.sample`. A request without an answer gives no sample."""
         if isinstance(draw, TurnDraw):  # a user's sampler gets turns through sample(), and may delegate them here
             return self.next_turn(prompts, params, draw)
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
-        prefetched = self._background.results("asking") if self._background else {}
+        prefetched = self._background.results("asking") if self._background else {}  # "asking" labels the progress bar
 
         def answer(batch: Sequence[Request]) -> Outcome:
             (request,) = batch
@@ -137,6 +138,7 @@ class Endpoint(Sampler):
         if draw.turn == 0:
             self._report_unanswered(outcomes, conversations, tasks=[])
 
+        # A lost first turn gives no sample. A lost later turn gives an empty turn that aborts its episode.
         turns = []
         for outcome in outcomes:
             if outcome.finish_reason != LOST:
@@ -164,7 +166,7 @@ class Endpoint(Sampler):
 
         requests = self._requests(prompts, k, params, _random_keys(draw, len(prompts) * k))
         share = requests[distributed.rank() :: distributed.world_size()]
-        self._background = Prefetcher(_background_journal_name(draw), answer, 1, self.num_threads)
+        self._background = Prefetcher(_background_journal_name(draw), answer, 1, self.num_threads)  # batch size 1
         try:
             self._background.add([(request.key, request) for request in share])
             yield
@@ -189,7 +191,7 @@ class Endpoint(Sampler):
         turns = prompt_fields.pop("messages")
         tools = prompt_fields.pop("tools", [])
         reply = self.chat.answer(turns, fields | prompt_fields, tools)
-        # Record the count, unless replies can come from a cache, which another server may have filled.
+        # Record the prompt's token count, unless replies can come from a cache, which another server may have filled.
         if self._token_counts is not None and not self.chat.reuses:
             self._token_counts[digest(messages)] = _prompt_token_count(reply)
         prefill = messages[-1].get(PREFILL)
@@ -209,6 +211,7 @@ class Endpoint(Sampler):
 
     def num_prompt_tokens_of(self, messages: Sequence[Message]) -> int:
         """Return the server's token count for a prompt; 0 if the reply has no count, and -1 if there is no reply."""
+        # Without a recorded count, request one greedy token, only for the count in the reply.
         cached = (self._token_counts or {}).get(digest(messages))
         return _prompt_token_count(self.ask(messages, SamplingParams(0, max_tokens=1))) if cached is None else cached
 
@@ -258,6 +261,7 @@ class Endpoint(Sampler):
             if outcome.thoughts:
                 sample.as_sampled = with_thoughts(outcome.thoughts, outcome.text)
             if calls := calls_in([*outcome.calls]):  # trust the server's parsed calls, whatever the text contains
+                # An episode stores a turn's thoughts separately. A single response keeps its thoughts in the text.
                 full_text = outcome.text if isinstance(draw, TurnDraw) else sample.as_sampled or outcome.text
                 text_before_calls = full_text.removesuffix(with_calls("", calls)).strip()
                 sample.called_in_tokens = Called(text_before_calls, tuple(calls))
@@ -283,6 +287,7 @@ class Endpoint(Sampler):
 
 def _prompt_token_count(reply: Reply) -> int:
     """Return the server's count of the prompt's tokens, or -1 if the server has refused the prompt."""
+    # An UNPARSED error concerns the model's output, so the server has accepted the prompt.
     return -1 if reply.lost and UNPARSED not in reply.lost else reply.num_prompt_tokens
 
 
@@ -302,7 +307,8 @@ def _background_journal_name(draw: Draw) -> str:
 def _random_keys(draw: Draw, count: int) -> list[list[object]]:
     """Return the random key of each request of a draw."""
     if draw.purpose == "sampling" and draw.attempt:
-        # Responses for --candidates are requested before their first ID is known, so the sampler's name replaces it.
+        # Responses for --candidates are requested before their first ID is known, so the sampler's name, which
+        # draw_for_candidates() has put in ``attempt``, replaces that ID.
         return [[draw.seed, draw.iteration, draw.attempt, number] for number in range(count)]
     return [[draw.seed, draw.iteration, draw.first_id + number] for number in range(count)]
 

@@ -42,11 +42,11 @@ class Draw:
         first_id: the ID of the first sample. Calls with different IDs get different random numbers.
         attempt: distinguishes calls that use the same random numbers, such as the evaluations of a run.
         on_ended: a sampler may call it with each sample of this rank as soon as that sample has ended.
-        numbers: if given, these replace the sample IDs in the seeds.
+        numbers: if given, one number per sample, which replaces that sample's ID in its seed: see :meth:`key`.
         max_batch_size: limits the responses that a local model decodes together, as for unusually long prompts.
         notes_exits: whether a local model records likely alternative tokens: see ``raft.rollout.generation.Exit``.
         beginnings: forced first tokens of each prompt's response, only for a local model. They count towards
-            ``max_tokens``, but the context must still hold ``max_tokens`` more tokens after each.
+            ``max_tokens``, but the context must still hold the prompt, the beginning and ``max_tokens`` more tokens.
     """
 
     seed: int = 0
@@ -61,13 +61,16 @@ class Draw:
     beginnings: tuple[tuple[int, ...], ...] = field(default=(), kw_only=True)
 
     def key(self, number: int) -> Sequence[int]:
-        """Return the seed of a sample's random numbers; ``number`` counts from 0 in this draw."""
+        """Return the seed of a sample's random numbers; ``number`` counts from 0 in this draw.
+
+        With seed 42, purpose "held_out", iteration 3 and first_id 100, number 5 gives [42, 1, 3, 105].
+        """
         sample_number = self.numbers[number] if self.numbers else self.first_id + number
         return [self.seed, PURPOSES[self.purpose], self.iteration, sample_number]
 
     @property
     def name(self) -> str:
-        """The name of the call in the journal, which is unique in a run."""
+        """The name of the call in the journal, such as "sampling/3//100" without an attempt. It is unique in a run."""
         name = f"{self.purpose}/{self.iteration}/{self.attempt}"
         if self.first_id:
             name += f"/{self.first_id}"
@@ -177,7 +180,7 @@ class Sampler:
 
     @contextmanager
     def ready_for_episodes(self, prompts: Sequence[Prompt], width: int, num_episodes: int) -> Iterator[EpisodeSetup]:
-        """Be ready to play episodes of up to ``width`` tokens within this context."""
+        """Start the sampler for episodes of up to ``width`` tokens, and yield the settings with which to play them."""
         # ``guided`` are the messages with extra context for sampling, if any, and ``extra`` are the other columns.
         prompts_digest = digest([prompt.guided or prompt.messages, prompt.extra] for prompt in prompts)
         yield EpisodeSetup(EPISODES_AT_ONCE, [self.identity, prompts_digest])
@@ -263,6 +266,7 @@ class TurnRequest:
         prompt: the conversation so far.
         key: the seed of the turn. After the first turn, its last item is the episode's remaining token budget.
         choice: the episode's index among the episodes of its prompt.
+        turn: the number of answers that the episode already has; 0 for its first turn.
         known: the turn's tokens, if the episode finished before a resume and is only replayed.
     """
 
@@ -291,7 +295,7 @@ class TurnSampler(Protocol):
         """Start turns, and forget the ``finished`` episodes; ``is_last`` if no new episode will follow."""
 
     def advance(self) -> dict[int, Sample | None]:
-        """Sample some steps. Return the ended turns by episode number, with None for a turn without an answer."""
+        """Sample some steps. Return the ended turns by episode number, with None for an unanswered or replayed turn."""
 
 
 class LaterTurn(SamplingParams):
@@ -303,7 +307,7 @@ class LaterTurn(SamplingParams):
 
     @classmethod
     def after(cls, params: SamplingParams) -> LaterTurn:
-        """Return the parameters of the turns that follow a first one."""
+        """Return ``params`` for later turns, in which ``min_tokens`` does not apply."""
         return cls(**vars(replace(params, min_tokens=0)))
 
     def limit(self, random_key: Sequence[int]) -> int:
