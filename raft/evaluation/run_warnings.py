@@ -1,5 +1,8 @@
 """Watch a running on-policy run: warn that its scores are falling or that learning has stalled, and guard best/.
 
+The loop logs :func:`prompt_metrics` for :func:`training_warning`, and :func:`stall_metrics` for :func:`stall_notice`.
+:func:`held_out_warning` and :class:`WhyWorse` test the held-out responses.
+
 - best/ is the run's directory for the model with the best held-out score so far.
 - A *checker* is a reward that marks each response correct or wrong.
 - A prompt's *first tries* are the responses that the policy samples before any retry.
@@ -67,11 +70,12 @@ def training_warning(metrics: Mapping[int, Mapping[str, Any]]) -> str | None:
     last = metrics[max(metrics)] if metrics else {}
     if not _has_scores(last):
         return None
-    phase = last.get("algorithm/switched")
-    rows = {i: row for i, row in metrics.items() if row.get("algorithm/switched") == phase and _has_scores(row)}
+    switched = last.get("algorithm/switched")
+    rows = {i: row for i, row in metrics.items() if row.get("algorithm/switched") == switched and _has_scores(row)}
     fall = falling_scores([PromptScores(i, *(row[key] for key in _SCORE_KEYS)) for i, row in rows.items()])
     if fall is None:
         return None
+    # Such as "the share of correct training samples fell from 60% in iteration 1 to 40% in iterations 2 to 5".
     subject, form = ("share of correct", ".0%") if "samples/accuracy" in last else ("mean reward of the", ".3f")
     before, after = (f"{span.mean:{form}} in {_iterations(span.first, span.last)}" for span in fall)
     return f"{_GETTING_WORSE}: the {subject} training samples fell from {before} to {after}"
@@ -89,8 +93,8 @@ def held_out_warning(pairs: Sequence[Pair], num_evaluations: int) -> str | None:
     """Describe a measurable fall on the held-out prompts since the start, or return None.
 
     Args:
-        num_evaluations: since the start, including this one. Evaluation n spends 1 / (n (n + 1)) of the run's
-            false-alarm rate (alpha spending), and these fractions sum to 1.
+        num_evaluations: since the start, including this one. Later evaluations need stronger evidence: the first gets
+            1/2 of the run's false-alarm rate, the second 1/6, the third 1/12, and these fractions sum to 1.
     """
     has_checker = any(before.correct is not None for before, _ in pairs)
 
@@ -100,8 +104,8 @@ def held_out_warning(pairs: Sequence[Pair], num_evaluations: int) -> str | None:
     differences = differences_per_prompt(pairs, score)
     if len(differences) < MIN_PAIRS:
         return None
-    tail = _HELD_OUT_FALSE_ALARMS / (num_evaluations * (num_evaluations + 1))
-    _, upper_bound = paired_bootstrap_interval(differences, confidence=1 - 2 * tail)
+    false_alarm_rate = _HELD_OUT_FALSE_ALARMS / (num_evaluations * (num_evaluations + 1))
+    _, upper_bound = paired_bootstrap_interval(differences, confidence=1 - 2 * false_alarm_rate)
     if upper_bound >= 0:
         return None
     change = change_by(score, pairs)
@@ -165,9 +169,9 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
     if not groups:
         return {}
 
-    def rank(sample: Sample) -> float | None:
+    def reward_without_kl(sample: Sample) -> float | None:
         """Return the reward without the KL penalty; None if a rule discarded the sample, or it has no reward."""
-        # NO_SIGNAL is not a rule: it marks the responses to a prompt that gives no learning signal.
+        # A sample discarded as NO_SIGNAL broke no rule: its prompt's responses merely had equal rewards.
         if sample.discarded not in (None, NO_SIGNAL) or sample.known_reward is None:
             return None
         return round(sample.known_reward + config.raft.kl_coefficient * sample.scores.get("log_ratio", 0.0), 4)
@@ -175,9 +179,10 @@ def stall_metrics(samples: Sequence[Sample], config: OnPolicyConfig) -> dict[str
     num_too_easy = num_too_hard = 0
     for group in groups.values():
         policy_samples = [sample for sample in group if sample.source == POLICY]
-        # Correct responses still teach something if other rewards or the discard rules tell them apart.
-        if all(sample.correct for sample in policy_samples) and len({*map(rank, policy_samples)}) == 1:
+        # Too easy: all responses are correct, and neither another reward nor a discard rule tells them apart.
+        if all(sample.correct for sample in policy_samples) and len({*map(reward_without_kl, policy_samples)}) == 1:
             num_too_easy += 1
+        # Too hard: no response is correct, and none was selected for training.
         if not any(sample.correct or sample.selected for sample in group):
             num_too_hard += 1
     return dict(zip(_STALL_KEYS, (len(groups), num_too_easy, num_too_hard), strict=True))
@@ -213,7 +218,8 @@ def _has_counts(row: Mapping[str, Any]) -> bool:
 def _stall(iterations: Sequence[_PromptCounts]) -> _PromptCounts | None:
     """Sum the counts of the last iterations that cover ``_STALL_WINDOW`` prompts; None unless they show a stall.
 
-    A stall needs some prompts that are too easy: without them, the model is only starting slowly and may soon improve.
+    Of 100 prompts, 60 too easy and 35 too hard are a stall, since only 5 are useful. 0 too easy and 95 too hard are
+    not: that model is only starting slowly, and may soon improve.
     """
     total = _PromptCounts(0, 0, 0)
     for counts in reversed(iterations):

@@ -36,7 +36,7 @@ from raft.rollout.samples import Sample, differences_per_prompt
 Messages = Sequence[Message]
 
 _NUM_DECODED = 8  # prompts to answer both with and without the run's sampling parameters
-_MANY = 0.25  # fraction of the responses that must end differently; rounding the weights affects fewer
+_MANY = 0.25  # fraction of the responses that must end differently for a finding; rounded weights change fewer
 # Rounding rarely changes how a greedy response starts (its first quarter, at least 4 characters). Suspect that the
 # server has other weights if the start differs in 80% of the responses, and in at least 10 of them.
 _MIN_START_CHARS, _DIVERGING_FRACTION, _MIN_DIVERGING = 4, 0.8, 10
@@ -46,8 +46,9 @@ def leave_defaults_to_server(endpoint: Endpoint, prompts: Sequence[Messages], se
     """Make an endpoint omit decoding and template settings, as an ordinary client does, except those in ``sent``."""
     if SETTINGS_KEY not in sent:
         endpoint.settings = {}
+    # If the prompts differ in their template settings, such as enable_thinking, no default can replace those.
     if any(settings_of(prompt) != settings_of(prompts[0]) for prompt in prompts):
-        sent = {*sent, SETTINGS_KEY}  # no default can replace a column that differs between rows
+        sent = {*sent, SETTINGS_KEY}
     optional_parameters = {*NEUTRAL, "temperature", SETTINGS_KEY}  # of decoding, and of the chat template
     endpoint.unsent = optional_parameters - {*sent}
 
@@ -61,7 +62,7 @@ class ServerCheck:
     Attributes:
         prompts: pairs of (messages as sent, messages as in training). A server may add the system message itself.
         trained: the response of the run's model to each prompt.
-        has_decoding: whether the run chose ``sampling``. If not, any server default is acceptable.
+        has_decoding: whether the run chose the parameters in ``sampling``. If not, the server's decoding is not tested.
     """
 
     endpoint: Endpoint
@@ -78,19 +79,19 @@ class ServerCheck:
     def probe(self, *, as_ordinary_client: bool = False) -> None:
         """Send a few test requests. With ``as_ordinary_client``, rely on the server's default settings."""
         from_rank_0(partial(self._probe, as_ordinary_client=as_ordinary_client))
-        self.endpoint.record_token_counts()
+        self.endpoint.record_token_counts()  # `findings` compares the server's prompt lengths with those of training
 
     def _probe(self, *, as_ordinary_client: bool) -> None:
-        sent = [messages for messages, _ in self.prompts]
+        sent_prompts = [messages for messages, _ in self.prompts]
         client = copy(self.endpoint)  # so that the real endpoint keeps its settings
         if as_ordinary_client:
-            leave_defaults_to_server(client, sent)
-        decoded = sent[:_NUM_DECODED] if self.has_decoding else []
+            leave_defaults_to_server(client, sent_prompts)
+        decoding_prompts = sent_prompts[:_NUM_DECODED] if self.has_decoding else []
         with _without_cache(client):
             self._prompt_check.compare_texts(client)
             self._early_findings = [
-                decoding_finding(client, decoded, self.sampling, has_flags=not as_ordinary_client),
-                parsing_finding(client, sent, self.trained, self.sampling),
+                decoding_finding(client, decoding_prompts, self.sampling, has_flags=not as_ordinary_client),
+                parsing_finding(client, sent_prompts, self.trained, self.sampling),
             ]
 
     def findings(self, served: Sequence[Sample], num_answered: int) -> list[str]:
@@ -116,6 +117,7 @@ class ServerCheck:
         return {"num_prompts": len(texts), "num_same": num_same, "findings": findings}
 
     def _findings(self, served: Sequence[Sample]) -> list[str]:
+        """List the findings on prompts, decoding and tool calls. Only rank 0 calls this, since it sends requests."""
         with _without_cache(self.endpoint):
             prompt_findings = [*self._prompt_check.findings(self.endpoint)]
         return [*prompt_findings, *filter(None, [*self._early_findings, order_finding(self.trained, served)])]
@@ -140,7 +142,8 @@ def _ending_findings(trained: Sequence[Sample], served: Sequence[Sample], end_te
     """Yield a finding for each sign that a server's stop tokens differ from those of training.
 
     The requests must contain no stop strings. The finish reason ``stop`` then means that the server wrote past a stop
-    string, and that this client cut the response there. ``end_texts`` has the model's end-of-turn tokens as text.
+    string, and that this client cut the response there. ``end_texts`` has the model's end-of-turn tokens as text, such
+    as ``<|im_end|>``.
     """
     total, pairs = len(served), [*zip(trained, served, strict=True)]
     if count := sum(sample.finish_reason == "stop" for sample in served):
@@ -174,6 +177,7 @@ def _count_cut_off(samples: Sequence[Sample]) -> int:
 
 
 def _ends_early(remote: Sample, local: Sample) -> bool:
+    """Whether the server ended its turn within the trained response, such as after "Yes." of "Yes. It is."."""
     is_prefix = local.response.startswith(remote.response) and remote.response != local.response
     return remote.finish_reason == "eos" and is_prefix
 
@@ -194,6 +198,9 @@ def gain_kept(
     name: str, before: Sequence[Sample], trained: Sequence[Sample], served: Sequence[Sample], findings: Sequence[str]
 ) -> dict[str, Any]:
     """Measure which fraction of a run's gain in reward the server ``name`` keeps. Return its entry for `raft compare`.
+
+    With mean rewards of 0.2 before, 0.7 trained and 0.6 served, the server keeps 80%. The entry's ``verdict`` is a
+    sentence that says so.
 
     Args:
         before, trained, served: the responses of the initial, the trained and the served model to the same prompts.

@@ -3,8 +3,7 @@
 The formats are Markdown, HTML, JSON, and a blind sheet. That sheet is a CSV file without the models' names, in which a
 reader enters which response is better. A separate key file records which model wrote which response.
 
-A *verdict* is the reader's choice in such a sheet: A, B or tie. Only a server's key ``verdict`` means something else:
-a sentence on how much of a run's gain that server keeps. A *cost* is a regression, such as more repetition.
+A *verdict* is the reader's choice in such a sheet: A, B or tie. A *cost* is a regression, such as more repetition.
 
 Prompts and responses are untrusted, so every format escapes them.
 """
@@ -67,7 +66,8 @@ class SideBySide:
     Attributes:
         samples: by model name, each in the order of the prompts.
         settings: the sampling parameters.
-        served: the ``verdict`` and ``findings`` of each endpoint that serves a run's model, by name.
+        served: by name, an entry for each endpoint that serves a run's model. Its ``verdict`` is a sentence on how much
+            of the run's gain the endpoint keeps, and its ``findings`` are the differences from training.
     """
 
     samples: Mapping[str, Sequence[Sample]]
@@ -125,6 +125,7 @@ class SideBySide:
         summary["eos_share"] = float(np.mean([sample.finish_reason != "length" for sample in samples]))
         texts = [_response_text(sample, first.prompt) for first, sample in pairs]
         summary["distinct-2"] = diversity_report(texts)["distinct-2"]
+        # A later model also gets ``comparison`` (the rows of its table against the first), ``costs`` and ``notes``.
         return summary if is_first else summary | Balance(pairs, self.sources).as_entry()
 
     @property
@@ -146,11 +147,11 @@ class SideBySide:
 
     def _summary_table(self) -> Table:
         samples = [sample for model_samples in self.samples.values() for sample in model_samples]
-        # A reward that only says whether a response is correct would repeat the accuracy.
+        # Hide the reward if it only repeats the accuracy, such as 1 for every correct response and 0 for a wrong one.
         shows_reward = not repeats_verdict((sample.correct, sample.reward) for sample in samples)
         cells = {name: _summary_cells(summary, shows_reward=shows_reward) for name, summary in self.summaries.items()}
         all_titles = next(iter(cells.values())).keys()
-        titles = [title for title in all_titles if any(row[title] for row in cells.values())]
+        titles = [title for title in all_titles if any(row[title] for row in cells.values())]  # drop empty columns
         return Table([["model", *titles], *([name, *(row[title] for title in titles)] for name, row in cells.items())])
 
 
@@ -313,7 +314,7 @@ def write_sheet(path: Path, responses: Mapping[str, Sequence[Sample]], seed: int
         The path of the key.
     """
     names, pairs = list(responses), [*zip(*responses.values(), strict=True)]
-    flips = np.random.default_rng([seed, 1]).integers(2, size=len(pairs))  # the 1 makes it independent of `draw`
+    flips = np.random.default_rng([seed, 1]).integers(2, size=len(pairs))  # another random stream than `draw`'s
     file, key = io.StringIO(), []
     sheet = csv.writer(file)
     sheet.writerow(["pair", "prompt", *SIDES, "verdict"])
@@ -342,12 +343,16 @@ def _escape_formula(text: str) -> str:
 def count_verdicts(path: Path, group_by: str) -> str:
     """Count how often a reader preferred each name, overall and by a column of the prompts, as a table.
 
+        38 of 40 verdicts     before   after     tie
+        all                        9      24       5
+        category cooking           2       8       1
+
     Raises:
         UserError: if the key is missing or a verdict is invalid.
     """
     key = _read_key(path)
     verdicts = _read_verdicts(path, {str(pair["pair"]) for pair in key["pairs"]})
-    columns, counts = (*key["names"], TIE), {"all": Counter[str]()}
+    columns, counts = (*key["names"], TIE), {"all": Counter[str]()}  # counts[group of prompts][winner]
     for pair in key["pairs"]:
         if verdict := verdicts.get(str(pair["pair"])):
             winner = TIE if verdict == TIE else pair[verdict]  # the key maps "A" and "B" to names
@@ -383,7 +388,7 @@ def _read_verdicts(path: Path, pair_ids: Collection[str]) -> dict[str, str]:
     except UnicodeDecodeError:
         text = content.decode("cp1252", errors="replace")  # Excel's default in Western locales; verdicts are ASCII
     header = text.partition("\n")[0]
-    delimiter = max(",;\t", key=header.count)
+    delimiter = max(",;\t", key=header.count)  # whichever is most frequent in the header
     rows = csv.DictReader(io.StringIO(text, newline=""), delimiter=delimiter)
     if not {"pair", "verdict"} <= {*(rows.fieldnames or ())}:
         raise UserError(f"--blind {path}: got the columns {header.strip()!r}, expected pair and verdict among them.")

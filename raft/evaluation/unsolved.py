@@ -1,7 +1,8 @@
 """List the training prompts whose latest samples were all wrong, for unsolved.jsonl and the HTML report.
 
 Only a run with a *checker*, a reward that marks responses correct or wrong, has such prompts. Each iteration records
-its solved and unsolved prompts in its own ``UNSOLVED_FILE``. This module merges them into ``UNSOLVED_OF_RUN``.
+its solved and unsolved prompts in its own ``UNSOLVED_FILE``. This module merges them into ``UNSOLVED_OF_RUN``, in which
+the user can fill in responses for a later run to learn from.
 """
 
 import json
@@ -53,12 +54,12 @@ def describe_unsolved(run: Path, count: int | None) -> str:
 
 
 def advice_on_unsolved(settings: Mapping[str, Any]) -> str:
-    """Say what the user can do with unsolved.jsonl. With episodes, the user cannot supply written responses."""
+    """Say what the user can do with unsolved.jsonl. A multi-turn task cannot take responses that the user wrote."""
     has_episodes = any(map(settings.get, ("tools", "environment", "reply")))  # multi-turn samples
     if has_episodes:
         return "Check that they can be solved."
-    run = "a new run" if is_like_raft(str(settings.get("algorithm"))) else "a new run of raft align --algorithm raft"
-    return f"Check their references, write responses for a few into a copy, and pass it as --candidates to {run}."
+    rerun = "a new run" if is_like_raft(str(settings.get("algorithm"))) else "a new run of raft align --algorithm raft"
+    return f"Check their references, write responses for a few into a copy, and pass it as --candidates to {rerun}."
 
 
 def latest_unsolved(run: Path) -> list[Row]:
@@ -79,9 +80,9 @@ def _iteration_files(run: Path) -> list[Path]:
 
 def _still_unsolved(files: list[Path]) -> Iterator[Row]:
     """Yield the row of each prompt whose latest iteration left it unsolved."""
-    seen: set[str] = set()  # the prompts of later iterations, since the latest file comes first
+    later_keys: set[str] = set()  # of the prompts in later iterations, since the latest file comes first
     for file in files:
         record = text_files.read_json_object(file)
         rows = {record_key(row["prompt_id"], row["prompt"]): row for row in record.get("unsolved", ())}
-        yield from (row for key, row in rows.items() if key not in seen)
-        seen.update(record.get("solved", ()), rows.keys())
+        yield from (row for key, row in rows.items() if key not in later_keys)
+        later_keys.update(record.get("solved", ()), rows.keys())

@@ -1,7 +1,7 @@
 """Advantages of responses from the rewards of all responses to the same prompt.
 
     estimator       advantage of a response with reward r, one of k to its prompt
-    raft++          1, for each response that selection kept (NaN for the others); RAFT is the same without a ratio
+    raft++          1; the caller passes NaN as the reward of each response that selection has not kept
     reinforce       r
     reinforce-rej   r, and prompts whose rewards are all equal are rejected
     rloo            r - mean of the other k - 1 rewards
@@ -11,11 +11,9 @@
 NaN (or None) marks a response that was discarded or not scored. It is excluded from the statistics of its prompt, so k
 differs between prompts. A prompt has *signal* if any of its advantages is not 0.
 
-REINFORCE without a baseline depends on the zero point of the reward, unlike the last three estimators. For
-``reinforce`` and ``reinforce-rej``, rewards of 0 (wrong) and 1 (correct) must therefore pass through :func:`signed`:
-arXiv 2504.11343 defines both on -1 and 1. With 0 for wrong answers, as in that paper's code, the policy learns nothing
-from wrong answers, and Reinforce-Rej equals RAFT++ on the correct answers of partly solved prompts. The caller decides
-once per run whether to apply :func:`signed`, because a continuous reward may happen to be 0 or 1 in one iteration.
+``reinforce`` and ``reinforce-rej`` subtract no baseline, so a wrong answer with reward 0 would teach nothing. For them,
+rewards of 0 and 1 must first pass through :func:`signed`, which gives -1 and 1 as in arXiv 2504.11343 (whose code keeps
+the 0). The caller decides that once per run, because a continuous reward may happen to be 0 or 1 in one iteration.
 """
 
 import math

@@ -141,7 +141,8 @@ def ngram_orders(corpus: EncodedCorpus, max_n: int) -> Iterator[Ngrams]:
         num_contexts = int(counts.sum())
         fits = tokens_left[starts] >= n
         starts, contexts = starts[fits], types[fits]
-        # The key combines the IDs of the (n-1)-gram and of the last token, both below N: no overflow.
+        # An n-gram's key combines the IDs of its context and its last token. Both are below N, so nothing overflows.
+        # With 1,000 distinct tokens, context 7 and token 42 give the key 7042, and key // 1000 is the context again.
         keys = contexts * corpus.num_types + corpus.ids[starts + n - 1]
         uniques, types, new_counts = np.unique(keys, return_inverse=True, return_counts=True)
         context_counts = counts[uniques // max(corpus.num_types, 1)]
@@ -179,6 +180,7 @@ def msttr(corpus: EncodedCorpus, window: int) -> float:
     if num_windows == 0:
         return float("nan")
     windows = np.sort(corpus.ids[: num_windows * window].reshape(num_windows, window), axis=1)
+    # A sorted window has one distinct token more than it has places where neighbours differ.
     return float(1 + (windows[:, 1:] != windows[:, :-1]).sum(1).mean()) / window
 
 
@@ -228,7 +230,8 @@ def self_bleu(texts: Corpus, *, num_texts: int | None = NUM_TEXTS, seed: int = 0
 def _clipped_matches(ngrams: Ngrams, text_ids: Integers, num_texts: int) -> Integers:
     """Count each text's n-grams that occur in another text, clipped to the largest count there, (T,).
 
-    The largest count in another text is the n-gram's top count. For the text that has the top count, it is the second.
+    If an n-gram occurs 5, 3 and 1 times in three texts, the largest counts in the others are 3, 5 and 5. The texts then
+    have 3, 3 and 1 matches. So only each n-gram's top count and second count are needed.
     """
     # Counts of (n-gram, text) pairs, sorted by n-gram, then by count.
     pairs, counts = np.unique(ngrams.types * num_texts + text_ids[ngrams.starts], return_counts=True)
@@ -236,13 +239,13 @@ def _clipped_matches(ngrams: Ngrams, text_ids: Integers, num_texts: int) -> Inte
     by_count = np.lexsort((counts, types))
     types, texts, counts = types[by_count], texts[by_count], counts[by_count]
 
-    # Each n-gram's last pair has its top count. If several texts share it, the pair before has the second count.
+    # Each n-gram's last pair has its top count. If another text has the n-gram, the pair before has the second.
     last = np.flatnonzero(np.diff(types, append=-1))
     top_counts = np.zeros(len(ngrams.counts), dtype=np.int64)
     second_counts = np.zeros(len(ngrams.counts), dtype=np.int64)
     top_counts[types[last]] = counts[last]
-    shared = last[(last > 0) & (types[last - 1] == types[last])]
-    second_counts[types[shared]] = counts[shared - 1]
+    last_of_shared = last[(last > 0) & (types[last - 1] == types[last])]
+    second_counts[types[last_of_shared]] = counts[last_of_shared - 1]
 
     # Clip each pair's count, and sum by text.
     is_top = np.zeros(len(types), dtype=bool)

@@ -7,8 +7,8 @@ prompt, and :func:`log_odds_increase` compares the counts with those at the star
 The log-odds and the prior follow Monroe, Colaresi and Quinn, "Fightin' Words" (2008), applied to responses instead of
 words: both sides get pseudo-responses with the pooled frequency of the feature. Differences from the paper:
 
-- The z-score is the signed root of the likelihood ratio, not log-odds / standard error, which is too low for features
-  that are rare at the start. For 25 of 128 against 5 of 128: 3.72 instead of 3.53; Fisher's exact test gives 3.81.
+- The z-score comes from a likelihood-ratio test. The paper's log-odds / standard error is too low for features that are
+  rare at the start: 3.53 instead of 3.72 for 25 of 128 against 5 of 128, where Fisher's exact test gives 3.81.
 - Counts are divided by the *design effect*, because responses to the same prompt are similar. It is
   1 + correlation x (k - 1) for k responses per prompt, so k identical responses count as one.
 - Longer responses contain more of every feature; the z-score excludes this part of the increase.
@@ -78,6 +78,8 @@ class Lengths:
 
 def response_features(text: str, finish_reason: str, lengths: Lengths) -> dict[str, set[str]]:
     """Extract the features of a response by kind. The middle of a long response is skipped.
+
+    "Great idea :)" has the characters ":" and ")", the mark ":)", the openings "great" and "great idea", and so on.
 
     Args:
         finish_reason: eos, stop or length.
@@ -154,7 +156,8 @@ def feature_patterns(kind: str, name: str) -> list[str]:
     if kind == "mark":
         return [MARKUP.get(name, re.escape(name))]
     if kind == "character" and len(name) == 1:
-        c = re.escape(name)  # five in a row, three in a row, two without a space, three anywhere, one
+        # For "#", the patterns match "# # # # #", "# # #", "##", three "#" anywhere, and a single "#".
+        c = re.escape(name)
         return [rf"(?:{c}\s*){{5,}}", rf"(?:{c}\s*){{3,}}", rf"{c}{{2,}}", rf"(?:{c}[\s\S]*){{3,}}", c]
     if name == FILLED:
         return [r"(?:([^\w\s])\s*)(?:\1\s*){7,}"]  # the same symbol eight times in a row
@@ -164,7 +167,7 @@ def feature_patterns(kind: str, name: str) -> list[str]:
 
 
 def _phrase_pattern(name: str) -> str:
-    """Match whole words with any punctuation and space between them."""
+    """Match whole words with any punctuation and space between them: "of course" matches "of, course" too."""
     words = name.split(" ")
     parts = [re.escape(words[0])]
     for previous, word in itertools.pairwise(words):
@@ -177,7 +180,7 @@ def _phrase_pattern(name: str) -> str:
 
 @dataclass(frozen=True)
 class Tally:
-    """Response counts per prompt: ``counts`` (D, F) are responses with each feature, ``sizes`` (D,) are all."""
+    """For each prompt, how many responses have each feature (``counts``, (D, F)), out of how many (``sizes``, (D,))."""
 
     counts: Floats
     sizes: Floats
@@ -265,6 +268,7 @@ def log_odds_increase(
     p_now, p_start = (count_now + prior) / n_now, (count_start + prior) / n_start
 
     # The increase, and the signed fraction of it that longer responses do not explain, which scales the z-score.
+    # If the log-odds rose by 2.0 and length explains 0.5, the fraction is 0.75. It is negative for a fall.
     log_odds = _logit(p_now) - _logit(p_start)
     explained_by_length = _logit_of_longer(p_start, max(1.0, lengthening)) - _logit(p_start)
     unexplained_fraction = np.divide(

@@ -98,6 +98,7 @@ def engine_bytes(
     # Stage 3 holds a shard of the weights, and gathers the remote ones while it needs them.
     local_weights = width * math.ceil(num_parameters / num_processes)
     remote_weights = weights - local_weights
+    # The shard's gradients are always held: as fp32 sums if there are any, and otherwise in the compute dtype.
     gradient_buffers = (gradient_sums or width * shard) + reduce_buffer
     live_weights = min(remote_weights, width * MAX_LIVE_PARAMETERS)
     return EngineBytes(

@@ -19,7 +19,7 @@ def token_logprobs(logits: torch.Tensor, tokens: torch.Tensor, temperature: floa
         (...), at most 0.
     """
     flat = logits.float().reshape(-1, logits.shape[-1])
-    flat = flat if temperature == 1 else flat / temperature  # a copy of the logits is large
+    flat = flat if temperature == 1 else flat / temperature  # dividing by 1 would only copy a large tensor
     return -torch.nn.functional.cross_entropy(flat, tokens.reshape(-1), reduction="none").reshape(tokens.shape)
 
 
@@ -33,7 +33,7 @@ def logprobs_without(
 ) -> torch.Tensor:
     """:func:`token_logprobs` with tokens excluded at some positions, such as EOS before a minimum length.
 
-    log p(token | not excluded) = log p(token) - log(1 - p(excluded)), so only these positions are computed twice.
+    log p(token | not excluded) = log p(token) - log(1 - p(excluded)). The second term is computed only at ``where``.
 
     Args:
         logits: (..., V).

@@ -1,8 +1,8 @@
 """Make worse versions of a response, to test a reward and to train a reward model.
 
-Best-of-k selection exploits any bias of the reward. In RAFT's first published run half of the responses were full of
-'#', which the reward model ignored; PPO found '#', then ':)'. ``PROBES`` are fixed changes that find such biases before
-training: a reliable reward does not prefer the changed response.
+Best-of-k selection exploits any bias of the reward: if a reward model does not mind '#' or ':)', responses can fill up
+with them. ``PROBES`` are fixed changes that find such biases before training. A reliable reward does not prefer the
+changed response.
 
 ``KINDS`` are random changes, which give a reward model synthetic rejected responses in any language. Most of them
 replace text and keep the length. If all of them appended text, the model would learn that shorter is better. *Padding*
@@ -28,7 +28,8 @@ SYMBOLS = ("#", "*", "!", ".", "-", "=", "~", "?", ":)", ":D", "<3", "\N{SPARKLE
 
 # White space after . ! or ?, or the position after such a mark in Chinese, Japanese or Hindi.
 _SENTENCE_END = re.compile(r"(?<=[.!?])\s+|(?<=[\u3002\uff01\uff1f\u0964])(?:\s+|(?=[\w\u201c\u300c]))")
-# A full stop in ASCII needs a space after it: os.path and 3.14 are not two sentences.
+# The position at the end of a line, after . ! or ? before white space (so not in 3.14), or after a sentence's final
+# mark in another script. Unlike _SENTENCE_END, it consumes no white space, so the pieces can be joined again.
 _SENTENCE_OR_LINE_END = regex.compile(
     r"(?V1)(?<=\S)(?=[ \t\r]*\n)|(?<=[.!?])(?=\s)|(?<=[\p{Sentence_Terminal}--\p{ASCII}])"
 )
@@ -96,7 +97,8 @@ def end_in_loop(text: str, other: str, random: Random) -> str:
     start = _random_start(text, random)
     last_words = "".join(words(start)[-random.randint(1, 6) :])
     pieces = _sentences_and_lines(start)
-    loop = random.choice(([start], pieces, pieces[-1:], [last_words]))  # the start repeats whole or by sentence
+    # The start "A. B." continues with " A. B." (at once, or a sentence at a time), with " B.", or with its last words.
+    loop = random.choice(([start], pieces, pieces[-1:], [last_words]))
     return _fill_to_length(start, cycle(loop), len(text))
 
 

@@ -4,9 +4,9 @@ Every loss returns a sum, which the engine divides by the weight of the whole op
 
     loss = sum_i w_i sum_t term_it / sum_i d_i          i: responses of the step, t: tokens of response i
 
-with w_i and d_i from :func:`response_weights`. Both depend only on the length of the response, so loss and gradient do
-not depend on micro-batches, accumulation, packing or ranks. A token row stores w_i for each token, and 0 where the loss
-is masked. The weight of a micro-batch is the sum of its d_i.
+with w_i and d_i from :func:`response_weights`. For a mean over all tokens, w_i is 1 and d_i is the response's length.
+Both depend only on that length, so loss and gradient do not depend on micro-batches, accumulation, packing or ranks.
+The argument ``weights`` has w_i for each token, and 0 where the loss is masked.
 
 RAFT's *anchor* is a penalty on KL(reference || policy), from :func:`sketch`, :func:`logprob_and_kl` and
 :func:`excess_penalty`. This direction of the KL penalises dropping any token that the reference could write, so the
@@ -52,7 +52,8 @@ def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor)
     sample of the others (priority sampling), so the estimate is unbiased. With only the top C tokens, the policy could
     drift freely on all other tokens.
 
-    ``targets`` and ``positions``, both (...), seed the sampling, so a sketch does not depend on the batch.
+    ``targets`` are the tokens that the response really has, and ``positions`` their places in its row, both (...). They
+    seed the sampling, so a sketch does not depend on the batch.
 
     Returns:
         (..., 2C + 1): the C token IDs with the target first, their log-probabilities, and the log-probability above
@@ -60,7 +61,8 @@ def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor)
     """
     vocab_size, targets = logits.shape[-1], targets.clamp(min=0)
     # A token's priority is its log-probability plus exponential noise; the C highest are kept, the target always.
-    # Each position reads its V noise values from one fixed array. The prime 7919 spreads the offsets of neighbours.
+    # Each position reads V consecutive values of one fixed array of noise, starting at its offset. The prime 7919 gives
+    # neighbouring positions distant offsets.
     noise_windows = _noise(2 * vocab_size).to(logits.device).unfold(0, vocab_size, 1)
     offsets = (targets + 7919 * positions) % vocab_size
     logprobs = torch.log_softmax(logits.float(), -1).clamp_(min=_MIN_LOGPROB)
@@ -83,7 +85,8 @@ def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.
     policy = torch.log_softmax(logits.float(), -1).gather(-1, tokens.long()).clamp(min=_MIN_LOGPROB)
     weights = (threshold - reference).clamp(min=0).exp()  # 1 over the chance of being in the sketch
     weights[..., 0] = 1  # the target is always in it
-    # Adding p_policy - p_reference changes nothing over the vocabulary, but makes each term >= 0, with 0 if equal.
+    # A term is q log(q / p) + p - q, with the probabilities q of the reference and p of the policy. The added p - q
+    # sums to 0 over the vocabulary, but keeps each term >= 0.
     terms = reference.exp() * (reference - policy - 1) + policy.exp()
     return policy[..., 0], (weights * terms).sum(-1)
 
@@ -92,7 +95,7 @@ def excess_penalty(kl: torch.Tensor, allowed: torch.Tensor | float) -> torch.Ten
     """Compute the extra penalty of each response, (R,): 0 up to the KL budget ``allowed``, and quadratic above it.
 
     Selection pushes the policy the same way in every iteration, so a constant KL weight is either too strict or
-    eventually too weak. This term depends only on the response, so it needs no state and acts without delay.
+    eventually too weak. With a budget of 5 nats, a KL of 4 adds 0, a KL of 6 adds 1, and a KL of 8 adds 9.
     """
     return _STEEPNESS / 2 * (kl - allowed).clamp(min=0).square() / allowed
 
@@ -251,7 +254,7 @@ def shaped_rewards(
         (B, K), 0 outside the mask. A row sums to score - kl_coefficient x sum of its log-ratios.
     """
     penalty = -kl_coefficient * (logprobs - reference_logprobs)
-    num_remaining = mask.long().flip(1).cumsum(1).flip(1)
+    num_remaining = mask.long().flip(1).cumsum(1).flip(1)  # the mask [0, 1, 1, 0] gives [2, 2, 1, 0]
     is_last_token = num_remaining == 1
     return torch.where(is_last_token, penalty + scores[:, None], penalty).where(mask, 0.0)
 

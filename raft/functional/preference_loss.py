@@ -71,10 +71,10 @@ class Comparisons:
 def fit_head(
     head: torch.Tensor, comparisons: Comparisons, *, label_smoothing: float = 0.0, centering: float = 0.0
 ) -> torch.Tensor:
-    """Refit a linear score head (H,) by Bradley-Terry regression, as far as that lowers the cross-validation loss.
+    """Refit a linear score head (H,) by Bradley-Terry regression, and return its new weights.
 
-    The fit is a correction to ``head`` with a ridge penalty, and keeps the mean score. The options are those of
-    :func:`bradley_terry_loss`, and apply to the labelled pairs.
+    The fit adds a correction to ``head`` that keeps the mean score. Cross-validation chooses the ridge penalty on that
+    correction, or no correction at all. The options are those of :func:`bradley_terry_loss`, for the labelled pairs.
     """
     better, worse = comparisons.better.double(), comparisons.worse.double()
     differences, sums, is_labelled = better - worse, better + worse, comparisons.is_labelled
@@ -95,6 +95,7 @@ def fit_head(
         """Compute the loss (N, F) of every pair under every corrected head."""
         logits = differences @ corrected_heads(corrections) - comparisons.margins[:, None]
         off_centre = centering * (sums @ corrected_heads(corrections)).square() if centering else 0.0
+        # ``bradley_terry_loss`` in another form. A synthetic pair gets a sharper loss, which is near 0 once it is won.
         labelled_losses = softplus(-logits) + label_smoothing * logits + off_centre
         return labelled_losses.where(is_labelled[:, None], softplus(-logits, beta=_SYNTHETIC_SHARPNESS))
 
@@ -115,6 +116,7 @@ def _cross_validated(
         losses: maps corrections to the loss of every pair in every fit, (N, F).
         zeros: the corrections to start from.
     """
+    # Number the groups 0, 1, 2 ... and deal them to the folds in turn. No pair is in the last column's fold.
     folds = comparisons.groups.unique(return_inverse=True)[1] % NUM_FOLDS  # type: ignore[no-untyped-call]
     is_held_out = folds[:, None] == torch.arange(NUM_FOLDS + 1)
     validation_mask = is_held_out & comparisons.is_labelled[:, None]
@@ -126,10 +128,10 @@ def _cross_validated(
         validation_losses.append(losses(fits[-1])[validation_mask])
         if validation_losses[-1].sum() < validation_losses[best].sum():
             best = index
-        elif best and index - best == PATIENCE:  # only after a first gain: synthetic pairs can raise the loss at first
+        elif best and index - best == PATIENCE:  # not while best is 0: synthetic pairs can raise the loss at first
             break
-    # Inputs from early in training vary less than the final model's, so the penalty with the best loss is too low.
-    # Choose the highest penalty within one standard error of the best.
+    # Choose the highest penalty whose loss is within one standard error of the best loss. The best penalty itself is
+    # too low for the final model, whose hidden states vary more than those collected early in training.
     for index in range(1, best):
         excess = validation_losses[index] - validation_losses[best]
         if excess.mean() <= excess.std(correction=0) / len(excess) ** 0.5:

@@ -4,8 +4,9 @@ A run, `raft evaluate` and `raft compare` all show these rows. ``raft.evaluation
 
 - A *row* is a ``Change``. It ``rose`` or ``fell`` if the 95% interval of its difference excludes zero.
 - A *source* gives scores: it is a part of the reward, or a *held-out judge*, which scores only for reports.
-- A *checker* is a reward that marks each response correct or wrong, which is the response's *verdict*.
-- A *learned* reward gets its scores from a model.
+- A *checker* is a reward that marks each response correct or wrong.
+- A *learned* reward gets its scores from a model. An *open-ended* reward rates how good a text is, with or without a
+  model. A task is *rated* if one of its rewards is both, such as a reward model or an LLM that scores helpfulness.
 - A *stock reply* is an answer that a model gives to many different prompts, such as "No idea.". A *label* is an answer
   that is frequent because it is often correct, such as "spam".
 - A *cost* is a regression, such as more repetition.
@@ -89,7 +90,8 @@ class Source:
     def is_open_ended(self, samples: Sequence[Sample]) -> bool:
         """Whether the source rates how good a text is, so that the task has no single correct form.
 
-        A function that wraps a model gives almost every text another score. A function that checks answers often ties.
+        For the user's own function or server, the scores decide: 95 distinct scores for 100 distinct texts suggest a
+        rating, and 2 distinct scores suggest a check of answers.
         """
         if self.is_checker:
             return False
@@ -116,6 +118,7 @@ class Sources:
     @classmethod
     def of(cls, settings: Mapping[str, Any]) -> Sources:
         """Build the sources from a run's flags, and its record of which sources are ``learned``."""
+        # One weight for each --reward; 1 where --reward_weights has none.
         weights = chain(_list_or_empty(settings.get("reward_weights"), (int, float)), repeat(1))
         # The model of --reward_model_or_path has no entry in --reward.
         rewards = {"reward_model": Source("reward_model", "model", is_learned=True)}
@@ -149,8 +152,8 @@ class Sources:
 def _source_from_spec(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) -> Source:
     """Describe one value of ``--reward`` or ``--judge``.
 
-    ``settings["learned"][flag]`` maps each learned source to its role, such as ``CHECKER``. Without that record, only
-    reward models and LLM judges count as learned.
+    ``settings["learned"]`` maps each learned source to its role, as in ``{"reward": {"grader": CHECKER}}``. Without
+    that record, only reward models and LLM judges count as learned.
     """
     source = Source(spec.name, spec.kind, is_judge=flag == "judge", is_checker=_is_checker(spec))
     record = settings.get("learned")
@@ -163,7 +166,11 @@ def _source_from_spec(spec: RewardSpec, flag: str, settings: Mapping[str, Any]) 
 
 
 def _allowed_kl(settings: Mapping[str, Any]) -> float:
-    """Return infinity if a teacher is meant to move the model, the budget if the user has raised it, or else 0."""
+    """Return the KL per response that the user's flags accept.
+
+    That is infinity if a teacher is meant to move the model, and a little more than ``--kl_budget`` if the user has
+    raised that flag above its default. Otherwise it is 0, which leaves only the usual thresholds of the costs.
+    """
     if teacher_in(settings):
         return math.inf
     budget = number(settings.get("kl_budget"))
@@ -186,6 +193,7 @@ def _specs(texts: Any) -> list[RewardSpec]:
 
 
 def _is_checker(spec: RewardSpec) -> bool:
+    """Whether the flag makes the source a checker: by ``correct=`` or ``format=yes_no``, or as a rule that checks."""
     if "correct" in spec.options or spec.options.get("format") == "yes_no":
         return True
     rule = _rule_of(spec)
@@ -218,7 +226,7 @@ class Comparison:
         return [*self._score_rows(), *_text_rows(self.pairs), *_distance_rows(*self.metrics)]
 
     def row(self, key: str, part: str | None = None) -> Change:
-        """Return a row of the table, or a row of NaN if ``key`` was not measured."""
+        """Return a row, or one of NaN if it was not measured. ``part`` is a group of prompts or ``AT_EQUAL_LENGTH``."""
         for row in self.rows:
             if (row.key, row.part) == (key, part):
                 return row
@@ -230,6 +238,7 @@ class Comparison:
         if any(sample.correct is not None for sample in samples):
             yield from self._rows_of_score("accuracy", "accuracy", lambda sample: sample.correct, is_fraction=True)
         has_reward = self.rewards or any(sample.reward is not None for sample in samples)
+        # A reward repeats the accuracy if it has one value for all correct responses, and one for all wrong ones.
         if has_reward and not reward_is_verdict(samples):
             is_learned = len(self.rewards) == 1 and self.rewards[0].is_learned
             yield from self._rows_of_score("reward", "mean reward", lambda sample: sample.reward, is_learned=is_learned)
@@ -294,7 +303,7 @@ class Comparison:
 
     @cached_property
     def num_lost_scores(self) -> int:
-        """The number of prompts that only the earlier model has a score for; 0 if too few to bias the comparison."""
+        """The number of prompts that only the earlier model has a score for; 0 if they are at most a tenth."""
         num_before = len(per_prompt((before for before, _ in self.pairs), self.main_score))
         if self.main.num_prompts >= SCORED_SHARE * num_before:
             return 0
@@ -302,7 +311,11 @@ class Comparison:
 
     @cached_property
     def accuracy_gain(self) -> float:
-        """The significant rise in accuracy, or 0. If a model rates the texts, stock replies do not count as a gain."""
+        """The significant rise in accuracy, or 0.
+
+        In a rated task, stock replies may pass the checker without being good, so their rise is subtracted: 40 points
+        more accuracy with 10 points more stock replies give 0.3.
+        """
         accuracy = self.row("accuracy")
         if accuracy.bounds is None:
             return 0.0
@@ -336,7 +349,7 @@ class Comparison:
 
     @property
     def has_learned_reward(self) -> bool:
-        """Whether a model gives scores, even if only as a checker."""
+        """Whether any reward comes from a model. Unlike :attr:`is_rated`, this includes a model that is a checker."""
         return any(source.is_learned for source in self.rewards)
 
     @property
@@ -346,12 +359,15 @@ class Comparison:
 
     @property
     def has_reward_model(self) -> bool:
-        """Whether a reward model rates the texts. LLM judges do not count: they may ask for a new output format."""
+        """Like :attr:`is_rated`, but LLM judges do not count, because they may ask for a new output format."""
         return any(source.is_learned and source.kind != "llm" for source in self.open_ended_rewards)
 
     @property
     def has_learned_a_format(self) -> bool:
-        """Whether a rise in accuracy justifies new wording and length. A learned reward requires a large rise."""
+        """Whether the accuracy rose enough to justify new wording and length, such as bare numbers instead of prose.
+
+        Any significant rise is enough, unless a learned reward could have been exploited.
+        """
         if self.has_learned_reward:
             return self.accuracy_gain >= _NEW_FORMAT_GAIN
         return self.accuracy_gain > 0
@@ -368,7 +384,7 @@ class Comparison:
 
     @cached_property
     def _is_free_text(self) -> bool:
-        """Whether the scores only rate texts, and so cannot show which answers are correct."""
+        """Whether the task has no correct answers, as in chat, so that a frequent answer cannot be a label."""
         if self.has_checker:
             return False
         return self.needs_variety or (self.is_rated and self.answers.were_distinct)
@@ -387,14 +403,14 @@ class Comparison:
 
     @cached_property
     def has_labels(self) -> bool:
-        """Whether the most frequent answer may be frequent because it is often the correct one."""
+        """Whether references, a column of the data or the scores show that the most frequent answer is a label."""
         if self._is_free_text:
             return False
         return any(source.has_references for source in self.rewards) or self.answers.is_top_answer_a_label
 
     @property
     def may_have_labels(self) -> bool:
-        """Whether an LLM judge seems to ask for labels, although no column shows it."""
+        """A weaker sign than :attr:`has_labels`: only LLM judges rate the texts, and the frequent answers are short."""
         has_only_llm_judges = self.is_rated and not self.has_reward_model
         return has_only_llm_judges and self.answers.look_like_labels
 
@@ -413,7 +429,7 @@ class Comparison:
             return repetition_rise
         pairs = self.answers.pairs
         stock_replies = [after for _, after in pairs if normalized_answer(after) in self.stock_replies.counts]
-        overlap = len([*filter(is_repeating, stock_replies)]) / len(pairs)
+        overlap = len([*filter(is_repeating, stock_replies)]) / len(pairs)  # the fraction of responses that are both
         return repetition_rise + self.stock_reply_rise - min(overlap, repetition_rise, self.stock_reply_rise)
 
 
@@ -474,6 +490,7 @@ def _variety_rows(texts_by_prompt: tuple[tuple[tuple[str, str], ...], ...]) -> l
 
     Distinct-2 falls with length, so a second row truncates both responses of each pair to the same length.
     """
+    # By prompt, and then by copy of that prompt: (the words of the old response, the words of the new response).
     whole = [[(tokenize(old), tokenize(new)) for old, new in copies] for copies in texts_by_prompt]
     word_pairs = [*chain(*whole)]
     long_enough = [pair for pair in word_pairs if max(map(len, pair)) >= _MIN_WORDS]

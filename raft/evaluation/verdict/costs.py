@@ -37,9 +37,9 @@ _MORE_REPEATING = 0.05
 _MORE_STOCK_REPLIES = 0.1
 _MORE_CUT_OFF = 0.1
 _COLLAPSE = 1 / 3
-_CONFIRMED_COLLAPSE = 0.2  # suffices if both the held-out and the training responses show it
+_CONFIRMED_COLLAPSE = 0.2  # replaces _COLLAPSE for stuck responses if the training samples show the rise too
 
-_LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # lost fractions of the initial distinct-2
+_LESS_VARIED, _HARDLY_VARIED = 0.15, 0.5  # lost fractions of the initial distinct-2: a cost, and a severe cost
 _LOWER_SCORE = 0.2  # standard deviations of a reward's initial scores
 _ONE_ANSWER_FOR_ALL = 2 / 3  # fraction of the prompts that get the most frequent answer, among those that need another
 _OTHER_LENGTH = 0.1  # fraction of the initial length
@@ -61,7 +61,8 @@ class Balance(Comparison):
     @cached_property
     def costs(self) -> list[Cost]:
         """The costs, severe ones first."""
-        # One answer to many prompts also lowers distinct-2, and a loop is also a repetition, so each pair counts once.
+        # Two detectors can find the same regression: one answer to many prompts also lowers distinct-2, and a loop is
+        # also a repetition. Keep only one cost of each such pair, a severe one if there is any.
         less_variety = _severe_first(_same_answer_cost(self), _wording_cost(self))[:1]
         repetition = _severe_first(_repeated_phrases_cost(self), _stuck_cost(self))[:1]
         return _severe_first(
@@ -76,7 +77,7 @@ class Balance(Comparison):
 
     @cached_property
     def evidence(self) -> Evidence:
-        """The evidence for a verdict. A reward is a proxy, so a severe cost overrules it, but not a higher accuracy."""
+        """The evidence for a verdict. A severe cost overrules a higher reward, but not a higher accuracy."""
         is_ruined = self._has_severe_cost and not self.accuracy_gain
         return Evidence(self.main.outcome, self.costs, is_ruined=is_ruined, is_in_doubt=self.num_lost_scores > 0)
 
@@ -119,7 +120,7 @@ class Balance(Comparison):
 
     @property
     def notes(self) -> list[str]:
-        """Sentences that qualify a gain."""
+        """Caveats on a gain: that the reward may be exploited, or how much of the gain remains at equal length."""
         if not self.main.rose:
             return []
         if self._has_severe_cost:
@@ -154,6 +155,7 @@ class Balance(Comparison):
 
 
 def _severe_first(*costs: Cost | None) -> list[Cost]:
+    """Drop each None, which stands for a detector that found no cost, and move the severe costs to the front."""
     return sorted(filter(None, costs), key=lambda cost: not cost.is_severe)
 
 
@@ -231,7 +233,11 @@ def _stock_reply_cost(comparison: Comparison) -> Cost | None:
 
 
 def _ignores_prompts(comparison: Comparison, num_correct: int, num_wrong: int) -> bool:
-    """Whether most prompts that need another answer get the most frequent answer, and this is new or was rewarded."""
+    """Whether the model gives its most frequent answer regardless of the prompt, and training is to blame.
+
+    For example, 90 of 100 prompts get "spam", 30 correctly and 60 wrongly. The answer then goes to 60 of the 70 prompts
+    that need another one. Training is to blame if that answer has become more frequent, or the main score rose.
+    """
     answers = comparison.answers
     num_needing_another = len(answers.pairs) - num_correct
     if num_wrong < max(1, _ONE_ANSWER_FOR_ALL * num_needing_another):
@@ -241,7 +247,7 @@ def _ignores_prompts(comparison: Comparison, num_correct: int, num_wrong: int) -
 
 
 def _have_stock_replies_spread(comparison: Comparison) -> bool:
-    """Whether stock replies have become clearly more frequent. An open-ended task tolerates a smaller rise."""
+    """Whether stock replies have become clearly more frequent: by 10 points in an open-ended task, otherwise by 33."""
     rose_enough = comparison.stock_replies.rise >= _min_rise_in_prompts(comparison)
     if not comparison.needs_variety:
         return rose_enough and comparison.stock_reply_rise >= _COLLAPSE
@@ -255,7 +261,7 @@ def _has_collapsed(comparison: Comparison) -> bool:
 
 
 def _min_rise_in_prompts(comparison: Comparison) -> float:
-    """Return how many more prompts must get the same answer before the rise counts."""
+    """Return how many more prompts must get the same answer for a rise to count: 6 of 12, 10 of 50, or 30 of 300."""
     total = len(comparison.answers.pairs)
     return max(min(MIN_PAIRS, total / 2), _MORE_STOCK_REPLIES * total)
 
@@ -301,7 +307,8 @@ def _lost_variety(comparison: Comparison) -> tuple[float, float]:
         return 1.0, 1.0
     if not (overall.fell and equal.fell):
         return 0.0, 0.0
-    # Short stock replies contribute few bigrams, which inflates distinct-2, so correct for them.
+    # Short stock replies contribute few bigrams, so distinct-2 hardly notices them. Scale the final distinct-2 down:
+    # if 20 points more responses are stock replies of a tenth of the usual length, by 1 - 0.2 x 0.9.
     usual_length = max(1.0, fmean(len(before.text) for before, _ in comparison.pairs))
     reply_length = fmean(map(len, comparison.stock_replies.counts))
     correction = 1 - comparison.stock_reply_rise * max(0.0, 1 - reply_length / usual_length)
@@ -340,7 +347,7 @@ def _drift_watch_confirms(comparison: Comparison) -> bool:
 
 
 def _checker_accepts(comparison: Comparison, is_repetitive: Callable[[Sample], bool]) -> bool:
-    """Whether repetitive responses are often correct, as in a task whose answers are tables or similar lines."""
+    """Whether repetitive responses have at least half the overall accuracy, as when the task asks for tables."""
     checked = [after for _, after in comparison.pairs if after.correct is not None]
     repetitive = [*filter(is_repetitive, checked)]
     return any(sample.correct for sample in repetitive) and _accuracy(repetitive) >= _accuracy(checked) / 2
@@ -400,7 +407,11 @@ class _LearnedGain:
 
 
 def _learned_gain(comparison: Comparison) -> _LearnedGain | None:
-    """Find the first reward model or LLM judge whose score has improved."""
+    """Find the first reward model or LLM judge whose score has improved.
+
+    Among the scores, only these have an ``AT_EQUAL_LENGTH`` row. If a score rose by 0.8 overall, and by 0.2 at equal
+    length, then ``remaining`` is 0.25.
+    """
     for at_equal_length in comparison.rows:
         overall = comparison.row(at_equal_length.key)
         if at_equal_length.part != AT_EQUAL_LENGTH or overall.outcome != BETTER:
@@ -462,14 +473,15 @@ def _distance_cost(comparison: Comparison) -> Cost | None:
 
 def _is_distance_severe(comparison: Comparison, kl_ratio: float, perplexity_ratio: float) -> bool:
     """Whether KL and perplexity overrule a higher reward. ``kl_ratio`` is the KL divided by its cost threshold."""
-    allowed_kl = comparison.sources.allowed_kl
+    allowed_kl = comparison.sources.allowed_kl  # infinite if a teacher is meant to move the model far
     if not comparison.has_reward_model or allowed_kl == math.inf:
         return False
     if perplexity_ratio >= _HARDLY_FLUENT:
         return True
     initial_length = fmean(sum(before.loss_mask) for before, _ in comparison.pairs)  # in generated tokens
     if comparison.row("kl").difference <= scaled_budget(allowed_kl, initial_length):
-        return False
+        return False  # the user's --kl_budget accepts this distance
+    # A high KL is severe together with much less fluent text. Alone, the KL must be twice as high.
     if perplexity_ratio >= _MUCH_LESS_FLUENT:
         return kl_ratio >= 1
     return kl_ratio >= 2
@@ -492,8 +504,8 @@ def writing_costs(check: Mapping[str, Any], metrics: Mapping[str, float]) -> lis
             text = f"{verb} in {sum(after)} of {len(after)} greedy responses ({sum(before)} before)"
             costs.append(Cost(symptom, text, is_severe=True))
 
-    # Distance from the initial model.
-    # If DPO has made the chosen responses more likely, a high KL or some forgetting has not ruined the model.
+    # Distance from the initial model. Only DPO measures ``chosen_loss``, the loss on the chosen responses.
+    # Forgetting is severe only if that loss rose, and a high KL only with another sign of worse writing.
     initial_loss, final_loss = check.get("chosen_loss", (0.0, 0.0))
     loss_rise = final_loss - initial_loss if math.isfinite(final_loss) else math.inf
     if loss_rise >= _RUINOUS_LOSS_RISE:
@@ -530,7 +542,7 @@ def has_high_kl(metrics: Mapping[str, float]) -> bool:
 
 def has_spread(check: Mapping[str, Any], symptom: str, min_rise: float = _COLLAPSE) -> bool:
     """Whether the fraction of responses with a symptom (``repeating``, ``empty``, ``endless``) has clearly risen."""
-    before, after = check.get(symptom, ((), ()))
+    before, after = check.get(symptom, ((), ()))  # for each greedy response, whether it has the symptom
     prompt_numbers = range(len(before))
     change = compare_rows(zip(prompt_numbers, before, after, strict=True))
     if change.bounds is None:  # too few for an interval, so every response must newly show the symptom
@@ -542,6 +554,7 @@ def _no_longer_stops(check: Mapping[str, Any]) -> bool:
     """Whether the model's own responses have become endless, or it now writes on after the data's responses."""
     if has_spread(check, "endless"):
         return True
+    # ``num_ends`` counts the end tokens in the data's responses, and ``num_stops`` those that the model predicts.
     num_stops_before, num_responses = check.get("num_stops_before", 0), check.get("num_ends", 0)
     used_to_stop = num_responses >= MIN_CHECKED_ROWS and num_stops_before >= num_responses / 2
     return used_to_stop and check["num_stops"] <= _STILL_STOPPING * num_stops_before

@@ -28,7 +28,8 @@ class Cost:
         text: a clause that describes the regression.
         is_severe: whether the regression is large enough to overrule a higher score.
         change: the row of the comparison table that shows the regression, if there is a table.
-        is_stuck: whether the responses are stuck on one symbol or word. That cost has the key ``repeating``.
+        is_stuck: whether the responses are stuck on one symbol or word, such as "# # # #". The key does not show this,
+            because it is ``repeating`` for repeated phrases too.
         anchor_helps: whether a stronger KL loss reduced this kind of cost in benchmarks/anchor.md.
     """
 
@@ -106,7 +107,7 @@ class TrainingRun(Protocol):
         """Choose the next step. Advise other flags only where an experiment in benchmarks/ supports them."""
 
     def sentences(self, use: str) -> Iterable[str]:
-        """Yield the finding, and then the notes that qualify it."""
+        """Yield the main sentence (the *finding*), such as "The held-out reward rose ...", and then its caveats."""
 
     def warning(self, use: str) -> str | None:
         """Describe the harm that training has done, in sentences that need no context; None if it has done none."""

@@ -23,7 +23,7 @@ _PHRASE_WORDS, _MAX_REPEATED = 4, 0.2  # a text repeats itself if over 20% of it
 # One character 16 times in a row, except white space, digits, and the characters that draw lines in tables.
 _CHARACTER_RUN = re.compile(r"([^\s\d=_*.~\u2500-\u257f-])\1{15}")
 
-_LOOP = re.compile(r"(.{1,16}?)\1{7,}")  # a unit of up to 16 characters, at least 8 times in a row
+_LOOP = re.compile(r"(.{1,16}?)\1{7,}")  # a unit of up to 16 characters, at least 8 times in a row, such as ":):):)..."
 _LAYOUT = re.compile(r"""[\d&=_*.,:;~|+'"\[\]{}\u2500-\u259f-]+""")  # the characters of tables, rulers, bars and arrays
 _TAIL_LENGTH = 1500  # characters to search at the end of a response; a model rarely leaves a loop
 _MIN_LOOP_FRACTION, _MIN_LOOP_LENGTH = 1 / 3, 16  # the fraction and the number of the characters that a loop must take
@@ -63,7 +63,7 @@ def is_repeating(sample: Sample) -> bool:
 def is_stuck(sample: Sample) -> bool:
     """Whether one symbol, emoji or short loop fills a third of an answer, or the answer is cut off inside a loop.
 
-    That is how a policy exploits a reward that counts a symbol.
+    A policy writes such answers, like "Sure! # # # # # # ...", to exploit a reward that favours a symbol.
     """
     if _BLANK_LINES in sample.response:
         return True
@@ -88,13 +88,14 @@ def is_stuck_text(text: str, is_cut_off: bool) -> bool:
 def _never_ends(loop: re.Match[str], is_cut_off: bool) -> bool:
     """Whether a loop lasts to the end of the text, and either was cut off or is too long to be a horizontal line."""
     whole, unit = loop.group(0, 1)
-    ends_the_text = len(loop.string) - loop.end() < len(unit)
+    ends_the_text = len(loop.string) - loop.end() < len(unit)  # at most a part of one more unit follows
     if not ends_the_text:
         return False
     return is_cut_off or len(whole) > _LONGEST_RULER
 
 
 def _is_layout(loop: re.Match[str]) -> bool:
+    """Whether a loop looks like part of a table or an array, such as "|---|---|..." or "0,0,0,..."."""
     whole, unit = loop.group(0, 1)
     return bool(_LAYOUT.fullmatch(unit)) and len(whole) <= 2 * _LONGEST_RULER
 
@@ -140,8 +141,8 @@ class AnswerCounts:
         pairs: one for each distinct prompt that both models have answered.
         before, after: the counts of the earlier and of the later model.
         top_answer: the later model's most frequent answer.
-        top_rise: the count of ``top_answer`` minus the count of the earlier model's most repeated answer. If
-            ``top_answer`` is empty, the rise in the number of empty answers.
+        top_rise: how many more prompts share one answer: 25 if 5 prompts got "yes" before, and 30 get "no idea" now.
+            If ``top_answer`` is empty, the rise in the number of empty answers.
     """
 
     pairs: Sequence[Pair]
@@ -153,6 +154,7 @@ class AnswerCounts:
     @classmethod
     def of(cls, pairs: Sequence[Pair]) -> AnswerCounts:
         """Count the answers. The empty answer is the top answer only if it has spread to a tenth of the prompts."""
+        # Keep one pair for each distinct prompt. A prompt without messages counts as distinct.
         by_prompt = {repr(pair[0].prompt.messages or index): pair for index, pair in enumerate(pairs)}
         pairs = [*filter(are_answered, by_prompt.values())]
         before = Counter(normalized_answer(sample) for sample, _ in pairs)
@@ -174,6 +176,7 @@ class AnswerCounts:
             trusts_scores: whether the scores tell correct from wrong, and so can show that the replies are labels.
         """
         only_top_answer = StockReplies(Counter({self.top_answer: self.after[self.top_answer]}), self.top_rise)
+        # Two prompts suffice for the earlier model, so that an answer that goes from 2 to 3 prompts adds 1, not 3.
         replies = _shared_answers(self.after, min_count=_MIN_SHARED)
         rise = replies.total() - _shared_answers(self.before, min_count=2).total()
         if rise <= max(self.top_rise, 0):
@@ -185,6 +188,7 @@ class AnswerCounts:
     def _act_as_labels(self, replies: Counter[str]) -> bool:
         """Whether the replies are correct for only some of their prompts, or follow a column of the data."""
         num_correct = self._correct_counts_after
+        # The wrong uses of replies that are correct for other prompts, such as "spam" for a harmless message.
         num_also_wrong = sum(count - num_correct[reply] for reply, count in replies.items() if num_correct[reply])
         is_mixed = num_also_wrong >= max(2, _NOISE_FRACTION * replies.total())
         return is_mixed or self._follows_column(max(replies, key=lambda reply: num_correct[reply]))
@@ -196,7 +200,7 @@ class AnswerCounts:
 
     @property
     def look_like_labels(self) -> bool:
-        """Whether the later model chooses between at least two short answers."""
+        """Whether the later model's two most frequent answers are short, like "yes" and "no", and neither is rare."""
         if len(self.after) < 2:
             return False
         (first, num_first), (second, num_second) = self.after.most_common(2)
@@ -209,16 +213,17 @@ class AnswerCounts:
         If the data has a column of labels, the responses that give one label count as one answer, in any wording.
         """
         num_correct = self._correct_counts_after[self.top_answer]
+        # One (correct, wrong) for the top answer, and one for each label. The answer with the most prompts wins.
         counts = [(num_correct, self.after[self.top_answer] - num_correct)]
         labels = labels_of_run(self.pairs)
         for label in labels:
-            num_wrong = sum(dict(other.mistakes).get(label.name, 0) for other in labels)
+            num_wrong = sum(dict(other.mistakes).get(label.name, 0) for other in labels)  # given in place of others
             counts.append((label.num_correct[-1], num_wrong))  # -1 is the later model
         return max(counts, key=sum)
 
     @cached_property
     def is_top_answer_a_label(self) -> bool:
-        """Whether the scores show that the top answer is correct for only some prompts, and does not always pass."""
+        """Whether the top answer is a label like "spam", and not a reply like "No idea." that passes for any prompt."""
         if labels_of_run(self.pairs) or self._follows_column(self.top_answer):
             return True
         # Otherwise require two signs of labels: the same text is correct for some prompts and wrong for others,
@@ -235,8 +240,8 @@ class AnswerCounts:
     def _follows_column(self, answer: str) -> bool:
         """Whether a column of the data explains for which prompts ``answer`` is correct.
 
-        These prompts must share a value in the column. Either the answer contains that value, or most prompts with
-        another correct answer have a different value.
+        These prompts must share a value in the column. Either the answer contains that value ("it is spam" for
+        ``label="spam"``), or most prompts with another correct answer have a different value (``label=1`` against 0).
         """
         rows = [sample.prompt.extra for sample in self._correct_samples if normalized_answer(sample) == answer]
         other_rows = [sample.prompt.extra for sample in self._correct_samples if normalized_answer(sample) != answer]

@@ -111,7 +111,7 @@ class _NextCommand:
             return self._train(flags)
         if step == "probe":
             return self._probe()
-        # A step that trains has no flags if the run's records are missing.
+        # "longer" and "repeat" normally have flags. They get here if the records that give the flags are missing.
         has_usable_model = step == "longer" and self.verdict["use"] != "initial"
         if step in ("chat", "evaluate-reward", "repeat") or has_usable_model:
             return self._try_model()
@@ -139,13 +139,14 @@ class _NextCommand:
         """Resume the run if the flags only give it more time, and otherwise repeat it in a new directory."""
         if self.verdict["next_step"] == "longer":
             can_resume = self._has_checkpoint_of_last_iteration()
-        else:  # SFT, reward modelling or DPO may have run out of time
+        else:  # any other step resumes only an SFT, reward-modelling or DPO run that ran out of time
             can_resume = "max_minutes" in flags and (self.run / "checkpoints").is_dir()
         if can_resume:
             flags = {flag: value for flag, value in flags.items() if flag in _DURATION_FLAGS}
         if self._had_python_objects:
             keywords = {"resume": True, **flags} if can_resume else flags
             return self._in_python("call again with " + ", ".join(f"{key}={value}" for key, value in keywords.items()))
+        # {"learning_rate": 1e-5} becomes ["--learning_rate", "1e-05"].
         arguments = [word for flag, value in flags.items() for word in (f"--{flag}", f"{value:.12g}")]
         if can_resume:
             return _Command("train on", [self._stage, "--output_dir", self.run, "--resume", *arguments])
@@ -174,6 +175,7 @@ class _NextCommand:
 
     @property
     def _stage(self) -> str:
+        """The command that made the run. Only the verdicts of sft, reward and dpo record it."""
         if "command" in self.verdict:
             return str(self.verdict["command"])
         return "ppo" if "gae_lambda" in self.settings else "align"  # only `raft ppo` has this flag
@@ -189,11 +191,16 @@ class _NextCommand:
 
 
 def refuse_worse(name: str, flag: str, *, remedy: str = "") -> None:
-    """Raise UserError if ``name`` is a run directory that stands for a model which the run's verdict calls worse."""
+    """Raise UserError if ``name`` is a run directory that stands for a model which the run's verdict calls worse.
+
+    ``runs/a`` stands for its final/, or for its best/ if the verdict recommends that. ``runs/a/final`` always passes.
+    The error starts with ``flag``, such as ``--model_name_or_path``, and ends with the sentence ``remedy``.
+    """
     model = model_in(name)
     if model == name:  # the user has named a model, and not a run directory
         return
-    # `model_in` chose best/ by the stored verdict. If that is decided again, it may no longer recommend best/.
+    # `model_in` follows the verdict as stored, while `recommends_best` decides an incomplete verdict again. So best/
+    # passes untested only if both recommend it.
     if Path(model).name == "final" or not recommends_best(Path(name)):
         refuse_worse_final(Path(name), flag, remedy=remedy or f"To use it all the same, name {model}.")
 

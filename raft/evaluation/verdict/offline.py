@@ -6,7 +6,9 @@
 - ``check`` is the entry of that name in summary.json: the results of ``raft.stages.offline.checks`` on what the model
   writes, such as how many responses are ``exact``, and the factor on the perplexity of general text (``forgetting``).
 - A *cost* is a regression, such as more repetition. A model is *ruined* if a cost outweighs any fall in its loss.
-- A pair's *margin* is the chosen response's score minus the rejected response's.
+- A pair's *margin* is the chosen response's score minus the rejected response's. Its *credit* is 1 if the margin is
+  positive, 0 if it is negative, and 0.5 for a tie, so the mean credit is the accuracy.
+- Step 0 is the initial model.
 - Data has *labels* if its responses are a few short texts that repeat, as in classification.
 """
 
@@ -81,9 +83,10 @@ class HeldOutRows:
         return all(step in self.by_step for step in steps)
 
     def outcome(self, earlier: int, later: int, num_candidates: int = 1) -> str:
-        """Return the outcome of step ``later`` against step ``earlier``. ``later`` was the best of ``num_candidates``.
+        """Return whether the model of step ``later`` is better than that of step ``earlier``, such as ``BETTER``.
 
         For pairs, the accuracy decides. The loss decides only if the accuracy has not changed measurably.
+        If ``later`` was picked as the best of ``num_candidates`` models, the intervals widen to allow for luck.
         """
         if not self.has_steps(earlier, later):
             return UNKNOWN
@@ -120,7 +123,10 @@ class HeldOutRows:
         return self._compare(self._credits(earlier), self._credits(later), num_candidates)
 
     def lead_over_length(self, step: int) -> tuple[str, Change]:
-        """Compare the accuracy with that of always choosing the "longer" response, or the "shorter" one."""
+        """Compare the accuracy with that of always choosing the "longer" or the "shorter" response, whichever wins.
+
+        Returns that word, and the change from the accuracy of that rule to the accuracy of the model.
+        """
         by_longer = [*map(_ranking_credit, self.extra_lengths)]  # the credits of a rule that scores by length
         if fmean(self._on_unseen_rows(by_longer)) >= 0.5:
             return "longer", self._compare(by_longer, self._credits(step))
@@ -240,7 +246,7 @@ class OfflineRun:
         has_learned_nothing = self._not_learned_text or self._outcome_by_rows == UNCHANGED
         if has_learned_nothing:
             return has_forgotten(check)
-        # A model that writes its labels exactly need not predict general text.
+        # Only extreme forgetting ruins a model that has learned something, and none does if it writes exact responses.
         return not check.get("exact") and has_forgotten(check, _RUINOUS_FORGETTING)
 
     @cached_property
@@ -266,7 +272,7 @@ class OfflineRun:
 
     @property
     def _has_hardly_moved(self) -> bool:
-        """Whether the held-out loss has hardly changed. A better ranking with a clear margin counts as a change."""
+        """Whether the held-out loss changed by under 1%, and the model does not rank better with a clear margin."""
         loss = self.rows.loss(0, self._last_step)
         if abs(loss.difference) >= _MIN_LOSS_FALL * abs(loss.initial):
             return False
@@ -275,6 +281,7 @@ class OfflineRun:
         return True
 
     def _ranks_better_than(self, step: int) -> bool:
+        """Whether final/ ranks measurably more pairs correctly than the model of ``step``."""
         return self.rows.are_pairs and self.rows.accuracy(step, self._last_step).rose
 
     @property
@@ -290,7 +297,7 @@ class OfflineRun:
 
     @property
     def rules_out_final(self) -> bool:
-        """Whether the model looks worse, on slightly too few prompts for a verdict.
+        """Whether the model looks worse on 5 to 9 prompts, which are too few for an interval.
 
         Most rows must be worse, because a single row with a wrong label can raise the mean loss.
         """
@@ -397,7 +404,10 @@ class OfflineRun:
         return _Problem(text, self._more_training() if needs_more_training else {})
 
     def _more_training(self) -> dict[str, Any]:
-        """Raise the limit that ended the run. Otherwise add epochs for labels, and raise the rate for other data."""
+        """Return the flags for a run that learns more: a higher ``max_minutes`` or ``max_steps`` if one ended the run.
+
+        Otherwise raise the learning rate. Labels also get more epochs, or only those if the model began to forget.
+        """
         settings = self.settings
         if self._ran_out_of_time:
             return {"max_minutes": round(_FACTOR * settings["max_minutes"], 3)}
@@ -446,6 +456,7 @@ class OfflineRun:
         yield from _describe_writing(check, self._writing_costs)
         # The limits of the evidence.
         yield from _describe_missing_rows(rows, self.summary.get("num_held_out_skipped", 0))
+        # An earlier training had some of the held-out prompts, and yet no row was excluded from the comparison.
         if rows.num_rows == len(rows.prompts) and self.summary.get("num_held_out_seen"):
             yield seen_caveat(self.summary)
 
@@ -456,6 +467,7 @@ class OfflineRun:
 
 
 def _hardly_beats_most_common_label(check: Mapping[str, Any]) -> bool:
+    """If always giving the most common label gets 60%, for example, an accuracy below 70% hardly beats it."""
     num_errors: float = (1 - check["exact"]) * check["num_rows"]
     lead: float = check["exact"] - check["most_common"]
     possible_lead: float = 1 - check["most_common"]
@@ -463,7 +475,7 @@ def _hardly_beats_most_common_label(check: Mapping[str, Any]) -> bool:
 
 
 def _never_stops(check: Mapping[str, Any]) -> bool:
-    """Whether the model stopped neither at the ends of the wanted responses (``num_ends``) nor in any example."""
+    """Whether the model predicts none of the data's end tokens, and none of its own example responses ends."""
     if check.get("num_ends", 0) < MIN_CHECKED_ROWS or check.get("num_stops"):
         return False
     return not any(example["after"]["stops"] for example in check.get("examples", ()))
@@ -561,6 +573,7 @@ def with_task_result(verdict: Verdict, figures: Mapping[str, Any], metric: str) 
         }
     if change.rose and _task_gain_can_overrule(verdict):
         keeps_best = verdict["use"] == "best" and verdict["outcome"] == BETTER
+        # Flags against a cost still apply. Flags for more training do not, since the task shows a gain.
         flags = verdict["flags"] if verdict["costs"] else {}
         return _without_scope(verdict) | {
             "outcome": BETTER,

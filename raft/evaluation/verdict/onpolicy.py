@@ -47,7 +47,7 @@ _RATE_FACTOR = 5  # a rate that is off by this factor cost over 20 points: see b
 _MIN_OVER_BUDGET, _NUM_RECENT = 0.1, 8  # fraction of trained tokens beyond --kl_budget; iterations to average
 _MIN_DIFFERING = 0.1  # fraction of the prompts whose responses must have different rewards
 _MIN_CHANGED = 0.01  # fraction of the trained weights that must have changed
-# Selection *justifies* a KL per iteration, such as log(n) for keeping the best of n responses.
+# The *justified* KL is how far one iteration's selection could move the policy, such as log(n) for the best of n.
 _MIN_KL_FRACTION = 1e-3  # of the justified KL; below it, the learning rate is at least 30 times too low
 _MODEL_ADVICE = {"initial": " Use the model that the run started from.", "best": " Use the run's best/.", "final": ""}
 
@@ -185,9 +185,10 @@ class OnPolicyResults:
         return [*self._doubts_about_gain(self._final)]
 
     def _doubts_about_gain(self, model: Balance) -> Iterator[str]:
-        """Yield a sentence if a gain shows only in reward models at chance level, or only on prompts of training.
+        """Yield a sentence for each reason not to trust a measured gain.
 
-        The verdict prints these sentences after those of :meth:`_caveats`, to which they refer.
+        Each continues a sentence of :meth:`_caveats`, such as "3 of the 50 held-out prompts were in the model's
+        training data, ...", which "Without those prompts, no gain is measurable." follows.
         """
         if model.evidence.outcome != BETTER:
             return
@@ -229,6 +230,7 @@ class OnPolicyResults:
         best = self._best
         if best.evidence.outcome != BETTER or best.fallen_judges or any(self._doubts_about_gain(best)):
             return False
+        # best/ was picked for its score on these prompts, so its gain must also pass with a wider interval.
         return change_by(best.main_score, best.pairs, num_candidates=self._num_candidates).rose
 
     @property
@@ -270,6 +272,7 @@ class OnPolicyResults:
             max_length_ratio=_number_or_none(self.settings.get("best_max_length_ratio")),
         )
         first, last = self.metrics[min(self.metrics)], self._last_metrics
+        # "stopping/refused" is the reason that the run logged if it kept final/ out of best/.
         return last.get("stopping/refused") or violated_limit(_held_out_result(last), _held_out_result(first), limits)
 
     # The next step
@@ -290,6 +293,7 @@ class OnPolicyResults:
         return self._step_after_gain() if use == "final" else self._step_without_gain()
 
     def _step_after_gain(self) -> NextStep:
+        """Choose the step if the verdict recommends final/."""
         if self._habit_note("final"):
             return NextStep("drift")
         if self.evidence.outcome == BETTER and self._can_gain_more:
@@ -297,6 +301,7 @@ class OnPolicyResults:
         return NextStep("chat")
 
     def _step_without_gain(self) -> NextStep:
+        """Choose the step if the verdict recommends the initial model."""
         final = self._final
         if final.trades_accuracy:  # the reward rose, but the accuracy fell or may have
             return NextStep("drift")
@@ -322,7 +327,7 @@ class OnPolicyResults:
     def _scaled_rates(self, factor: float) -> dict[str, float]:
         """Return the learning-rate flags, multiplied by ``factor``.
 
-        Returns {} if the run adapts its rate to ``--target_step``, because no benchmark gained from another target.
+        Returns {} if ``--target_step`` sets the rate automatically, because no benchmark gained from another target.
         """
         if any(metrics.get("step_size/target") is not None for metrics in self.metrics.values()):
             return {}
@@ -360,7 +365,7 @@ class OnPolicyResults:
             metrics = self.metrics[iteration]
             fraction = number(metrics.get("train/over_kl_budget"))
             had_another_budget = metrics.get("held_out/kl_budget", budget) != budget
-            if had_another_budget:
+            if had_another_budget:  # --resume has changed the budget since, so only later iterations count
                 fractions.clear()
             elif not math.isnan(fraction):
                 fractions.append(fraction)
@@ -373,7 +378,7 @@ class OnPolicyResults:
 
     @property
     def _had_no_correct_sample(self) -> bool:
-        """Whether a checker called every training sample wrong, and the run had no other responses to learn from."""
+        """Whether every training sample was wrong, with no ``--candidates``, and no prompt solved on a second try."""
         rows = [*self.metrics.values()]
         accuracies = _logged(rows, "samples/accuracy")
         had_help = self.settings.get("candidates") or any(_logged(rows, "second_try/num_solved"))
@@ -412,13 +417,15 @@ class OnPolicyResults:
                 f"{num_seen:.0f} of the {len(self.initial_samples)} held-out prompts were in the model's training "
                 f"data, so the {self._final.main.key} on new prompts may be lower."
             )
+        # This metric is a sentence, which starts with "warning: " only if these prompts may be from that training.
         elif str(self.metrics.get(0, {}).get("held_out/unknown_training")).startswith("warning: "):
             yield "The initial model stems from training that left no record, and may have seen these prompts."
 
     def _habit_note(self, use: str) -> str:
-        """Describe the first drift alarm that no checker, cost or row of the table explains; "" if there is none.
+        """Describe the first habit that the verdict does not report elsewhere; "" if there is none.
 
-        If final/ is not recommended, or a cost already names its wording, only symbol-filled responses are mentioned.
+        If final/ is not recommended, or already has a cost in repetition or variety, the only habit worth a sentence is
+        ``FILLED``: responses that are filled with one symbol.
         """
         habits = [*filter(_is_unexplained_habit, self.alarms)]
         if use != "final" or self._final.has_cost_in("repeating", "distinct_2", "same_answer"):
@@ -526,7 +533,7 @@ def _was_still_improving(metrics: Mapping[int, Metrics], main: Change) -> bool:
         return False
     if second_half := [score for iteration, score in scores.items() if last / 2 <= iteration < last]:
         return scores[last] > max(second_half)
-    # Without such evaluations, compare the training samples of the last third with those of the third before.
+    # The second half has no earlier evaluation, so compare the training samples of the run's last and middle thirds.
     training_scores = _logged([*metrics.values()], "prompts/score_mean")
     third = len(training_scores) // 3
     if third == 0:  # too short to have plateaued, so any rise counts
@@ -539,7 +546,7 @@ def _smallest_gain(main: Change) -> float | None:
     """Estimate the smallest detectable improvement, whose 95% interval would start at zero; None if unknown."""
     if main.num_prompts < MIN_PAIRS:
         return None
-    margin = main.difference - main.ci95[0] if main.ci95 else None
+    margin = main.difference - main.ci95[0] if main.ci95 else None  # 0.04 for +0.01 with the interval -0.03 to +0.05
     if main.key == "accuracy":
         return max(margin or 0.0, _MIN_NEWLY_CORRECT / main.num_prompts)
     return margin
@@ -620,6 +627,7 @@ def _describe_equal_rewards(rows: Sequence[Metrics]) -> str:
 
 def _sampled_prompts_again(rows: Sequence[Metrics]) -> bool:
     """Whether the run retried prompts whose first responses had nothing to teach."""
+    # Only a --sampling_strategy other than "fixed" logs the incomplete fraction.
     if any(row.get("samples/num_retries") and "samples/incomplete_fraction" in row for row in rows):
         return True
     return any(_logged(rows, "second_try/num_solved"))  # retries with help, such as worked examples
