@@ -113,21 +113,22 @@ class Sample:
         scores: the score from each reward, by its name.
         judges: scores that have no influence on the run, by the name of the judge.
         reward: the ranking value, after penalties; None if discarded.
-        low_reward: the reward of a sample that was discarded for a low reward, or by the default rule for truncated
-            responses; None otherwise.
+        low_reward: the value that ``reward`` had before the sample was discarded. It is kept only if the reason was a
+            low reward, or the default rule for truncated responses.
         discarded: why the sample cannot be selected, or None.
         selected: whether training makes it more likely; None before selection.
         logs: what reward functions have logged: see ``raft.rewards.functions.trl_and_verl``.
         source: the policy, or the name of another sampler.
         logprobs: the log-probabilities of the response's tokens according to vLLM, if an algorithm asked for them.
-        as_sampled: the response with its white space, and with thoughts that came in a separate channel; None if that
-            equals ``response``.
+        as_sampled: the response before its white space was stripped, with any thoughts that came in a separate channel;
+            None if that equals ``response``.
         correct: whether it passed all checkers; None if there are none, or one could not score it.
         failures: why the response is wrong, by the name of each checker that gives a reason.
         judged: the verdicts on criteria, by the name of the LLM judge: see ``raft.rewards.source.Judged``.
         judge_reasons: each LLM judge's explanation of its score, by the name of the judge.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
-        is_retry: whether it was sampled because earlier responses to its prompt failed: see :func:`first_tries`.
+        is_retry: whether it was sampled, in any way, because earlier responses to its prompt failed. Such samples are
+            left out of :func:`first_tries`.
         sampled_with: the sampling settings that changed the model's distribution. None if there are no such settings,
             and for the candidates and held-out responses of a run.
         aborted: why the sample could not be continued or encoded, as ``cause: details``. It then counts as truncated.
@@ -171,7 +172,10 @@ class Sample:
 
     @property
     def is_second_try(self) -> bool:
-        """Whether the sample is a branch, or was sampled after few-shot examples."""
+        """Whether the sample is a retry with help (``--second_try``): a branch, or one after few-shot examples.
+
+        A retry that merely samples the same prompt again has only ``is_retry``.
+        """
         return self.branched_at is not None or bool(self.example_ids)
 
     @property
@@ -181,7 +185,7 @@ class Sample:
 
     @property
     def shown(self) -> str:
-        """The text for a report, with labels for the thoughts and the answer."""
+        """The text for a report: :attr:`text`, or "thoughts: ..." and "answer: ..." for one turn that has reasoning."""
         reading = self.reading
         is_only_an_answer = not reading.thoughts and reading.answer is not None
         if self._has_calls_or_replies or is_only_an_answer:
@@ -209,7 +213,7 @@ class Sample:
 
     @property
     def text(self) -> str:
-        """The response for a reader: a single answer, or a line for each answer, call and result."""
+        """``response`` for a single answer; otherwise a transcript with a line for each answer, call and result."""
         if self._has_calls_or_replies:
             return transcript(turns_as_json(self.turns))
         return self.response
@@ -233,7 +237,7 @@ class Sample:
         """Return what a reward source sees of this sample."""
         prompt, episode = self.prompt, self.episode
         columns = prompt.extra
-        if episode:
+        if episode:  # the column exists in every episode, even if the environment gave no reward
             columns = {"environment_reward": None} | columns | self.environment_columns()
         # Tokens are None if only the text is known. An aborted sample of a tokenized prompt keeps even an empty list.
         has_tokens = self.response_tokens or (self.aborted and prompt.tokens)
@@ -537,7 +541,7 @@ def observation_key(sample: Sample) -> Hashable:
 
 
 def per_prompt(samples: Iterable[Sample], score: Score) -> list[float]:
-    """Combine the scores into one value per distinct prompt, for statistics. The mean stays that of the scores."""
+    """Combine the scores into one value per distinct prompt, so that the values have the same mean as the scores."""
     scored = ((sample, score(sample)) for sample in samples)
     return value_per_cluster([(observation_key(sample), value) for sample, value in scored if value is not None])
 
@@ -566,5 +570,5 @@ def reward_interval(samples: Sequence[Sample]) -> tuple[float, float] | None:
         return mean_interval(by_prompt)
     # Estimate the fraction of the better reward, and map that interval to the two reward values.
     worse, better = sorted(levels)
-    low, high = share_interval([(unit, reward == better) for unit, reward in rewards])
+    low, high = share_interval([(prompt_key, reward == better) for prompt_key, reward in rewards])
     return worse + (better - worse) * low, worse + (better - worse) * high

@@ -58,6 +58,7 @@ class _Card(NamedTuple):
 
 
 def _parse(card: str) -> _Card:
+    """Split a card into the text above the checksum comment, the checksum, and the text below."""
     return _Card(*_CHECKSUM_PATTERN.split(card, maxsplit=1))
 
 
@@ -75,7 +76,7 @@ def save_card(text: str, directory: Path, *, replaces: Path) -> None:
     if directory != replaces:  # the old folder will be deleted, so rescue the user's files from it
         if is_model_of_run:
             _copy_added_files(replaces, directory)
-        else:
+        else:  # any other folder keeps only the backups of its card
             for file in replaces.glob(EARLIER_CARDS):
                 shutil.copyfile(file, directory / file.name)
     old_card = read_card(replaces)
@@ -115,7 +116,7 @@ def added_files(model: Path) -> list[Path]:
 
 
 def keep_edits(model: Path, directory: Path) -> None:
-    """Save the user's work in ``model``, which is about to be deleted: copy added files and an edited card."""
+    """Copy the user's files and edited card from ``model``, which is about to be deleted, into ``directory``."""
     _copy_added_files(model, directory)
     card = read_card(model)
     parts = _parse(card)
@@ -134,7 +135,10 @@ def _link_or_copy(file: str | Path, target: str | Path) -> None:
 
 
 def without_reward_names(verdict: str) -> str:
-    """Remove the names of rewards and judges from a verdict's text, because they may reveal local file names."""
+    """Remove the names of rewards and judges from a verdict's text, because they may reveal local file names.
+
+    "the reward my_rm fell from 2" becomes "one of the rewards fell from 2".
+    """
     verdict = re.sub(r"the held-out judge [\w.-]*\w", "a held-out judge", verdict)
     return re.sub(r"the reward [\w.-]+(?= (fell|rose|went) from )", "one of the rewards", verdict)
 

@@ -12,7 +12,8 @@ that tells them apart::
 Each name has a checksum of its value, so a value that the user edits in a copy of the file counts as chosen. A second
 copy of the value would not do, because a search and replace would change both.
 
-A later run reads the file into a ``Given``: a dict of values by flag, in which each value also has an *origin*.
+A later run reads the file into a ``Given``: a dict of values by flag, in which each value also has an *origin*. There,
+a chosen value has the origin ``run``, and a derived one has the origin ``inherited``: see ``raft.core.flags.Origin``.
 """
 
 import json
@@ -100,8 +101,8 @@ def is_written_by_run(settings: Mapping[str, Any]) -> bool:
 def with_recorded_origins(settings: Mapping[str, Any], defaults: Mapping[str, Any], origin: Origin) -> Given:
     """Give the flat settings of a file their origins.
 
-    The result no longer needs the record. Its key ``origins`` instead lists the chosen flags that the user has deleted
-    from the file, separated by spaces, because deleting a choice counts as a change.
+    In the result, the key ``origins`` no longer holds the record. It lists the chosen flags that the user has deleted
+    from the file, such as ``"seed reward"``, because deleting a choice counts as a change.
 
     Args:
         defaults: the declared default of each flag.
@@ -124,7 +125,7 @@ def edited_settings(settings: Mapping[str, Any], defaults: Mapping[str, Any]) ->
     """List the settings that the record shows to have been edited since the run wrote them."""
     if not _read_record(settings):
         return []
-    values = with_recorded_origins(settings, defaults, "file")
+    values = with_recorded_origins(settings, defaults, "file")  # only edited values get the origin "file"
     return [name for name in values if values.origin(name) == "file"]
 
 
@@ -135,7 +136,10 @@ def still_derived(settings: Mapping[str, Any]) -> set[str]:
 
 
 def was_derived(settings: Mapping[str, Any], name: str) -> bool:
-    """Whether the record shows that a setting was derived, not chosen. False without a record."""
+    """Whether the run derived a setting or left it at its default. False without a record.
+
+    Unlike :func:`still_derived`, this ignores whether the value has been edited since.
+    """
     record = _read_record(settings)
     return bool(record) and (name not in record or record[name].kind == "derived")
 
@@ -153,6 +157,6 @@ def with_updated_checksums(record: str, settings: Mapping[str, Any], changes: Ma
     for name, value in changes.items():
         if name in settings:
             record = record.replace(f" {name}={_checksum(settings[name])}", f" {name}={_checksum(value)}")
-        elif record:
+        elif record:  # a file without a record does not get one
             record += f"; derived {name}={_checksum(value)}"
     return record

@@ -37,7 +37,7 @@ def write_bytes(path: Path, contents: bytes) -> None:
 
 
 def _write_pieces(path: Path, pieces: Iterable[bytes]) -> None:
-    if path.exists() and not path.is_file():
+    if path.exists() and not path.is_file():  # such as /dev/null or a pipe, which a rename would replace
         with add_path_to_disk_errors(path), open(path, "wb") as file:
             file.writelines(pieces)
         return
@@ -122,7 +122,7 @@ def atomic_directory(directory: Path) -> Iterator[Path]:
 
 
 def _flush_files(directory: Path) -> None:
-    """Flush all files in a directory to disk, and give them its permissions without the right to execute."""
+    """Flush all files in a directory to disk, and give them the directory's read and write permissions."""
     for path in directory.rglob("*"):
         if path.is_file() and not path.is_symlink():
             with suppress(OSError):  # some file systems have no modes
@@ -161,7 +161,7 @@ def disk_full_as_oserror(path: Path) -> Iterator[None]:
     try:
         with add_path_to_disk_errors(path):
             yield
-    except OSError:
+    except OSError:  # needs no conversion
         raise
     except Exception as error:
         # torch.save raises "unexpected pos 704 vs 598", with the OS error as the exception's context.

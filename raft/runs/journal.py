@@ -1,8 +1,8 @@
 """Share work between ranks, and journal its results, so that a restarted run reads them instead of computing again.
 
-A *unit* is a piece of work, such as a chunk of responses or a batch of scores. It is a pure function of its *key*: the
-same inputs give the same result on any rank at any time. A killed run therefore restarts from its last checkpoint and
-finds its completed units here. A *task* is a named list of units, which are numbered from 0.
+A *unit* is a piece of work, such as a chunk of responses or a batch of scores. Its *key* holds all of its inputs, and
+the same key gives the same result on any rank at any time. A killed run therefore restarts from its last checkpoint
+and finds its completed units here. A *task* is a named list of units, which are numbered from 0.
 
 A journal is a directory with one file per rank and task, and one line per unit: a checksum, and then the JSON list
 ``[number, digest of the key, result]``. Truncated lines are ignored. A lost line only costs the time to repeat its
@@ -116,17 +116,17 @@ def share_units(
 ) -> Iterator[Units]:
     """Like :func:`map_units`, but the caller runs the loop: ``for number in units: units.finish(number, result)``."""
     journal = _active_journal.get()
-    finished: dict[int, Any] = {}
+    journaled: dict[int, Any] = {}
     if journal:
         # Rank 0 decides which units are missing, because the others may see other files.
-        finished = distributed.broadcast(journal.read(name, num_units, key))
-    for number in finished:
+        journaled = distributed.broadcast(journal.read(name, num_units, key))
+    for number in journaled:
         on_done(number)
-    missing = [number for number in range(num_units) if number not in finished]
+    missing = [number for number in range(num_units) if number not in journaled]
     if missing and journal and journal.complete:
         raise _incomplete_error(journal, name)
     units = Units(name, missing, key, on_done)
-    units.known = finished
+    units.known = journaled
     error = None  # this rank's error, which ``_gather_results`` raises on all ranks
     try:
         yield units
@@ -135,7 +135,7 @@ def share_units(
     finally:
         if journal:
             journal.close()
-    results = finished | _gather_results(units.computed, error)
+    results = journaled | _gather_results(units.computed, error)
     assert len(results) == num_units, f"{name}: every unit is done exactly once"
     units.results = [results[number] for number in range(num_units)]
 
@@ -144,8 +144,8 @@ def _gather_results(local_results: dict[int, Any], error: UserError | None) -> d
     """Gather the results of all ranks by unit number. Raise any rank's error or stop request on every rank."""
     parts = distributed.all_gather((local_results, error, signals.requested()))
     # Check for a stop before the errors, because a signal also makes a waiting request fail.
-    if stop := max(signal for _, _, signal in parts):
-        raise signals.Stopped(stop)
+    if signal_number := max(signal for _, _, signal in parts):
+        raise signals.Stopped(signal_number)
     for _, failure, _ in parts:
         if failure is not None:
             raise failure
@@ -155,7 +155,8 @@ def _gather_results(local_results: dict[int, Any], error: UserError | None) -> d
 def unit_size(name: str, num_items: int, limit: int) -> int:
     """Choose up to ``limit`` items per unit, on all ranks together. A unit's result must be a list of its items.
 
-    A task that is already in the journal keeps its unit size, so that a run can resume on another number of ranks.
+    100 items on 4 ranks give units of 25 items, if the limit allows. A task that is already in the journal keeps the
+    size of its first unit, so that a run can resume on another number of ranks.
     """
     size = math.ceil(num_items / distributed.world_size())
     if journal := _active_journal.get():
@@ -178,9 +179,10 @@ def compute_once[T](name: str, work: Callable[[], T]) -> T:
     journal = _active_journal.get()
     if journal is None:
         return work()
-    finished: dict[int, T] = distributed.broadcast(journal.read(name, 1, lambda _: None))
-    if finished:
-        return finished[0]
+    # The task has a single unit, whose number is 0 and whose key is None.
+    journaled: dict[int, T] = distributed.broadcast(journal.read(name, 1, lambda _: None))
+    if journaled:
+        return journaled[0]
     if journal.complete:
         raise _incomplete_error(journal, name)
     value = work()
@@ -221,17 +223,17 @@ class Journal:
         directory: where every rank writes. Units that rank 0 cannot read there are repeated.
         complete: whether the journal must already have every unit. That holds after a resume in the middle of an
             iteration: the model has been trained since, so it would compute other results.
-        was_cleared: whether this process has called :meth:`clear`, so that no file of a killed process is left.
+        was_cleared: whether this process has called :meth:`clear`. If so, no file of a killed process is left.
     """
 
     def __init__(self, directory: Path, *, suffix: str = "") -> None:
         self.directory = directory
         self.complete = False
         self.was_cleared = False
-        self._suffix = suffix  # of the file names, to separate two writers on one rank
+        self._suffix = suffix  # of the file names, so that a Prefetcher and the main thread use separate files
         self._file: Any = None
         self._last_sync_time = 0.0
-        self._tasks_read: set[str] = set()  # as file names
+        self._tasks_read: set[str] = set()  # the tasks that this process has looked up, as file names
 
     def read(self, name: str, num_units: int, key: Callable[[int], Any]) -> dict[int, Any]:
         """Read the values of completed units by number; units with another key or a corrupt line are skipped."""
@@ -248,7 +250,7 @@ class Journal:
         return [unit for unit in map(_parse_line, lines) if unit]
 
     def write(self, name: str, number: int, digest: str, value: Any) -> None:
-        """Append a completed unit; it survives a killed process immediately and a power loss after a second."""
+        """Append a completed unit; it survives a killed process at once, and a power loss after the next fsync."""
         if self._file is None:
             self.directory.mkdir(parents=True, exist_ok=True)
             path = self.directory / f"{_file_name(name)}.rank{distributed.rank()}{self._suffix}.jsonl"
@@ -311,20 +313,21 @@ class Prefetcher:
         self._name, self._work = name, work
         self._batch_size, self._num_threads = batch_size, num_threads
         self._min_batch_size = min(batch_size, _MIN_PREFETCH_BATCH)
-        # Each batch is journaled as unit 0 with this fixed digest. Its value is a dict of results by key.
+        # Batches form as items arrive, so they have no stable number or key. Each is therefore journaled as unit 0 with
+        # a fixed digest ("ahead" marks prefetched work), and its value is a dict of results by key.
         self._line_digest = _digest(name, "ahead")
         self._results: dict[str, Any] = {}
         self._journal: Journal | None = None
         self._is_closed = False
         if journal := _active_journal.get():
             self._journal = Journal(journal.directory, suffix="-ahead")  # the main thread writes to the usual file
-            self._is_closed = journal.complete
+            self._is_closed = journal.complete  # then the journal has all results, so nothing is computed
             for _, digest, results in journal.units_of(name):
                 if digest == self._line_digest:
                     self._results |= results
         self._added_keys = set(self._results)
         self._queue = deque[list[tuple[str, Any]]]()  # groups of pairs; a group is never split between batches
-        self._num_running = 0
+        self._num_running = 0  # threads
         self._condition = threading.Condition()  # guards the queue, the results and the number of threads
 
     def add(self, items: Sequence[tuple[str, Any]], *, together: bool = False) -> None:
@@ -345,7 +348,7 @@ class Prefetcher:
             progress: the label of the progress bar; None for no bar.
         """
         with self._condition:
-            self._min_batch_size = 1
+            self._min_batch_size = 1  # no more items are coming, so the last few must not wait for a batch
             self._start_threads()
         is_hidden = progress is None or not distributed.is_main() or not self._num_running
         with (
@@ -369,6 +372,7 @@ class Prefetcher:
                 self._journal = None
 
     def _start_threads(self) -> None:
+        """Start a thread for each batch that is ready, up to the limit. The caller holds ``_condition``."""
         num_batches = 0 if self._is_closed else len(self._queue) // self._min_batch_size
         for _ in range(min(num_batches, self._num_threads - self._num_running)):
             self._num_running += 1

@@ -49,8 +49,8 @@ def write_manifest(
 
     Args:
         external_files: files elsewhere that the directory needs, such as those of the journal.
-        known_entries: results of :meth:`HashedFile.entry` by file name, so that those files are not read again. If
-            None, all ranks must call this function, and they wait for rank 0.
+        known_entries: results of :meth:`HashedFile.entry` by file name, so that those files are not read again.
+            With them, rank 0 may call this function alone. With None, all ranks must call it, and wait for rank 0.
     """
     if distributed.is_main():
         paths = [path for path in entries(directory, "**/*") if path.is_file()]

@@ -61,6 +61,7 @@ def refuse_difference(values: Mapping[str, Any], describe: Callable[[str, Any, A
         describe: formats the error from the name, the value of rank 0, the other value, and the rank that has it,
             such as "rank 3 on node2".
     """
+    # Each rank contributes its values and its description. The first pair is that of rank 0.
     (expected, _), *others = distributed.all_gather((dict(values), describe_rank()))
     for actual, where in others:
         for name in {**expected, **actual}:

@@ -46,7 +46,7 @@ def _as_text(value: object) -> str:
     """Convert a non-JSON value to text that is equal in all processes: no memory addresses, and sorted sets."""
     if isinstance(value, set | frozenset) and len(value) > 1 and not all(map(_is_numeric, value)):
         return str(sorted(digest([item]) for item in value))
-    return re.sub(r" at 0x[0-9a-fA-F]+", "", str(value))
+    return re.sub(r" at 0x[0-9a-fA-F]+", "", str(value))  # "<Tool object at 0x7f3a>" becomes "<Tool object>"
 
 
 def _is_numeric(item: object) -> bool:

@@ -42,9 +42,9 @@ def apply_recorded_settings[C](config: C, recorded: Mapping[str, Mapping[str, An
 
 def _has_valid_type(name: str, stored: Any, default: Any) -> bool:
     """Whether a stored value has the type of the flag's default, as it does unless config.yaml is corrupt."""
-    if name == "num_samples_per_prompt" and isinstance(stored, int | None):  # None stands for 8
+    if name == "num_samples_per_prompt" and isinstance(stored, int | None):  # unset (None) means 8 samples
         return True
-    if default is None:  # a switch that the run decides
+    if default is None:  # a boolean flag that stays None until the run decides it
         return isinstance(stored, bool | None)
     return type(stored) is type(default)
 
@@ -66,14 +66,14 @@ def check_settings_unchanged(config: Any, recorded: Mapping[str, Mapping[str, An
             continue
         if _comparable(stored) == _comparable(value):
             continue
-        if on_resume in ("free", "rows_per_step"):
+        if on_resume in ("free", "rows_per_step"):  # the change is harmless, or keep_rows_per_step checks it
             continue
         if on_resume == "fixed":
             raise UserError(
                 f"--{flag.name}: the original run used {_format_value(stored)}, got {_format_value(value)}; this "
                 "cannot change on resume. See docs/reliability.md."
             )
-        changed.append(flag.name)
+        changed.append(flag.name)  # on_resume is "next_iteration"
     return changed
 
 
@@ -90,7 +90,7 @@ def _without_key_variable(value: Any) -> Any:
 
 
 def changed_inputs(current: Mapping[str, str], stored: Mapping[str, str], *, accept: bool) -> list[str]:
-    """Compare two sets of input digests by flag, and list the flags that have another digest in each.
+    """Compare two sets of input digests by flag, and list the flags whose digest differs. New flags are ignored.
 
     Raises:
         UserError: naming the first changed flag, unless ``accept`` is set.
@@ -128,8 +128,10 @@ def keep_rows_per_step(
 ) -> tuple[int, str | None]:
     """Keep the global batch size, which is the number of rows per optimizer step, on any number of processes.
 
+    A run that started on 4 processes with 2 accumulation steps resumes on 2 processes with 4 accumulation steps.
+
     Args:
-        initial: the result of :func:`initial_step_settings`.
+        initial: the number of processes and the batch size flags of the first start: see :func:`initial_step_settings`.
 
     Returns:
         ``gradient_accumulation_steps``, adapted if the same command runs on another number of processes; and a message
@@ -145,7 +147,7 @@ def keep_rows_per_step(
     if training.rows_per_step(num_processes) != num_rows:
         fitted = _fit_batch_size(num_rows, num_processes, flags[_BATCH_SIZE])
         # Adapt the accumulation only if the user has kept both flags, and if the batch size can stay as it is.
-        has_earlier_flags = any(flags.items() <= start.items() for start in earlier_starts)
+        has_earlier_flags = any(flags.items() <= start.items() for start in earlier_starts)  # <= means subset
         keeps_batch_size = fitted.get(_BATCH_SIZE) == flags[_BATCH_SIZE]
         if not (has_earlier_flags and keeps_batch_size):
             remedy = f"Use a number of processes that divides {num_rows}."
@@ -167,7 +169,10 @@ def keep_rows_per_step(
 
 
 def _fit_batch_size(num_rows: int, num_processes: int, max_batch_size: int) -> dict[str, int]:
-    """Find the largest batch size, with its accumulation steps, that gives ``num_rows`` per step; {} if none does."""
+    """Find the largest batch size, with its accumulation steps, that gives ``num_rows`` per step; {} if none does.
+
+    24 rows on 2 processes with a batch size of at most 8 give a batch size of 6, and 2 accumulation steps.
+    """
     rows_per_rank, remainder = divmod(num_rows, num_processes)
     if remainder:
         return {}

@@ -86,8 +86,8 @@ class RunDirectory:
         self.path = Path(path)
         self.writes = writes
         self.trackers: list[Tracker] = []
-        self.backlog = Backlog()  # orders all writes; call wait() before reading a file back
-        self.samples: dict[int, list[dict[str, Any]]] = {}  # the rows that were written last, by their iteration
+        self.backlog = Backlog()  # the queue of all writes; call its wait() before reading a file back
+        self.samples: dict[int, list[dict[str, Any]]] = {}  # {latest iteration: the rows of its samples.jsonl}
         self.opened_at = time.monotonic()
 
         # The run's provenance, which start() writes to environment.json under the same names.
@@ -100,7 +100,7 @@ class RunDirectory:
         self.inputs: dict[str, str] = {}  # digests of the data and the models, by flag
         self.exports_template = False  # whether the run's models get --template as their chat template
         self.shared_by_prompts: dict[str, Any] = {}  # what all prompts have, such as a system message, for exports
-        self.kept = upgrade.LegacyBehaviour()  # what the run keeps from the earlier version that started it
+        self.kept = upgrade.LegacyBehaviour()  # for a run of an earlier version, the old behaviour that it keeps
         self.learned: dict[str, dict[str, str]] = {}  # see raft.rewards.references.learned_sources
         self.learning_rate_reason = ""  # why the default learning rate has its value
         self.records: dict[str, bytes] = {}  # further files that start() writes, by name
@@ -131,7 +131,7 @@ class RunDirectory:
                     f"--output_dir: {self.path} is not empty. Continue that run with --resume true, replace it with "
                     "--overwrite_output_dir true, or choose another directory."
                 )
-            if not (self.has_run and self._has_environment()):
+            if not (self.has_run and self._has_environment()):  # never delete a folder that is not a run
                 raise UserError(
                     f"--overwrite_output_dir: {self.path} is not a run directory (no config.yaml with an "
                     f"{ENVIRONMENT} of raft); nothing was deleted."
@@ -204,7 +204,7 @@ class RunDirectory:
 
     def _clear(self) -> None:
         """Delete an earlier run. Its identifying files go last, so that an interrupted overwrite can be repeated."""
-        deletion_order = {"config.yaml": 1, ENVIRONMENT: 2}
+        deletion_order = {"config.yaml": 1, ENVIRONMENT: 2}  # all other files have 0
         for path in sorted(entries(self.path), key=lambda path: deletion_order.get(path.name, 0)):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -324,7 +324,7 @@ def _lock(path: Path) -> int:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         holder = _holder(path)
-        # On a file system without locks, continue unless the process that the file names seems to be alive.
+        # Refuse if another process has the lock. Without support for locks, refuse only if the holder seems alive.
         if error.errno not in _NO_LOCKS or _seems_alive(holder):
             os.close(descriptor)
             hint = f" (if it is gone, remove {path})" if error.errno in _NO_LOCKS else ""
@@ -347,7 +347,7 @@ def _seems_alive(holder: dict[str, object]) -> bool:
     """Whether the lock's holder is alive, for file systems without locks. Assume so if it is on another host."""
     pid = holder.get("pid")
     if holder.get("host") != socket.gethostname() or not isinstance(pid, int):
-        return bool(holder)
+        return bool(holder)  # an empty or unreadable lock file has no holder
     try:
         os.kill(pid, 0)  # signal 0 only tests whether the process exists
     except ProcessLookupError, OverflowError:
@@ -384,7 +384,7 @@ class Backlog:
         self._last_job = self._pool.submit(copy_context().run, self._run, job, *arguments)
 
     def mark(self) -> None:
-        """Make ``wait(until_mark=True)``, which the next checkpoint calls, wait for the jobs that were added so far."""
+        """Remember the last job so far, such as an export, which must end before the next checkpoint begins."""
         self._marked_job = self._last_job
 
     def wait(self, *, until_mark: bool = False) -> None:

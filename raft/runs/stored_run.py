@@ -4,8 +4,8 @@ All commands read runs through this module, so that they agree on where a run's 
 
 An *input* is a file or folder that a setting names, such as a data set, a model or a reward's code. A run records each
 input's path relative to the run directory, and a digest of its contents. To *relocate* an input, look for these
-contents at the stored path and at the relative one. That finds it after the user has moved the whole project, or has
-changed the working directory.
+contents at the stored path and at the relative one. For example, the run ``project/runs/sft`` records ``data/a.jsonl``
+as ``../../data/a.jsonl``, which stays valid if the user moves the project or changes the working directory.
 
 A *merged copy* is a full model that was made from an adapter, so that a LoRA run could start from it. A *source* is
 one value of ``--reward``, ``--judge`` or ``--candidates``.
@@ -98,6 +98,7 @@ def place_to_resume(file: Path, output_dir: str, changes: Mapping[str, Any], *, 
     if settings.get("output_dir") != settings_of(run).get("output_dir"):  # a copy of config.yaml names another place
         return output_dir
 
+    # The run is not where its config.yaml says. Either the run has moved, or the user has edited output_dir.
     is_dir_edited = not _was_started_in(Path(str(settings.get("output_dir"))), run)
     # The config is a template for a new run if the user changes its settings, or uses it in another project.
     has_changes = not all(names_same_inputs(name, settings.get(name), value, run) for name, value in changes.items())
@@ -124,7 +125,10 @@ def _was_started_in(output_dir: Path, run: Path) -> bool:
 
 
 def _has_callers_copies(settings: Mapping[str, Any], run: Path) -> bool:
-    """Whether a relative path of the settings exists both in the run's project and, separately, in the caller's."""
+    """Whether a relative path of the settings exists both in the run's project and, separately, in the caller's.
+
+    For example, ``data/a.jsonl`` is one file in the run's project, and another in the folder where the user now works.
+    """
     for _, path in paths_in(settings):
         recorded = None if os.path.isabs(path) else _Input.of(path, run)
         if recorded:
@@ -180,6 +184,7 @@ def sampler_of(name: str, file: Path) -> str:
     folder = file.absolute().parent.parent  # of RUN/iterations/0001/samples.jsonl
     if folder.name == "iterations" and _is_run(folder.parent):
         return initial_model_of(folder.parent)
+    # Look for the folder ``name`` here and under each parent of the file. A hub name stays as it is.
     return str(next(filter(os.path.isdir, places_of(name, file, shortened=False)), name))
 
 
@@ -208,7 +213,7 @@ def _paths_of(flag: str, value: Any) -> list[str]:
 
 
 def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag's new ``value`` points to the same contents as its ``stored`` value did, at any paths."""
+    """Whether a flag's new ``value`` points to the same contents as its ``stored`` value did. False if unknown."""
     old_paths, new_paths = _paths_of(name, stored), _paths_of(name, value)
     if not old_paths or len(old_paths) != len(new_paths):
         return False
@@ -217,7 +222,7 @@ def names_same_inputs(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def has_other_contents(name: str, stored: Any, value: Any, run: Path) -> bool:
-    """Whether a flag's new ``value`` is known to point to different contents than its ``stored`` value did."""
+    """Whether a flag's new ``value`` points to other contents than its ``stored`` value did. False if unknown."""
     old_paths, new_paths = _paths_of(name, stored), _paths_of(name, value)
     if len(old_paths) != len(new_paths):
         return True
@@ -247,6 +252,7 @@ def relocated(
 
     Args:
         restores: recreate a merged copy of a model if it was deleted.
+        prefers: what to do about an input that has changed: see ``Preference``.
         in_use: real paths of inputs that a later run took from this run. They are used even if they have changed.
     """
 
@@ -290,6 +296,8 @@ def relocated_for_command(
     if target_run and target_run.resolve() == run.resolve():
         accepts_changes = given.get("changed_inputs") == "accept"
         return relocated(used, run, restores=True, prefers="changed" if accepts_changes else "original")
+
+    # The command takes only the settings. If they name a merged copy, its adapter replaces that copy as the model.
     adapter = None if _MODEL_FLAG in given else _adapter_of_initial_model(settings, run)
     if adapter:
         used.pop(_MODEL_FLAG, None)
@@ -309,11 +317,11 @@ def _adapter_of_initial_model(settings: Mapping[str, Any], run: Path) -> str | N
     places = [*filter(os.path.isdir, (recorded.moved_path, recorded.path))]
     if places and not any(map(recorded.is_at, places)):
         return None  # the user has edited the copy
-    copy = recorded.model  # for a merged copy, this also identifies its adapter, its base model and its dtype
-    if not (settings.get("use_lora") and copy and copy.adapter and copy.dtype == settings.get("dtype")):
+    merged = recorded.model  # for a merged copy, this also identifies its adapter, its base model and its dtype
+    if not (settings.get("use_lora") and merged and merged.adapter and merged.dtype == settings.get("dtype")):
         return None
-    adapter = copy.adapter.find(run)
-    if not adapter or (copy.base and not copy.base.find(Path(adapter))):
+    adapter = merged.adapter.find(run)
+    if not adapter or (merged.base and not merged.base.find(Path(adapter))):  # the adapter or its base is gone
         return None
     return _path_for_flag(adapter)
 
@@ -323,6 +331,7 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
     Data and code may have any new path if the run has a digest for that flag, because the digests are compared later.
     """
+    # The keys of "inputs" are such as "--dataset_path" and "--reward rewards.py:score".
     has_digest = any(flag.partition(" ")[0] == f"--{name}" for flag in _environment_of(run).get("inputs") or ())
     old_texts, new_texts = _as_texts(stored), _as_texts(value)
     if len(old_texts) != len(new_texts):
@@ -332,7 +341,10 @@ def has_only_moved(name: str, stored: Any, value: Any, run: Path) -> bool:
 
 
 def _differs_only_in_paths(flag: str, old: str, new: str, run: Path, *, has_digest: bool) -> bool:
-    """Whether two values of a flag have the same text around their paths, and each new path may replace the old one."""
+    """Whether two values of a flag have the same text around their paths, and each new path may replace the old one.
+
+    ``old/rewards.py:score`` may become ``new/rewards.py:score``, but not ``new/rewards.py:length``.
+    """
     if flag == "candidates" and _source_name(old) != _source_name(new):
         return False
     if flag in _SOURCE_FLAGS:  # give both the same name; the caller compares the names of rewards and judges
@@ -407,6 +419,7 @@ class _Input:
 
     def find(self, *, restores: bool, prefers: Preference) -> str | None:
         """Choose the input's current path. Warn if its contents have changed, or if another candidate differs."""
+        # Without recorded contents, nothing shows that the moved path is right, so the stored path comes first.
         order = (self.moved_path, self.path) if self.has_identity else (self.path, self.moved_path)
         existing = [*filter(os.path.exists, order)]
         place, is_original = self._choose(existing, restores=restores, prefers=prefers)
@@ -421,7 +434,7 @@ class _Input:
         reader = "this command" if prefers == "as_written" else self.run
         for other in differing:
             warn_once(f"{reader} uses {place}, which differs from {other}. To use the latter, pass its path")
-        if not is_original and not any(map(self.is_at, differing)):
+        if not is_original and not any(map(self.is_at, differing)):  # no warning above has named the original
             self._warn_of_change(place)
         return place
 
@@ -501,7 +514,7 @@ def _path_pattern(flag: str, text: str, run: Path | None) -> str:
 
 
 def _source_name(source: str) -> str:
-    """Return the name of a reward, judge or candidate model: the given one, or that of its model's folder."""
+    """Return the name of a reward, judge or candidate model: "a" for ``a=models/rm``, and "rm" for ``rm/final``."""
     if named := _NAME_PREFIX.match(source):
         return named[0].removesuffix("=")
     parts = [part for part in Path(source.partition(",")[0]).parts if part not in ("final", "best")]

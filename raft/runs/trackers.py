@@ -56,7 +56,10 @@ def tracked_settings(config: Any) -> dict[str, dict[str, Any]]:
 
 
 def point_of(record: Mapping[str, Any]) -> Point | None:
-    """Extract the numeric metrics of a metrics.jsonl line, or None. An interval becomes ``_low`` and ``_high``."""
+    """Extract the numeric metrics of a metrics.jsonl line, or None. An interval becomes two metrics.
+
+    ``{"step": 3, "a/b": [1, 2]}`` gives ``("step", 3, {"a/b_low": 1.0, "a/b_high": 2.0})``.
+    """
     axis = next((axis for axis in ("step", "iteration") if axis in record), None)
     if axis is None:
         return None

@@ -95,11 +95,12 @@ def _with_origins(flat: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[s
 
 def _format_of_settings(flat: Mapping[str, Any]) -> int:
     """Detect the format whose data rules these settings follow. Formats 3 to 11 state it as ``data_rules``."""
-    if "data_rules" in flat:
+    if "data_rules" in flat:  # an invalid value counts as the last format that had this flag
         return flat["data_rules"] if flat["data_rules"] in range(1, FORMAT) else FORMAT - 1
-    if "export_rounding" in flat or not is_written_by_run(flat):  # a flag that formats 1 and 2 lacked
+    # Formats 1, 2 and 12 remain. Of these, only 12 has export_rounding, and only 1 lacks invalid_rows.
+    if "export_rounding" in flat or not is_written_by_run(flat):
         return FORMAT
-    return 2 if "invalid_rows" in flat else 1  # a flag that format 1 lacked
+    return 2 if "invalid_rows" in flat else 1
 
 
 def _upgraded_values(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
@@ -114,6 +115,7 @@ def _upgraded_values(flat: Mapping[str, Any], version: int) -> dict[str, Any]:
     if flat.get("save_every_minutes") == 0 and "num_raft_iteration" in flat and is_written_by_run(flat):
         # Up to format 10, 0 was the default, and did not mean never. A default has no entry in the record of origins.
         recorded = recorded_names(flat)
+        # Without any record, only the format shows whether the 0 was that default.
         was_default = "save_every_minutes" not in recorded if recorded else version <= 10
         if was_default:
             values["save_every_minutes"] = None
@@ -158,7 +160,10 @@ def settings_of_run(stored: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def as_lenient_as_before(reward: str) -> str | None:
-    """Add options so that a reward rule accepts the prompts it did up to format 11. None if the rule is unchanged."""
+    """Add options so that a reward rule accepts the prompts it did up to format 11. None if the rule is unchanged.
+
+    ``rule:calls`` becomes ``rule:calls,form_only=true``, and ``rule:sql`` becomes ``rule:sql,may_copy=true``.
+    """
     if re.match(r"([\w.-]+=)?rule:calls(,(?!.*column=)|$)", reward):  # [NAME=]rule:calls without a column
         return re.sub(r",match_case=\w+", "", reward) + ",form_only=true"
     return f"{reward},may_copy=true" if re.match(r"([\w.-]+=)?rule:sql(,|$)", reward) else None
@@ -245,7 +250,7 @@ def _environment_section(run: Path, key: str) -> dict[str, Any]:
 
 
 def _format_of_run(run: Path) -> int:
-    """Detect the format whose rules a run follows. Later versions kept those rules when they resumed the run."""
+    """Detect the format whose behaviour a run follows. Formats up to 11 kept that behaviour when they resumed a run."""
     stored = _stored_environment(run)
     if stored.get("format") == FORMAT:
         return FORMAT
@@ -255,7 +260,7 @@ def _format_of_run(run: Path) -> int:
 
 
 def _format_of_data(run: Path) -> int:
-    """Detect the format whose data rules a run follows. The user could choose older rules with ``data_rules``."""
+    """Like :func:`_format_of_run`, but lower if the user chose older data rules, as with ``--data_rules 4``."""
     version = _format_of_run(run)
     return version if version == FORMAT else min(version, _format_of_settings(flattened(_config_of(run))))
 
@@ -288,7 +293,7 @@ def legacy_behaviour(run: Path) -> LegacyBehaviour:
         calls_as_tags=version <= 10,
         rendering=_rendering_of(version) if command == "reward" else {},
         reads_by_flags=version <= 5 and command == "reward",
-        # An endpoint was named after the last part of its whole value.
+        # An endpoint was named after the last part of its whole value: "KEY" for llm:URL,model=m,key_variable=KEY.
         sampler_names={text: re.split("[/:=]", text.rstrip("/"))[-1] for text in samplers if text.startswith("llm:")},
         evaluates_trained=command in ("sft", "dpo", "reward"),
     )
@@ -381,6 +386,7 @@ def _copy_samples_to_journal(run: Path, iteration: int) -> None:
         return
     fraction = flat.get("top_reward_percentage")
     num_samples = round(1 / fraction) if fraction else flat.get("num_samples_per_prompt") or 8
+    # With the collection strategy "top", each response has a prompt of its own.
     rows_per_prompt = 1 if flat.get("collection_strategy") == "top" else num_samples
     rows = [row for _, row in text_files.read_json_lines(stored)]
     first_round_size = num_samples * flat["raft_batch_size"]
@@ -408,7 +414,8 @@ def state(checkpoint: Path) -> dict[str, Any]:
         return _with_evaluations(stored)
     if "iteration" not in stored:
         return stored
-    # An on-policy run. Add the fields of raft.algorithms.loop.progress.Progress that old formats lacked.
+    # An on-policy run. Add the fields of raft.algorithms.loop.progress.Progress that old formats lacked: all seconds
+    # count as logged already, and the user's on_iteration counts as called for this iteration.
     values = {"seconds_told": stored.get("seconds", {}), "asked": stored["iteration"]} | stored
     step_size = values.get("memory", {}).get("step_size", {})  # the state of RAFT's search for a learning rate
     step_size.pop("sampling_kl", None)
@@ -421,8 +428,9 @@ def state(checkpoint: Path) -> dict[str, Any]:
 def _with_evaluations(stored: Mapping[str, Any]) -> dict[str, Any]:
     """Fill in the checkpoint state of SFT, DPO or a reward model. Up to format 8, it had only the last evaluation."""
     step = stored.get("evaluated_step")
-    is_current = stored["held_out"] and step in (0, stored["num_steps"])
-    evaluations = [(step, stored["held_out"])] if is_current else []
+    # Keep the last evaluation only if it measured the initial model (step 0) or this checkpoint's model.
+    is_up_to_date = stored["held_out"] and step in (0, stored["num_steps"])
+    evaluations = [(step, stored["held_out"])] if is_up_to_date else []
     return {"evaluations": evaluations, "by_row": [], "best_iteration": 0, "evaluated_step": step, **stored}
 
 
@@ -525,6 +533,7 @@ def has_learned_tags(model: Path, run: Path | None) -> bool:
     flat = flattened(_config_of(run))
     if flat.get("tools") or flat.get("environment"):
         return True
+    # Search the first samples and each data file, which may have moved together with the run.
     files = entries(run, "iterations/*/samples.jsonl")[:1]
     for path in map(str.strip, str(flat.get("dataset_path")).split(",")):
         with suppress(UserError):
@@ -543,7 +552,10 @@ def _start_of(file: Path) -> bytes:
 
 
 def held_out_five_percent(model: Path, run: Path | None) -> bool:
-    """Whether a model without a record of its prompts is from format 5 or earlier, which held out 5% by default."""
+    """Whether a model without a record of its prompts is from format 5 or earlier, which held out 5% by default.
+
+    Later formats record their prompts, so any sign that this toolkit has trained the model is enough.
+    """
     if run or (model / "raft_adapter.json").is_file():
         return True
     return bool(_RAFT_CARD.search(_start_of(model / "README.md").decode(errors="replace")))

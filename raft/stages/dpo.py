@@ -100,6 +100,7 @@ def main(config: DPOConfig) -> Path:
     record_sampling(tokenizer, system=config.reading.system_message)
 
     # Choose the memory flags and the learning rate, and load the policy.
+    # Once the model is loaded, ``tokens_to_train`` chooses the tokens whose embeddings are trained.
     chosen_rows = (pair.chosen for pair in train)
     tokens_to_train = partial(
         new_tokens.to_train, lora=config.lora, template=template, has_turns=run.exports_template, rows=chosen_rows
@@ -121,12 +122,12 @@ def main(config: DPOConfig) -> Path:
     # Build the trainer, and claim the run directory.
     loss = preference_loss(config.loss)
     batching = preference_batching(engine, share_prompts=config.data.share_prompts)
-    # ``seen`` has digests of the trained prompts, and ``overlap`` counts the held-out rows among them for the summary.
-    seen, overlap = seen_in_run(config, run, data)
-    write_seen = partial(seen_prompts.save, seen)
+    # The digests identify the trained prompts. The counts say how many held-out rows are among them, for the summary.
+    digests, overlap_counts = seen_in_run(config, run, data)
+    write_seen = partial(seen_prompts.save, digests)
     checks = Checks(engine, config.run.skip)
     trainer = SupervisedTrainer(
-        "dpo", train, held_out, loss, batching, describe, write_seen, seen=seen, held_out_loss=loss, checks=checks
+        "dpo", train, held_out, loss, batching, describe, write_seen, seen=digests, held_out_loss=loss, checks=checks
     )
     trainer.claim(run, config, engine, tokenizer)
     new_tokens.save(run)
@@ -146,9 +147,9 @@ def main(config: DPOConfig) -> Path:
     if measure_kl and "kl" not in metrics:
         checks.omitted["the KL"] = "it could not be measured"
     journal.clear()
-    counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap
+    counts = {"num_train_pairs": len(train), "num_held_out_pairs": len(held_out)} | overlap_counts
     results = {name: metrics.get(name) for name in ("accuracy", "margin", "loss", "kl")}
-    verdict_rows = held_out_pairs(config, held_out, data, seen, starts_at_chance=uses_reference(config.loss))
+    verdict_rows = held_out_pairs(config, held_out, data, digests, starts_at_chance=uses_reference(config.loss))
     check_results = writing_check.results()  # measures the trained model
     conclude(run, config, checks, trainer.held_out_history, verdict_rows, results | counts | {"check": check_results})
     print_verdict(run.path)
@@ -158,7 +159,7 @@ def main(config: DPOConfig) -> Path:
 def _row_batching(config: DPOConfig, engine: Engine) -> Batching:
     """Choose the batching of single responses for measurements: packed if the pairs are. Call on all ranks."""
     is_packed = config.data.share_prompts and supports_prefix_sharing(engine)
-    return split_at_rope_switch(PACKED if is_packed else padded(0), engine.module)
+    return split_at_rope_switch(PACKED if is_packed else padded(0), engine.module)  # 0 is the ID for padding
 
 
 def _start_writing_check(
@@ -249,6 +250,7 @@ def kl_metrics(
         return None
     check_tokenizer_matches_model(tokenizer, num_embeddings(engine.module), name=name, where="--kl_num_responses")
     reference = None  # None means: use the policy with its adapter disabled
+    # Only rank 0 measures. With ZeRO-3, the other ranks also load the reference, because they hold shards of it.
     if not config.lora.use_lora and (distributed.is_main() or engine.zero_stage == 3):
         reference = load_frozen(config.model, config.training)
 
@@ -287,9 +289,10 @@ def sampled_kl(
         ``kl``, ``kl_response`` and ``entropy``: see :func:`raft.models.forward.policy_statistics`.
     """
     max_tokens = config.kl.output_max_length
+    # One random number decides each token. The fixed seed gives every evaluation the same numbers.
     uniforms = torch.rand(len(prompts), max_tokens, generator=torch.Generator().manual_seed(config.run.seed))
     sampling = SamplingParams(max_tokens=max_tokens)
-    responses = generate(policy, prompts, range(len(prompts)), uniforms, sampling, tokenizer)
+    responses = generate(policy, prompts, range(len(prompts)), uniforms, sampling, tokenizer)  # one per prompt
     rows = [
         TokenRow([*prompt, *response.tokens], [False] * len(prompt) + [True] * len(response.tokens))
         for prompt, response in zip(prompts, responses, strict=True)

@@ -36,8 +36,8 @@ from raft.stages.planning.machine import format_bytes, free_disk
 def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageConfig, disk: Mapping[str, int]) -> None:
     """Try the steps at the end of a run, in a temporary directory on rank 0.
 
-    The settings are final by now. So this also records the run's task in the tokenizer of a language model, from where
-    every export copies it.
+    For a language model, this also stores the settings of the run's task in the tokenizer, since they are final by now.
+    Every export copies them from there.
 
     Args:
         run: the run directory, which is not locked yet and may not exist.
@@ -54,9 +54,9 @@ def try_ending(run: RunDirectory, engine: Engine, tokenizer: Any, config: StageC
     if distributed.is_main():
         try:
             _check_disk_space(run, sum(disk.values()))
-            remarks = _try_writing(run, engine, tokenizer, config)
-            for remark in remarks:
-                print(remark)
+            warnings = _try_writing(run, engine, tokenizer, config)
+            for warning in warnings:
+                print(warning)
         except UserError as error:
             problem = str(error)
     if problem := distributed.broadcast(problem):
@@ -79,7 +79,7 @@ def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: Stag
     where = f"{MODEL_FLAG}: {config.model.model_name_or_path}"
     try:
         with tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX, dir=parent) as directory, disk_full_as_oserror(parent):
-            remarks = try_saving(engine.module, tokenizer, Path(directory), where=where)
+            warnings = try_saving(engine.module, tokenizer, Path(directory), where=where)
             with _advising_repair("TensorBoard's files"):
                 importlib.import_module("tensorboard.summary.writer.event_file_writer")
             if "report" not in config.run.skip:
@@ -88,7 +88,7 @@ def _try_writing(run: RunDirectory, engine: Engine, tokenizer: Any, config: Stag
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"--output_dir: models and plots cannot be saved in {run.path} ({reason}).") from error
-    return remarks
+    return warnings
 
 
 def _try_reporting(directory: Path) -> None:
@@ -109,7 +109,7 @@ def _advising_repair(files: str) -> Iterator[None]:
     """Raise UserError if a package that writes these files is missing or broken."""
     try:
         yield
-    except OSError, MemoryError:
+    except OSError, MemoryError:  # not the package's fault
         raise
     except Exception as error:  # a missing, incompatible or corrupt package can raise anything
         reason = f"{type(error).__name__}: {' '.join(str(error).split())[:200]}"
@@ -159,7 +159,7 @@ def write_reports(
 
 
 def _with_export_faults(run: Path, summary: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Add a note to the verdict for each export in which the export check recorded problems."""
+    """Add a note to the verdict if the check of the saved files in ``final/`` or ``best/`` recorded faults."""
     if not (verdict := summary.get("verdict")):
         return summary
     faults = {name: "; ".join(recorded_faults(run / name)) for name in ("final", "best")}

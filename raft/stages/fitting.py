@@ -9,7 +9,7 @@ Only training counts, because sampling and scoring halve their batches after an 
 :func:`with_length_of_data` raises the default ``--max_length`` to the longest rows, and checks that those fit too.
 
 ``data: Any`` is the training data as ``describe_run`` takes it: rows, pairs or prompts, or None to read them.
-``TIGHT`` is the fraction of the free memory that a run should stay below, because the estimate may be too low.
+``TIGHT`` (0.85) is the fraction of the free memory that a run should stay below, because the estimate may be too low.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -77,7 +77,7 @@ class Choice:
         flags: the chosen values, by flag name.
         needed: the peak bytes per GPU with these values, excluding batches that are halved after an OOM.
         num_tokens: the tokens of the largest micro-batch.
-        offloaded: the bytes that one process keeps in host memory.
+        offloaded: the bytes that one process keeps in host memory instead of on its GPU.
         host_peak: the most bytes of host memory that one process needs, also while it loads.
         is_for_vllm: whether the peak comes from vLLM's copy of the weights.
     """
@@ -146,7 +146,7 @@ def _report_gpu_choice(config: StageConfig, choice: Choice, machine: Machine) ->
         _refuse_or_warn(config, _format_problem(needs_text, choice.flags, advice), choice.needed, machine.free)
     elif choice.flags and distributed.is_main():
         print(f"memory: chose {choice}; {needs_text}")
-    if 0 < machine.host_memory < choice.host_peak:
+    if 0 < machine.host_memory < choice.host_peak:  # 0 means unknown
         problem = (
             f"a process needs up to {format_bytes(choice.host_peak)} of host memory, but "
             f"{format_bytes(machine.host_memory)} are free. Close other programs, or choose a smaller model."
@@ -160,14 +160,15 @@ def _fit_on_cpus[C: StageConfig](config: C, run: RunDirectory, machine: Machine,
     needed = 0  # stays 0 if training fits
     if distributed.is_main():
         earlier = _flags_of_last_start(config, run)
-        # Take only the earlier values that differ: the stored file has a plain int where the default is a SoftLimit.
+        # Take only the earlier values that differ. A stored 512 must not replace the default SoftLimit(512), an int
+        # whose type tells the batching not to count a shared prefix.
         flags |= {name: value for name, value in earlier.items() if value != flags.get(name)}
         try:
             flags, needed = choose_for_cpus(config, machine, data, first=flags)
         except Exception as error:  # the model cannot run on the meta device, or loading will report a bad input
             warn_once(f"memory: nothing was checked, because planning failed: {reason_of(error)}")
     flags, needed, machine = distributed.broadcast((flags, needed, machine))
-    if needed:
+    if needed:  # training does not fit
         needs_text = f"training on the longest rows needs about {format_bytes(needed)} of {machine.describe_free()}"
         _refuse_or_warn(config, _format_problem(needs_text, flags, remedies_on_cpus(config)), needed, machine.free)
     elif flags:
@@ -205,8 +206,8 @@ def _choice_on_resume(config: StageConfig, run: RunDirectory, machine: Machine, 
     if not flags:
         return None
     # Plan with the earlier flags fixed. The result has only the flags that were still unset, so add the earlier ones.
-    remaining = choose_for_gpus(with_flags(config, flags), machine, data)
-    previous = replace(remaining, flags=flags | dict(remaining.flags))
+    choice_of_rest = choose_for_gpus(with_flags(config, flags), machine, data)
+    previous = replace(choice_of_rest, flags=flags | dict(choice_of_rest.flags))
     if previous.needed <= machine.free:
         return previous
     new_choice = choose_for_gpus(config, machine, data)
@@ -240,9 +241,9 @@ def choose_for_gpus(config: StageConfig, machine: Machine, data: Any = None) -> 
 
 
 def _may_skip_kl(config: StageConfig) -> bool:
-    """Whether the run measures the KL only by default, and has no anchor (a KL loss towards the reference policy).
+    """Whether the run measures the KL although the user did not ask for that, and has no KL loss (no *anchor*).
 
-    The anchor's default depends on this measurement, and the anchor needs the reference policy anyway.
+    The default of a KL loss depends on this measurement, and such a loss needs the reference policy in memory anyway.
     """
     measures = bool(flat_settings(config).get(KL_FLAG))
     return measures and not is_given(config, KL_FLAG) and not getattr(config, "is_anchored", False)
@@ -282,7 +283,7 @@ def _best_of(choices: Sequence[Choice], machine: Machine) -> Choice:
 
 def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, Any]]:
     """Yield values for ``--gradient_checkpointing`` and ``--deepspeed``, where unset, from fastest to slowest."""
-    checkpointing_options: list[dict[str, Any]] = [{}]
+    checkpointing_options: list[dict[str, Any]] = [{}]  # one option that leaves the user's value alone
     if config.model.gradient_checkpointing is None:
         checkpointing_options = [{"gradient_checkpointing": False}, {"gradient_checkpointing": True}]
     if config.training.deepspeed is not None:
@@ -290,12 +291,16 @@ def _engine_flags(config: StageConfig, machine: Machine) -> Iterator[dict[str, A
         return
     for tier in _zero_tiers(config, machine):
         for flags, name in product(checkpointing_options, tier):
+            # Offloading frees nothing if the GPU and the host share their memory.
             if not (machine.is_unified and name.endswith("offload")):
                 yield flags | {"deepspeed": f"raft:{name}"}
 
 
 def _zero_tiers(config: StageConfig, machine: Machine) -> list[list[str]]:
-    """Group the usable ZeRO presets in tiers, fastest first. Checkpointing costs less speed than the next tier."""
+    """Group the usable ZeRO presets in tiers, fastest first.
+
+    The caller tries a whole tier without gradient checkpointing, then with it, and only then the next tier.
+    """
     if machine.num_processes == 1:  # there is nothing to shard
         return [["zero0"], ["zero2_offload"]]
     if allows_zero3(config):
@@ -432,6 +437,7 @@ def _default_cpu_flags(config: Any, data: Any = None) -> dict[str, Any]:
     _, activations_per_token = _rough_sizes(config)
     if not activations_per_token:
         return {}
+    # The limit is the multiple of _CPU_BUSY_TOKENS whose activations come closest to _ACTIVATION_BYTES.
     busy_batch_bytes = FP32_BYTES * activations_per_token * _CPU_BUSY_TOKENS
     limit = _CPU_BUSY_TOKENS * max(1, round(_ACTIVATION_BYTES / busy_batch_bytes))
     longest = _longest_row(config, data) if data else config.data.max_length
@@ -443,7 +449,8 @@ def _default_cpu_flags(config: Any, data: Any = None) -> dict[str, Any]:
 def _rough_bytes(config: Any, data: Any) -> int:
     """Overestimate the memory for training a dense transformer in fp32; 0 if its sizes are unknown."""
     num_weights, activations_per_token = _rough_sizes(config)
-    num_copies = 2 if config.lora.use_lora else 6  # a frozen model too; without LoRA also the optimizer's tensors
+    # Count the model and a frozen copy. Without LoRA, add four copies for the gradients and the optimizer's tensors.
+    num_copies = 2 if config.lora.use_lora else 6
     num_activations = config.training.per_device_train_batch_size * _longest_row(config, data) * activations_per_token
     return int(FP32_BYTES * (num_copies * num_weights + num_activations))
 
@@ -487,7 +494,7 @@ def _needed_max_length(config: Any, data: Dataset, machine: Machine | None) -> i
     """Return the limit that truncates no row. Raise UserError if only a lower limit fits into memory."""
     machines = distributed.all_gather(machine or this_machine(Path(), distributed.world_size()))
     machine = min(machines, key=lambda rank_machine: rank_machine.free)
-    lengths = (0, 0)
+    lengths = (0, 0)  # on the other ranks, a placeholder until the broadcast
     if distributed.is_main():
         with distributed.alone():
             lengths = _needed_and_affordable_lengths(config, data, machine)
@@ -503,7 +510,8 @@ def _needed_max_length(config: Any, data: Dataset, machine: Machine | None) -> i
 def _needed_and_affordable_lengths(config: Any, data: Dataset, machine: Machine) -> tuple[int, int]:
     """Return the limit that the rows need, and the limit that fits into memory.
 
-    Both are equal if the first one fits, or if lowering it does not help.
+    The result is (8192, 4096) if the rows need 8192 tokens, but only 4096 fit. Both numbers are equal if the needed
+    limit fits, or if lowering it does not help.
     """
     default_length: int = config.data.max_length
     if not (longest_rows := rows_to_measure([*data.rows, *data.held_out], default_length)):

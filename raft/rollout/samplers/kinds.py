@@ -46,7 +46,10 @@ def names_model(text: str) -> bool:
 
 
 def short_name(text: str) -> str:
-    """Shorten a flag's value to its last part: the folder, model, column or class."""
+    """Shorten a flag's value to its last part: the folder, model, column or class.
+
+    ``runs/sft/final`` gives ``sft``, ``llm:URL,model=org/qwen`` gives ``qwen``, and ``my.py:Bot`` gives ``Bot``.
+    """
     if up_to_model := re.match("llm:.*?,model=[^,]*", text):  # drops the options after an endpoint's model
         text = up_to_model[0]
     text = re.sub(r"(/final|/best)?/*$", "", text)  # a run's model is named after the run

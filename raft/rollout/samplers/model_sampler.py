@@ -1,9 +1,10 @@
 """A language model on this run's devices as a sampler: the policy in training, or a saved model.
 
 A *backend*, the built-in decoder or vLLM, generates token IDs. :class:`ModelSampler` starts it and turns its output
-into samples. A *draw* holds the seed and options of one sampling call. A prompt's ``context`` is the token IDs that the
-model continues, and its ``tail`` is the template's text after the last message. The ``context`` of a model or a sampler
-is its context length.
+into samples. A *draw* holds the seed and options of one sampling call.
+
+``prompt.context`` is the token IDs that the model continues, whereas ``model.context`` is a length in tokens.
+``prompt.tail`` is the template's text after the last message, such as ``<|im_start|>assistant``.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -84,7 +85,7 @@ class Model(Protocol):
     def context(self) -> int: ...
 
     def start(self, width: int, num_samples: int) -> AbstractContextManager[ReadyBackend]:
-        """Be ready to sample ``num_samples`` rows of up to ``width`` tokens in this context. All ranks call this."""
+        """Yield a backend for ``num_samples`` rows of up to ``width`` tokens (prompt + response). Call on all ranks."""
         ...
 
 
@@ -93,7 +94,8 @@ class LiveModel:
     """A model that is already in memory, such as the policy in training.
 
     Attributes:
-        weights: returns a context that yields the model, as ``Engine.generating`` does.
+        running: the backend that gets the weights.
+        weights: returns a context manager that yields the model, as ``Engine.generating`` does.
     """
 
     running: ReadyBackend
@@ -128,7 +130,7 @@ class ModelSampler(Sampler):
 
         def report(number: int, response: GeneratedResponse) -> None:
             if draw.on_ended:
-                index = number // k
+                index = number // k  # of the prompt, since each prompt has k consecutive responses
                 draw.on_ended(self._as_sample(draw.first_id + number, index, prompts[index], response, params))
 
         contexts = [prompt.context for prompt in prompts]
@@ -144,7 +146,10 @@ class ModelSampler(Sampler):
     def _continue_beginnings(
         self, running: ReadyBackend, contexts: Sequence[Sequence[int]], params: SamplingParams, draw: Draw
     ) -> list[GeneratedResponse]:
-        """Sample one response per prompt that starts with the forced tokens in ``draw.beginnings``."""
+        """Sample one response per prompt that starts with the forced tokens in ``draw.beginnings``.
+
+        For example, the beginning "2+2=4" is a corrected prefix of a wrong response, and the model writes the rest.
+        """
         end_ids = running.backend.end_tokens(params)
         stops = StopStrings(self.template.tokenizer, params.stop)
 
@@ -188,14 +193,15 @@ class ModelSampler(Sampler):
     def next_turn(self, conversations: Sequence[Prompt], params: SamplingParams, draw: TurnDraw) -> list[Sample]:
         tokenizer = self.template.tokenizer
         params = params.for_model(tokenizer)
-        contexts, rows = _distinct_contexts(conversations)
+        contexts, context_indices = _distinct_contexts(conversations)
+        # To stream the first conversation's answer, hook into each decoding step of the backend during this call.
         stream = TextStream(tokenizer, params.stop, draw.on_text, conversations[0].tail) if draw.on_text else None
 
         with (
             self.running(_width(conversations, params), len(conversations)) as running,
             patched(running.backend, {"on_step": stream.add_first_row if stream else None}),
         ):
-            responses = running.backend.generate(contexts, rows, draw.keys, params, draw.on_tokens)
+            responses = running.backend.generate(contexts, context_indices, draw.keys, params, draw.on_tokens)
         return [self._as_sample(i, i, conversations[i], response, params) for i, response in enumerate(responses)]
 
     @contextmanager
@@ -230,10 +236,13 @@ def _width(prompts: Sequence[Prompt], params: SamplingParams) -> int:
 
 
 def _distinct_contexts(prompts: Sequence[Prompt]) -> tuple[list[list[int]], list[int]]:
-    """Return the distinct contexts and each prompt's index among them, so that equal prompts share a prefill."""
+    """Return the distinct contexts and each prompt's index among them, so that equal prompts share a prefill.
+
+    The contexts A, B, A give ``([A, B], [0, 1, 0])``.
+    """
     index_of: dict[tuple[int, ...], int] = {}
-    rows = [index_of.setdefault(tuple(prompt.context), len(index_of)) for prompt in prompts]
-    return [list(context) for context in index_of], rows
+    indices = [index_of.setdefault(tuple(prompt.context), len(index_of)) for prompt in prompts]
+    return [list(context) for context in index_of], indices
 
 
 def make_samples(
@@ -287,7 +296,7 @@ class TextStream:
     def add(self, token: int) -> None:
         """Add the next token."""
         self._tokens.append(token)
-        if answer_start(self._tokenizer, self._tokens) is not None:  # wait for the answer's marker, if it has one
+        if answer_start(self._tokenizer, self._tokens) is not None:  # the answer has begun, after any marker
             text, _ = sampled_texts(self._tokenizer, self._tokens, self._tail)
             text = text.rstrip(INCOMPLETE)  # the bytes of a character that is not complete yet
             self._show(text[: self._num_safe_characters(text)].strip())
@@ -299,12 +308,13 @@ class TextStream:
             self.add(token)
 
     def _show(self, text: str) -> None:
+        """Pass on the characters that ``text``, the whole response so far, adds to those already shown."""
         if len(text) > len(self.shown) and text.startswith(self.shown):
             piece, self.shown = text[len(self.shown) :], text
             self._on_text(piece)
 
     def _num_safe_characters(self, text: str) -> int:
-        """Count the characters before the first stop string, complete or partial."""
+        """Count the characters before the first stop string, even a partial one: 3 for "Hi EN" and the stop "END"."""
         ends = [text.find(stop) for stop in self._stop if stop in text]
         for stop in self._stop:
             overlaps = (size for size in range(min(len(stop), len(text)), 0, -1) if text.endswith(stop[:size]))
@@ -322,7 +332,7 @@ def with_calls_parsed(sample: Sample, template: ConversationTemplate) -> Sample:
     """Parse the tool calls in a new sample's tokens, and store them in ``called_in_tokens``."""
     messages, tail = sample.prompt.messages, sample.prompt.tail
     if schemas_of(messages):
-        prefill = messages[-1].get(PREFILL, "")
+        prefill = messages[-1].get(PREFILL, "")  # the start of the answer, if the prompt dictates it
         sample.called_in_tokens = called_in_tokens(template, messages, sample.response_tokens, tail, prefill)
     return sample
 

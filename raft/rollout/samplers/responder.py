@@ -37,7 +37,7 @@ class Answer:
 
     Attributes:
         tokens: the token IDs as sampled, EOS included.
-        turns: the messages to add to the conversation if there were tool calls; empty if ``text`` is all.
+        turns: the messages to add to the conversation if there were tool calls; empty for a plain answer.
         reading: the text, split into thoughts and final answer.
     """
 
@@ -60,10 +60,10 @@ class Responder:
     def __init__(self, name: str, model: Any, template: ConversationTemplate | None = None) -> None:
         self.name, self.model, self.template = name, model, template
         self.sampler: Sampler
-        # A caller with tools replaces this by a function that adds their schemas. The default changes no message.
+        # ``equip`` adds the schemas of tools to the messages, if a caller sets it. ``tuple`` changes no message.
         self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple
         self.streams = True  # a caller turns this off if the answer's tool calls must be parsed before they are shown
-        self._started = ExitStack()  # never closed, so that all answers share their CUDA graphs
+        self._started = ExitStack()  # keeps the backend running for good, so that all answers share CUDA graphs
         if template:
             context = max_context_length(model.config)
             running = ReadyBackend(NativeBackend(template.tokenizer), batch_size=1)
@@ -107,8 +107,8 @@ class Responder:
             raise UserError(f"{self.name} has no answer to this message.")
         if rest := rest_of(sample.text, "".join(shown)):
             on_text(rest)
-        has_structure = sample.episode or sample.called  # an episode with tools, or a response with a tool call
-        turns = [turn.as_message() for turn in sample.turns] if has_structure else ()
+        involves_tools = sample.episode or sample.called  # an episode with tools, or a response with a tool call
+        turns = [turn.as_message() for turn in sample.turns] if involves_tools else ()
         # Keep a broken turn as plain text. As a tool call, it could make the template reject the rest of the chat.
         if sample.aborted or has_malformed_call(sample):
             turns = [{"role": "assistant", "content": sample.response}]
@@ -117,6 +117,7 @@ class Responder:
     def _prompt(self, messages: Sequence[Message], sampling: SamplingParams) -> Prompt:
         """Encode a conversation. A model drops the oldest turns if its context is too short."""
         if not self.template:
+            # No model is loaded here. The sampler's own template encodes the prompt, if the sampler has one.
             return Prompt(prompt_id="", messages=tuple(messages), tokens=[], extra={}).encoded(self.sampler.template)
         tokens = fit(messages, self.template, max_context_length(self.model.config), sampling.max_tokens)
         num_ids = len(self.model.get_input_embeddings().weight)

@@ -94,6 +94,8 @@ def find_sources(paths: Sequence[tuple[str, str]], adapter: str | None = None) -
 def short_names(paths: Sequence[str]) -> list[str]:
     """Shorten paths to the fewest trailing parts that keep them unique. ``RUN/final`` is named ``RUN``.
 
+    ``runs/sft/final`` and ``runs/dpo/final`` give ``sft`` and ``dpo``. ``a/sft`` and ``b/sft`` keep both parts.
+
     Raises:
         UserError: if two are the same.
     """
@@ -102,7 +104,7 @@ def short_names(paths: Sequence[str]) -> list[str]:
         if parts[i] in parts[:i]:
             raise UserError(f"{path} is named twice. Name different models.")
     run_names = [_named_by_run(part) for part in parts]
-    if len(set(run_names)) == len(run_names):
+    if len(set(run_names)) == len(run_names):  # still unique without "final"
         parts = run_names
     depth = 1
     while len({part[-depth:] for part in parts}) < len(parts):
@@ -111,7 +113,11 @@ def short_names(paths: Sequence[str]) -> list[str]:
 
 
 def sampler_names(texts: Sequence[str], sources: Sequence[Source]) -> list[str]:
-    """Give samplers of any kind unique names. ``sources`` has one entry for each text that names a model."""
+    """Give samplers of any kind unique names. ``sources`` has one entry for each text that names a model.
+
+    A model keeps the name of its source. Any other sampler gets its short name, such as ``Bot`` for ``my.py:Bot``, or
+    its whole text if that name is ambiguous.
+    """
     model_names = (source.name for source in sources)
     names = [next(model_names) if names_model(text) else short_name(text) for text in texts]
     unique_names = []
@@ -149,7 +155,7 @@ def load_model(source: Source, loading: LoadingConfig) -> Any:
         UserError: if it cannot be loaded, or is not a language model.
     """
     config, dtype = source.config(loading), DTYPES[resolve_dtype(loading.dtype)]
-    if source.base is not None:
+    if source.base is not None:  # an adapter, which is merged into its base
         model = load_merged(config, AutoModelForCausalLM, base=source.base, dtype=dtype)
     else:
         model = load_causal_lm(config, dtype=dtype, flag=source.flag)
@@ -191,13 +197,15 @@ class SavedModel:
 
     def _choose_sizes(self, model: Any, width: int, num_samples: int) -> tuple[int, BackendConfig]:
         """Choose the responses per batch and vLLM's memory, unless flags set them."""
-        size, backend = self.options.batch_size, self.options.backend
+        batch_size, settings = self.options.batch_size, self.options.backend
         if distributed.device().type != "cuda":
-            return size or fitting_batch_size(model, width, num_samples), backend
-        room = GpuMemory.measured().tightest()  # of the rank with the least spare memory
-        slot = slot_bytes(model, width, min(width, ASSUMED_PROMPT_LENGTH))  # memory per response in the batch
-        size = size or num_slots(model, room, slot, num_samples=num_samples, num_processes=distributed.world_size())
-        return size, with_vllm_memory(backend, room, model, model.dtype)
+            return batch_size or fitting_batch_size(model, width, num_samples), settings
+        gpu_memory = GpuMemory.measured().tightest()  # of the rank with the least spare memory
+        bytes_per_response = slot_bytes(model, width, min(width, ASSUMED_PROMPT_LENGTH))
+        batch_size = batch_size or num_slots(
+            model, gpu_memory, bytes_per_response, num_samples=num_samples, num_processes=distributed.world_size()
+        )
+        return batch_size, with_vllm_memory(settings, gpu_memory, model, model.dtype)
 
 
 class GuestModel:
@@ -207,7 +215,7 @@ class GuestModel:
     """
 
     def __init__(self, source: Source, template: ConversationTemplate, options: SamplerOptions) -> None:
-        self.flags = ": ".join(filter(None, (source.flag, options.length_flags)))
+        self.flags = ": ".join(filter(None, (source.flag, options.length_flags)))  # the start of a length error
         self.tokenizer = template.tokenizer
         self.model = load_model(source, options.loading).to("cpu")
         self.identity, self.context = fingerprint(self.model), max_context_length(self.model.config)
@@ -294,7 +302,7 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
     Args:
         longest: maximum tokens of prompt and response, limited by ``flags``.
     """
-    context = rope_switch(config) or longest
+    context = rope_switch(config) or longest  # a model without LongRoPE gets no warning
     if longest <= context:
         return None
     return (
@@ -307,7 +315,8 @@ def rope_warning(config: Any, longest: int, *, name: str, flags: str) -> str | N
 def refuse_crossing_responses(config: Any, prompts: Iterable[Sequence[int]], limit: int, *, name: str) -> None:
     """Raise UserError if a response of ``limit`` tokens can start within LongRoPE's original context and end beyond it.
 
-    Training would give that response's first tokens other probabilities than sampling did.
+    An example is a prompt of 4000 tokens with a limit of 200, if the original context is 4096. Training would give that
+    response's first tokens other probabilities than sampling did.
     """
     context, rope = rope_switch(config), getattr(config.get_text_config(), "rope_parameters", None) or {}
     switch_changes_nothing = rope.get("short_factor", ()) == rope.get("long_factor")  # false if both are missing

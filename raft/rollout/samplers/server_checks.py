@@ -48,13 +48,13 @@ def decoding_finding(
     Args:
         has_flags: whether the command has flags, such as ``--temperature``, for the settings that clients send.
     """
-    # Make a second client that sends the run's value for each setting that ``endpoint`` leaves to the server.
-    # ``endpoint.unsent`` names the fields that its requests omit, and NEUTRAL turns off all other sampling settings.
+    # ``endpoint`` omits the fields in ``endpoint.unsent``, such as top_k, so the server's defaults apply to them.
+    # ``explicit`` is a copy that sends the run's values instead. NEUTRAL turns off the settings that a run lacks.
     run_settings = NEUTRAL | {"temperature": params.temperature, "top_p": params.top_p, "top_k": params.top_k}
     left_to_server = endpoint.unsent - {*endpoint.chat.extra_body}
-    unsent = {name: value for name, value in run_settings.items() if name in left_to_server}
+    run_values = {name: value for name, value in run_settings.items() if name in left_to_server}
     explicit = copy(endpoint)
-    explicit.unsent = endpoint.unsent - {*unsent}
+    explicit.unsent = endpoint.unsent - {*run_values}
     short_params = replace(params, max_tokens=min(params.max_tokens, _PROBE_TOKENS))
 
     def answer(client: Endpoint, seed: int) -> tuple[str, str] | None:
@@ -70,7 +70,7 @@ def decoding_finding(
 
     if not any(map(answers_differ, range(len(prompts)))):
         return None
-    values = ", ".join(f"{name} {value:g}" for name, value in sorted(unsent.items(), reverse=True))
+    values = ", ".join(f"{name} {value:g}" for name, value in sorted(run_values.items(), reverse=True))
     issue = f"its default decoding differs from the run's ({values}). Serve it as the model's card says"
     if not has_flags:
         return f"{issue}, or let your clients send these values."
@@ -154,15 +154,19 @@ class PromptCheck:
         return [form for text in texts for form in (text, text.removeprefix(bos), bos + text)]
 
     def findings(self, endpoint: Endpoint) -> Iterator[str]:
-        """Yield a finding for each difference. Prompts that the endpoint has already counted are not sent again."""
+        """Yield a finding for each difference. Call :meth:`compare_texts` first.
+
+        Prompts that the endpoint has already counted are not sent again.
+        """
         counts = [Count(len(prompt.tokens), endpoint.num_prompt_tokens_of(prompt.sent)) for prompt in self._prompts]
         # A served count is -1 if the server refused the prompt, and 0 if its reply had no count.
-        failed = [count.trained for count in counts if count.served < 0]
-        answered = [count.trained for count in counts if count.served >= 0]
-        if failed and answered and min(failed) > max(answered):
+        refused_lengths = [count.trained for count in counts if count.served < 0]
+        answered_lengths = [count.trained for count in counts if count.served >= 0]
+        if refused_lengths and answered_lengths and min(refused_lengths) > max(answered_lengths):
             yield (
-                f"it refuses the {len(failed)} longest of {len(counts)} prompts, from {min(failed)} tokens. Give it a "
-                f"context of {max(failed)} tokens plus a response, in llama-server with --ctx-size."
+                f"it refuses the {len(refused_lengths)} longest of {len(counts)} prompts, from {min(refused_lengths)} "
+                f"tokens. Give it a context of {max(refused_lengths)} tokens plus a response, in llama-server with "
+                "--ctx-size."
             )
         if self._text_finding:
             yield self._text_finding
@@ -217,6 +221,7 @@ class Count(NamedTuple):
 
     @property
     def surplus(self) -> int:
+        """The tokens that the server has added, such as 1 for a BOS; negative if it counts fewer than training."""
         return self.served - self.trained
 
 
@@ -245,7 +250,7 @@ def split_off_cut(counts: Sequence[Count]) -> tuple[list[Count], list[Count]]:
     complete, suspects = counts[:num_complete], counts[num_complete:]
     if all(count.trained + shortest.surplus > max_served for count in suspects):
         return complete, suspects
-    return counts, []
+    return counts, []  # the surpluses differ for another reason than truncation
 
 
 def count_findings(counts: Sequence[Count], *, has_bos: bool, is_same_text: bool | None) -> Iterator[str]:
@@ -290,6 +295,7 @@ def parsing_finding(
 
     Args:
         prompts: the messages to send, one conversation for each sample in ``trained``.
+        trained: the responses of the model as the toolkit runs it. They show which prompts should lead to a call.
     """
     expecting_calls = [messages for messages, sample in zip(prompts, trained, strict=True) if _first_calls(sample)]
     asked = expecting_calls[:_NUM_CALLS_REQUESTED]
@@ -317,7 +323,10 @@ def order_finding(trained: Sequence[Sample], served: Sequence[Sample]) -> str | 
 
 
 def _argument_lost_to_order(trained: Sample, served: Sample) -> str | None:
-    """Name an argument that the served call lacks, if the trained call is out of llama.cpp's order; else None."""
+    """Name an argument that the served call lacks, if the trained call is out of llama.cpp's order; else None.
+
+    If the schema lists city before unit, and the model writes unit first, the result may be "city of get_weather".
+    """
     schemas = schemas_of(trained.prompt.messages)
     for expected, actual in zip(_first_calls(trained), _first_calls(served), strict=False):
         is_in_order = [*with_served_order(expected, schemas).arguments] == [*expected.arguments]

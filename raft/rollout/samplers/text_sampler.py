@@ -1,4 +1,4 @@
-"""Samplers without a model or tokens: a base class, the adapter for a user's class, and answers from a data column.
+"""Samplers without a model or tokens: a base class, a wrapper for a user's class, and answers from a data column.
 
 A *draw* identifies one sampling call; a ``TurnDraw`` asks for one turn of multi-turn conversations. The *journal* is
 the run's record of finished work, from which it resumes.
@@ -82,7 +82,7 @@ class UserSampler(TextSampler):
         if not isinstance(samples, list | tuple):
             samples = [samples]
         written = [self._checked(sample, num_prompts) for sample in samples]
-        return sorted(written, key=lambda response: response[0])
+        return sorted(written, key=lambda response: response[0])  # by the index of the prompt
 
     def _checked(self, sample: Any, num_prompts: int) -> Written:
         prefix = f"{self.flag}: sample returned"
@@ -136,14 +136,18 @@ class Column(Sampler):
         self.responses_per_prompt(prompts, 1)
 
     def _responses(self, prompt: Prompt) -> list[list[str]]:
-        """Read the responses to a prompt, each as the texts of its turns."""
+        """Read the responses to a prompt, each as the texts of its turns.
+
+        The cell "4" gives ``[["4"]]``, and ``["4", "four"]`` gives two responses, ``[["4"], ["four"]]``. A conversation
+        that ends with a tool call, its result and an answer gives one response with two turns.
+        """
         value = prompt.extra.get(self.identity)
         if isinstance(value, str) and value.lstrip().startswith("["):
             value = messages_in(value) or value  # the cell may hold messages written as text
         if _is_conversation(value):
             return [self._final_answers(value, prompt)]
         values = value if isinstance(value, list) else [value]
-        if values and all(map(_is_conversation, values)):
+        if values and all(map(_is_conversation, values)):  # several conversations, each with one response
             return [self._final_answers(item, prompt) for item in values]
         # Each remaining value is a one-turn response: a text, or a single message.
         texts = [self._content(item, prompt) if isinstance(item, dict) else item for item in values]
@@ -153,6 +157,7 @@ class Column(Sampler):
         return [[str(item).strip()] for item in texts if item is not None and str(item).strip()]
 
     def _content(self, message: dict[str, Any], prompt: Prompt) -> Any:
+        """Return a message's text. A dict without "content" is returned unchanged, and the caller refuses it."""
         content = message.get("content", message)
         return parse_content(content, prompt.source, self.identity) if isinstance(content, list) else content
 

@@ -4,7 +4,7 @@
 reads the results from the entry ``check`` of summary.json.
 
 Greedy decoding produces exactly the target response if each target token is the likeliest after the preceding tokens.
-One forward pass shows that, so only a few responses are actually decoded.
+One forward pass shows that, so only a few responses are actually decoded. A *target* is a token with a loss.
 
 *Labels* are short responses that many rows share, such as "positive". All other responses are *free text*. *Forgetting*
 is the factor by which the perplexity on a few general texts rises. ``spread(rows, N)`` takes up to N scattered rows.
@@ -98,7 +98,7 @@ class Checks:
         skip: the values of ``--skip``.
         has_time: returns whether ``--max_minutes`` leaves time for the checks.
         seconds: the time that the checks have taken so far.
-        has_full_weights: true unless each forward pass of the current check must gather the weights layer by layer.
+        has_full_weights: whether the whole model fits on a device. If not, forward passes gather it layer by layer.
         omitted: the reason why a check was skipped, by the name of the check.
     """
 
@@ -181,7 +181,7 @@ class _WritingComparison:
 
     Args:
         trained, held_out: the token rows with the target responses.
-        rows: the held-out rows as they were read, or the training rows if none are held out.
+        rows: the untokenised held-out rows, or training rows if none are held out. They supply only ``questions``.
         named: the values of ``--add_tokens``.
         are_chosen: the targets are the chosen responses of pairs, which the model need not imitate.
         max_tokens: the most tokens of a decoded response.
@@ -251,6 +251,7 @@ class _WritingComparison:
         return results
 
     def _compare_responses(self) -> dict[str, Any]:
+        """Check the model on the chosen responses (DPO) or on the targets (SFT), and add its own responses."""
         responses = self._greedy_responses() if self.initial_responses else []
         results = self._change_of_chosen() if self.chosen_before else self._match_targets()
         if self.initial_responses and responses:
@@ -295,7 +296,10 @@ class _WritingComparison:
         return min(wanted, max_tokens, self.context_length - longest_prompt)
 
     def _degeneration_flags(self, before: list[dict[str, Any]], after: list[dict[str, Any]]) -> dict[str, Any]:
-        """Flag the responses that repeat themselves, never end or are empty, before and after training."""
+        """Flag the responses that repeat themselves, never end or are empty, before and after training.
+
+        ``"empty": [[False, False], [False, True]]`` says that the second response has become empty.
+        """
         flags: dict[str, Any] = {"repeating": [], "endless": [], "empty": [], "is_unchanged": before == after}
         for responses in (before, after):
             flags["repeating"].append([*map(self._repeats, self.to_decode, responses, strict=False)])
@@ -308,19 +312,23 @@ class _WritingComparison:
         return not response["stops"] and 2 * row.num_targets <= self.max_new_tokens
 
     def _repeats(self, row: TokenRow, response: dict[str, Any]) -> bool:
+        """Whether a response is repetitive although its target is not."""
         return _is_repetitive(response["text"]) and not _is_repetitive(self._text(_response_tokens(row)))
 
     def _measure_chosen(self) -> Sums:
         """Measure the loss on the chosen responses, whether the model stops after them, and its correct labels."""
         end_counts = self._evaluate([*map(self._keep_end_and_added_targets, self.to_decode)], self._count_matches)
+        # Without a weight of 1 per row, the loss is a mean per token.
         loss = self._evaluate([replace(row, weight=None) for row in self.to_decode], next_token_loss)["loss"]
         exact = self._evaluate(self.labels, self._count_matches)["exact"] if self.labels else 0.0
         return end_counts | {"loss": loss, "exact": round(exact * len(self.labels))}
 
     def _change_of_chosen(self) -> dict[str, Any]:
+        """Repeat :meth:`_measure_chosen` after DPO, and return its results before and after training."""
         before, after = self.chosen_before, self._measure_chosen()
         rates = {"num_ends": after["ends"], "num_stops": after["stops"], "num_stops_before": before["stops"]}
         counts = {name: round(rate * len(self.to_decode)) for name, rate in rates.items()}
+        # The labels that were correct before, those that are correct now, and all that were checked.
         labels = {"chosen_labels": [before["exact"], after["exact"], len(self.labels)]} if self.labels else {}
         return {**counts, **labels, "chosen_loss": [before["loss"], after["loss"]]}
 
@@ -332,7 +340,7 @@ class _WritingComparison:
         for batch in batches:  # under ZeRO-3, the other ranks only supply their shards
             totals.add(loss_fn(self.engine.module, batch.to(distributed.device())), counts=True)
         with distributed.alone():
-            sums, _, (weight,) = totals.read(total_weight(batches))
+            sums, _maxima, (weight,) = totals.read(total_weight(batches))
         return {name: value / weight for name, value in sums.items()}
 
     def _match_targets(self) -> dict[str, Any]:
@@ -417,7 +425,7 @@ def _token_counts(means: Sums, num_rows: int) -> dict[str, Any]:
 def _shortest_distinct(rows: Sequence[TokenRow]) -> list[TokenRow]:
     """Choose the examples to show: the shortest of some rows that differ in both prompt and response."""
     longest_first = sorted(spread(rows, 8 * _NUM_EXAMPLES), key=lambda row: -len(row.tokens))
-    by_response = {_response_tokens(row): row for row in longest_first}
+    by_response = {_response_tokens(row): row for row in longest_first}  # a shorter row replaces a longer one
     by_prompt = {_prompt_tokens(row): row for row in by_response.values()}
     return [*by_prompt.values()][-_NUM_EXAMPLES:]
 
@@ -438,7 +446,7 @@ def _with_last_targets(row: TokenRow, count: int) -> TokenRow:
 
 
 def _is_repetitive(text: str) -> bool:
-    return repeats_itself(text) or is_stuck_text(text, False)
+    return repeats_itself(text) or is_stuck_text(text, False)  # False: do not treat the text as cut off
 
 
 def _prompt_tokens(row: TokenRow) -> tuple[int, ...]:
@@ -501,10 +509,11 @@ def _allocate_kv_cache(module: Any, batch: Batch, *, num_rows: int, width: int) 
 
 def are_labels(rows: Sequence[TokenRow]) -> bool:
     """Whether responses look like class labels: nearly all short, and most shared by several distinct rows."""
+    # The responses yes, yes, no, no, maybe have the counts 2, 2 and 1, so 4 of the 5 rows have a repeated response.
     distinct = {tuple(row.tokens): row.loss_mask for row in rows}
     counts = Counter(tuple(compress(tokens, loss_mask)) for tokens, loss_mask in distinct.items())
-    short = [count for response, count in counts.items() if len(response) <= _MAX_LABEL_TOKENS]
-    repeated = [count for count in short if count > 1]
-    are_short = sum(short) >= _MIN_SHORT_FRACTION * len(distinct)
-    are_repeated = len(repeated) > 1 and sum(repeated) >= _MIN_REPEATED_FRACTION * len(distinct)
+    short_counts = [count for response, count in counts.items() if len(response) <= _MAX_LABEL_TOKENS]
+    repeat_counts = [count for count in short_counts if count > 1]
+    are_short = sum(short_counts) >= _MIN_SHORT_FRACTION * len(distinct)
+    are_repeated = len(repeat_counts) > 1 and sum(repeat_counts) >= _MIN_REPEATED_FRACTION * len(distinct)
     return are_short and are_repeated
