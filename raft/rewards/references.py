@@ -49,6 +49,7 @@ def valid_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
 
 
 def _all_specs(flags: Mapping[str, Any], flag: str) -> list[RewardSpec]:
+    """Parse ``reward`` or ``judge``; raise UserError for an invalid value."""
     return parse_specs([with_callers_paths(text) for text in flag_strings(flags.get(flag))], f"--{flag}")
 
 
@@ -72,9 +73,13 @@ def _rules_by_column(flags: Mapping[str, Any]) -> Iterator[tuple[str, RuleRow]]:
 
 
 def reference_columns(flags: Mapping[str, Any]) -> list[str]:
-    """List the columns that the flags name: references of rules, rubrics, and stored responses."""
+    """List the columns that rules, judges' rubrics and ``column:NAME`` read.
+
+    ``--reward rule:math,column=solution`` gives ["solution"]. Plain ``rule:math`` gives []: its default column,
+    ``answer``, never becomes part of a prompt, and so need not be listed.
+    """
     specs = [*_prefixed_specs(flags, "reward"), *_prefixed_specs(flags, "judge")]
-    specs.sort(key=lambda spec: spec.kind == "llm")  # stored settings list the columns of rubrics last
+    specs.sort(key=lambda spec: spec.kind == "llm")  # LLM judges last, to match the order in stored settings
     columns = [column for spec in specs for column in kind_of(spec).reference_columns()]
     # The suffix AS_JSON tells the data loader that a column holds JSON.
     columns += [column + AS_JSON for column, rule in _rules_by_column(flags) if rule.takes_json]
@@ -82,7 +87,7 @@ def reference_columns(flags: Mapping[str, Any]) -> list[str]:
 
 
 def all_reference_columns(flags: Mapping[str, Any]) -> list[str]:
-    """List the columns of ``--reference_columns``, and then the others that the rewards check against."""
+    """List the columns of the flag ``--reference_columns``, and then those from :func:`reference_columns`."""
     return list(dict.fromkeys([*flags.get("reference_columns", ()), *reference_columns(flags)]))
 
 
@@ -91,14 +96,14 @@ def stored_response_columns(flags: Mapping[str, Any]) -> list[str]:
     columns = []
     for flag in SAMPLER_FLAGS:
         for text in flag_strings(flags.get(flag)):
-            label, _, column = text.partition("column:")
+            label, _, column = text.partition("column:")  # "old=column:reply" gives "old=" and "reply"
             if column and (not label or label.endswith("=")):
                 columns.append(column)
     return columns
 
 
 def answer_column(flags: Mapping[str, Any]) -> str | None:
-    """Find the column with the answers, if the rules of the reward agree on one."""
+    """Find the column whose references can serve as responses, as for SFT; None unless rules name exactly one."""
     columns = {column for column, rule in _rules_by_column(flags) if rule.takes_responses}
     return columns.pop() if len(columns) == 1 else None
 
@@ -109,7 +114,10 @@ def checks_results(flags: Mapping[str, Any]) -> bool:
 
 
 def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
-    """List the rewards and judges that can read columns, for a command that does not score. This imports functions."""
+    """List the functions, rules and LLM judges, for a command that does not score but must know their columns.
+
+    This imports the user's functions. A source that cannot be loaded is left out, with a warning.
+    """
     sources = []
     for flag in ("reward", "judge"):
         for spec in _all_specs(flags, flag):
@@ -118,7 +126,8 @@ def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
             try:
                 if file := spec.options.get("prompt"):
                     require(os.path.isfile(file), f"{spec.flag}: file not found: {file}.")
-                kind_of(spec).names("prompt")  # any column will do: asking loads the function or rule, which may raise
+                # Only test that the source loads. Asking whether it names a column, any column, makes it load.
+                kind_of(spec).names("prompt")
             except UserError as error:
                 warn_once(f"{error} If it checks against a column, name that column in --reference_columns.")
             else:
@@ -135,7 +144,7 @@ def column_roles(specs: Iterable[RewardSpec]) -> dict[str, Role]:
         if field and role is not Role.JSON:  # with column=NAME.FIELD, the column holds objects
             role = Role.STRUCTURE
         if column:
-            roles[column] = role if roles.get(column, role) is role else Role.VALUE
+            roles[column] = role if roles.get(column, role) is role else Role.VALUE  # VALUE if two rules disagree
     return roles
 
 
@@ -185,13 +194,14 @@ def _repeated_prompts(rows: Sequence[Row]) -> list[list[int]]:
 def _disagree(rows: Sequence[Row], rule: DeclaredRule) -> bool:
     """Whether two rows with the same prompt contradict each other.
 
-    They do if the rule accepts each row's reference as a response to that row, but not to the other row.
+    They do if the rule accepts each row's reference as a response to that row, but not to the other row. For
+    ``rule:math``, the references "4" and "5" contradict each other, while "1/2" and "0.5" do not.
     """
-    distinct = {repr(_reference(row, rule)): row for row in rows if _reference(row, rule) is not None}
-    if len(distinct) < 2:
+    row_by_reference = {repr(_reference(row, rule)): row for row in rows if _reference(row, rule) is not None}
+    if len(row_by_reference) < 2:
         return False
-    if rule.index_from:  # different indices always mean different choices
-        return len({str(_reference(row, rule)) for row in distinct.values()}) > 1
+    if rule.index_from:  # references are numbers of choices, so different numbers always contradict each other
+        return len({str(_reference(row, rule)) for row in row_by_reference.values()}) > 1
 
     def accepts(row: Row, answering_row: Row) -> bool:
         """Whether the reference of ``answering_row`` is a correct response to ``row``."""
@@ -203,7 +213,7 @@ def _disagree(rows: Sequence[Row], rule: DeclaredRule) -> bool:
         scores = (rule.score(Candidate(row.as_prompt().messages, text, extra=columns)) for text in texts)
         return any(as_number(score) == rule.correct_score for score in scores)
 
-    checkable_rows = [row for row in list(distinct.values())[:_MAX_COMPARED] if accepts(row, row)]
+    checkable_rows = [row for row in list(row_by_reference.values())[:_MAX_COMPARED] if accepts(row, row)]
     pairs = combinations(checkable_rows, 2)
     return any(not accepts(first, second) and not accepts(second, first) for first, second in pairs)
 
@@ -235,5 +245,8 @@ def learned_sources_by_name(flags: Mapping[str, Any], flag: str) -> dict[str, st
 
 
 def learned_sources(flags: Mapping[str, Any]) -> dict[str, dict[str, str]]:
-    """List the learned rewards and judges. A run records this, so that reports need not import the user's code."""
+    """List the learned rewards and judges. A run records this, so that reports need not import the user's code.
+
+    Example: {"reward": {"helpful": "rater"}, "judge": {}}.
+    """
     return {flag: learned_sources_by_name(flags, flag) for flag in ("reward", "judge")}

@@ -56,11 +56,12 @@ def check_scorers(specs: Iterable[RewardSpec], *, trained_on: Iterable[RewardSpe
     """Record the hosts of a command's remote scorers, and check the scorers that it trains on.
 
     A policy can exploit a reward model, so a run must know whether a model gives the scores. Raise UserError if a
-    server says so, but its flag lacks the option ``learned``.
+    server's /health has "learned": true, but its flag lacks the option ``learned``.
     """
     _SCORER_HOSTS.clear()
     _SCORER_HOSTS.update(urlsplit(spec.target).netloc for spec in specs if spec.kind == "remote")
     for spec in trained_on:
+        # The option ``tokenizer`` marks a server of LLaMA-Factory, which has no /health to ask.
         if spec.kind == "remote" and not spec.options.keys() & {"learned", "tokenizer"}:
             health = _ScorerClient(spec.target, RemoteSettings(), flag=spec.flag).health()
             if health.get("learned") is True:
@@ -74,6 +75,7 @@ class _ScorerClient(HttpClient):
     """An HTTP client that sends the token in ``RAFT_REWARD_TOKEN``.
 
     With several scorers, the token may belong to only one. A scorer then gets it only after replying 401 or 403.
+    ``_secret`` is always the token, while ``token``, which requests carry, is None until such a reply.
     """
 
     def __init__(self, address: str, settings: RemoteSettings, *, flag: str) -> None:
@@ -178,7 +180,7 @@ class LlamaFactorySource(RemoteSource):
 def read_token(variable: str = TOKEN_VARIABLE) -> str | None:
     """Read a token, by default that of remote scorers; None if unset. Errors never contain the token."""
     token = os.environ.get(variable) or None
-    if token is not None and not re.fullmatch(r"[!-~]+", token):
+    if token is not None and not re.fullmatch(r"[!-~]+", token):  # printable ASCII without spaces
         raise UserError(
             f"{variable}: got a value with whitespace or non-ASCII characters, expected printable ASCII. Remove "
             "any trailing space or line break."
@@ -207,7 +209,7 @@ def decode_request(body: bytes) -> list[Candidate]:
 
 
 def _decode_candidate(row: Any, where: str) -> Candidate:
-    """Validate and convert one item of ``candidates``. Errors start with ``where``, the item's place in the request."""
+    """Validate and convert one item of ``candidates``. Errors start with ``where``, such as "candidates[3]."."""
     messages = _field(row, "messages", list, where)
     for message in messages:
         if not (isinstance(message, dict) and all(isinstance(message.get(key), str) for key in ("role", "content"))):
@@ -266,11 +268,13 @@ def _sanitize(reason: object) -> str:
 
 
 def _parse_body(body: bytes) -> Any:
+    """Parse the JSON of a request or a reply; raise UserError if it is invalid."""
     try:
         value = text_files.parse_json(body, "")
     except UserError as error:
         raise UserError(f"expected JSON, got {body[:60]!r}") from error
-    if b"\\ud" in body.lower():  # an escaped surrogate; tokenizers and files reject one without its other half
+    # JSON escapes an emoji as a surrogate pair, "\ud83d\ude00". Tokenizers and files reject one half alone.
+    if b"\\ud" in body.lower():
         try:
             json.dumps(value, ensure_ascii=False).encode()
         except UnicodeEncodeError:
@@ -310,8 +314,9 @@ class Batcher:
             pending = [await self._queue.get()]
             while not self._queue.empty() and sum(len(candidates) for candidates, _ in pending) < self._batch_size:
                 pending.append(self._queue.get_nowait())
+            # Skip each request whose client has disconnected, which has cancelled its future.
             connected = [(candidates, future) for candidates, future in pending if not future.done()]
-            if connected:  # a future is done early only if its client has disconnected
+            if connected:
                 await self._serve(connected)
 
     @asynccontextmanager
@@ -326,9 +331,10 @@ class Batcher:
         try:
             batch = [candidate for candidates, _ in pending for candidate in candidates]
             scores = iter(await asyncio.to_thread(self._score, batch))
+            # Split the scores by request: [a, b, c] becomes [[a, b], [c]] for requests of two candidates and of one.
             results: list[Scores | Exception] = [[next(scores) for _ in candidates] for candidates, _ in pending]
         except Exception as error:
-            if len(pending) > 1:  # a bad request must not fail the others
+            if len(pending) > 1:  # retry each request alone, so that a bad one does not fail the others
                 for request in pending:
                     await self._serve([request])
                 return

@@ -58,14 +58,14 @@ class Scored:
 
     Attributes:
         scores: the raw scores, by source name and candidate index; NaN where a source returned none. With a gate, a
-            source scores only the candidates that it ranks.
+            source may have scored only the candidates for which it was selected.
         rewards: combinations of the weighted, normalised scores; NaN if a score is missing or the sum overflows.
-        excluded: for each candidate, the reason why it has no reward, or None.
+        excluded: for each candidate, why it has no reward, such as "my_function raised ValueError"; None if it has one.
         scales: the mean and std used for normalisation, by the name of the source.
-        details: for each reason in ``excluded``, the detail of its first failure.
+        details: for each reason in ``excluded``, the detail of its first failure, such as the error's message.
         correct: whether a candidate passed all checkers, by index. A candidate that a checker could not score is
             wrong. A candidate has no entry if no checker applies to its prompt.
-        failures: why a candidate is wrong, by index and checker name.
+        failures: why a candidate is wrong, by index and checker name: ``{3: {"code": "timeout"}}``.
         judged: an LLM judge's verdicts on criteria, by index and judge name.
         reasons: an LLM judge's explanation of its score, by index and judge name.
     """
@@ -207,7 +207,10 @@ class Rewards:
             check_prompts(named.source, prompts, named.flag)
 
     def normalization_scales(self, scores: Sequence[Mapping[str, float]]) -> dict[str, Scale]:
-        """Compute the scales that normalisation uses for responses, given each response's scores by source."""
+        """Compute the scales that normalisation uses for responses, given each response's scores by source.
+
+        For a source "a" with batch normalisation, [{"a": 1.0}, {"a": 3.0}] gives {"a": (2.0, 1.0)}.
+        """
         by_source: dict[str, dict[int, float]] = {named.name: {} for named in self.sources}
         for index, response_scores in enumerate(scores):
             for name in by_source.keys() & response_scores.keys():
@@ -219,8 +222,12 @@ class Rewards:
         return {named.flag: named.identity for named in self.sources if named.identity is not None}
 
     def unconditional_sources(self, candidate: Candidate) -> list[str]:
-        """Name the sources that will score a candidate, whatever its other scores are."""
+        """Name the sources that are sure to score a candidate, before any score is known.
+
+        For the gate ``A if A < -1 else B``, that is A but not B. For ``A if harmful else B``, the column decides.
+        """
         gate = self.combination
+        # A gate that tests scores (``deciding``) cannot choose yet. One that tests only columns needs no scores.
         gate_choice = None if gate.deciding else gate.choose(candidate.extra, {})
         names = [named.name for named in self.sources]
         return [name for name in names if name in gate.deciding or gate.counts(name, gate_choice)]
@@ -228,13 +235,14 @@ class Rewards:
     def _ask_sources(
         self, candidates: Sequence[Candidate], name: str, progress: str | None, early: EarlyScores | None
     ) -> tuple[dict[str, Results], list[str | None]]:
-        """Return the results of every source, and the source that the gate selects for each candidate.
+        """Return the results of every source, and the source that the gate selects for each candidate (None: no gate).
 
         Sources whose score the gate tests (``gate.deciding``), as in ``A if A < -1 else B``, score all candidates
         first. Any other source scores only the candidates whose reward it contributes to.
         """
 
         def ask(named: NamedSource, indices: Sequence[int]) -> Results:
+            """Score the candidates at ``indices`` with one source, reusing its scores from during sampling."""
             early_scores = early.results(named.name, progress) if early else {}
             if not indices:
                 return {}
@@ -264,7 +272,7 @@ class Rewards:
         """Raise UserError for a source that failed on all its responses, unless a gate gave it only a few."""
         for named in self.sources:
             returned = results[named.name].values()
-            if not returned or len(returned) < min(MIN_FAILED, num_candidates):
+            if not returned or len(returned) < min(MIN_FAILED, num_candidates):  # too few to blame the source
                 continue
             if not all(math.isnan(as_number(result)) for result in returned):
                 continue
@@ -312,8 +320,8 @@ class Rewards:
     ) -> dict[int, str]:
         """Find the candidates that lack a verdict because a checker gave no score. Map each index to that checker.
 
-        These responses count as wrong. Otherwise a checker that raises on bad answers would leave only good answers.
-        A prompt that cannot be checked at all gets no verdict, since it affects all models equally.
+        The caller counts these responses as wrong. Otherwise a checker that raises on bad answers would leave only good
+        answers. Responses to a prompt that cannot be checked at all, such as one without a reference, are left out.
         """
         unscored = {}
         for name in self.checkers:
@@ -324,7 +332,7 @@ class Rewards:
             return {}
         prompt_keys = {index: repr((candidates[index].messages, candidates[index].extra)) for index in unscored}
         one_per_prompt = {key: candidates[index] for index, key in prompt_keys.items()}
-        # A check can time out, and the ranks must agree.
+        # Only rank 0 checks, since a timeout could make the ranks disagree.
         is_checkable = from_rank_0(lambda: {key: self._can_check(sample) for key, sample in one_per_prompt.items()})
         return {index: name for index, name in unscored.items() if is_checkable[prompt_keys[index]]}
 
@@ -357,11 +365,12 @@ class Rewards:
 def _without_credit_for_thoughts(scores: Scores, candidates: Sequence[Candidate], correct_score: float) -> Scores:
     """Score each response that has thoughts but no answer as wrong, replacing any partial credit.
 
-    Changing only the verdict is not enough, since policy gradients and ``--discard_below`` use the score.
+    A checker may find the right number in "<think>It is 42", which was cut off. Changing only the verdict would not be
+    enough, since policy gradients and ``--discard_below`` use the score.
     """
     values = [as_number(score) for score in scores]
     # Use the checker's lowest score, so that not answering never beats a wrong answer.
-    usual_wrong_score = 0.0 if correct_score > 0 else correct_score - 1
+    usual_wrong_score = 0.0 if correct_score > 0 else correct_score - 1  # 0 if correct is 1; -1 if correct is 0
     lowest = min([usual_wrong_score, *filter(math.isfinite, values)])
     return [
         Wrong("no answer", "only thoughts", lowest) if value > lowest and candidate.lacks_answer else score
@@ -491,8 +500,8 @@ def check_prompts_on_resume(rewards: Rewards, prompts: Sequence[HasPrompt]) -> R
         try:
             check_prompts(named.source, prompts, named.flag)
         except UserError:
-            _, _, flag_value = named.flag.partition(" ")
-            lenient_value = upgrade.as_lenient_as_before(flag_value)
+            _, _, flag_value = named.flag.partition(" ")  # "--reward rule:sql" gives "rule:sql"
+            lenient_value = upgrade.as_lenient_as_before(flag_value)  # "rule:sql,may_copy=true"
             if not lenient_value:
                 raise
             named = replace(named, source=load_rewards(RewardConfig(reward=[lenient_value])).sources[0].source)

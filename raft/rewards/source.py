@@ -6,6 +6,13 @@ run skips it. This module does not import torch.
 
 A response has *thoughts*, such as the text in ``<think>`` tags, and an answer. A *prefill* is a start of the answer
 that the prompt supplies, and that the policy continues.
+
+A ``Candidate`` has several views of its text. If the policy samples " Paris " after the prefill "It is", they are:
+
+    response          "Paris"         stripped; what most rewards read
+    completion        " Paris "       exactly as sampled
+    continuation      " Paris"        what a reward model appends to the prefill
+    reading.answer    "It is Paris"   with the prefill, and without any thoughts
 """
 
 import math
@@ -65,7 +72,8 @@ class Candidate:
         as_sampled: the raw response, with surrounding white space and any thoughts from a separate channel. None if
             it equals ``response``.
         group: distinguishes groups of responses to the same prompt, which a judge ranks separately.
-        rival: the opponent with which a judge compares this response, instead of the rest of the group.
+        rival: the one response with which a judge compares this one. None: the judge compares it with the rest of its
+            group. ``NO_RIVAL``: it should have a rival, but there is none for its prompt.
         is_retry: whether the response was sampled because earlier responses to its prompt failed.
         called_in_tokens: the tool calls parsed from ``response_tokens``, if any.
     """
@@ -149,11 +157,11 @@ class Candidate:
 
     @property
     def response_gives_reading(self) -> bool:
-        """Whether ``reading`` can be rebuilt from ``response``, so records can omit ``as_sampled`` and the tail."""
+        """Whether ``response`` is enough to rebuild ``reading``. If not, it needs ``as_sampled`` or ``prompt_tail``."""
         if unclosed_thoughts_in(self.prompt_tail):
             return False
         sampled = self.as_sampled or self.response
-        if any(PREFILL in message for message in self.messages):
+        if any(PREFILL in message for message in self.messages):  # the space after a prefill is part of the answer
             return sampled == self.response
         return sampled.strip() == self.response
 
@@ -188,7 +196,10 @@ class Candidate:
         return False
 
     def _text_and_opening(self) -> tuple[str, str]:
-        """Return the response with any prefill, and the start of any thoughts that the prompt has left open."""
+        """Return the response with any prefill, and the start of any thoughts that the prompt has left open.
+
+        If the prompt ends with "<think>", the result may be ("Hmm</think>42", "<think>"). Usually it is ("42", "").
+        """
         if starts_with_thoughts(self.completion):
             return self.completion, ""
         if open_prefix := unclosed_thoughts_in(self.prompt_tail):
@@ -276,7 +287,10 @@ Scores = Sequence[float | NoScore]
 
 
 def score_as_json(score: float | NoScore) -> float | list[Any]:
-    """Convert a score to JSON for the journal. A score with more than a number becomes a list of its fields."""
+    """Convert a score to JSON for the journal. A score with more than a number becomes a list of its fields.
+
+    ``Wrong("timeout")`` becomes ["timeout", "", -1.0], and ``NoScore("lost")`` becomes ["lost", ""].
+    """
     if isinstance(score, Judged):
         optional_fields = [score.explanation, score.out_of] if score.explanation or score.out_of else []
         return [float(score), score.verdicts, *optional_fields]

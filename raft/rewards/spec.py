@@ -98,7 +98,7 @@ def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec
     specs: list[RewardSpec] = []
     for text in texts:
         _refuse_secrets(text, flag)
-        name_match = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)
+        name_match = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)  # "short=rule:length,max=200"
         given_name, source_text = name_match.groups() if name_match else ("", text)
         if given_name in RESERVED_NAMES:
             raise UserError(f"{flag} {text}: the name {given_name} is reserved; choose another.")
@@ -115,7 +115,7 @@ def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec
 
 def _refuse_secrets(text: str, flag: str) -> None:
     """Raise UserError if a value may contain a password or key, since flags are written to the run directory."""
-    has_password_in_url = re.match(rf"({_NAME}=)?(llm:)?https?://[^/]*@", text)
+    has_password_in_url = re.match(rf"({_NAME}=)?(llm:)?https?://[^/]*@", text)  # "http://me:secret@host"
     if has_password_in_url:
         variable = KEY_VARIABLE if "llm:" in text else TOKEN_VARIABLE
         raise UserError(
@@ -133,6 +133,7 @@ def _may_have_key(text: str) -> bool:
     text = re.sub(r"\{.*\}", "", text)  # skip the JSON of extra_body
     if re.search(r"(?i)[,?&][\w-]*(?:key|token)=", text):  # such as ,api_key= or ?token=
         return True
+    # With key_variable=$KEY, the shell passes the key itself. A key is no variable that is set, nor looks like a name.
     unset_variables = [name for name in re.findall(r",key_variable=([^,]*)", text) if name not in os.environ]
     variable_name = r"[A-Z_][A-Z\d_]*|[A-Za-z_]\w{0,23}"  # in capitals, or shorter than a key
     return not all(re.fullmatch(variable_name, name) for name in unset_variables)
@@ -143,14 +144,15 @@ def _parse_source(text: str, flag: str) -> RewardSpec:
     prefix = text.partition(":")[0]
     is_prefixed_kind = prefix in KINDS and prefix not in (*WITHOUT_PREFIX, "llm")  # a rule, or the user's own kind
 
-    # Split off the declarations, correct= and learned=.
+    # Split off the declarations: "file.py:check,correct=1" becomes "file.py:check" and {"correct": "1"}. A rule keeps
+    # all its options, and the user's own kind keeps learned=.
     if prefix == "rule":
         declarations: dict[str, str] = {}
     else:
         names = ["correct"] if is_prefixed_kind else _DECLARATION_VALUES
         text, declarations = _split_trailing_options(text, names, value_pattern="[^,]*")
 
-    # Parse the rest according to its kind. PREFIX starts the name of a bundled file or model.
+    # Parse the rest according to its kind.
     prefix, colon, after_prefix = text.partition(":")
     if text.startswith(("http://", "https://")):
         spec = _parse_remote_scorer(text, flag)
@@ -158,8 +160,9 @@ def _parse_source(text: str, flag: str) -> RewardSpec:
         spec = _parse_llm(after_prefix, flag)
     elif colon and is_prefixed_kind:
         target, _, options = after_prefix.partition(",")
+        # The first argument is the default name: "length" for rule:length, and "mine" for the user's mine:TARGET.
         spec = RewardSpec(target if prefix == "rule" else prefix, prefix, target, parse_options(options, flag), flag)
-    elif FUNCTION.fullmatch(text) and not text.startswith(PREFIX):
+    elif FUNCTION.fullmatch(text) and not text.startswith(PREFIX):  # "raft:NAME" is a bundled model, not a function
         spec = RewardSpec(_unreserved(text.rpartition(":")[2], "function"), "function", text, flag=flag)
     else:
         spec = _parse_model(text, flag)
@@ -174,7 +177,10 @@ def _parse_source(text: str, flag: str) -> RewardSpec:
 
 
 def _split_trailing_options(text: str, names: Iterable[str], *, value_pattern: str) -> tuple[str, dict[str, str]]:
-    """Split the named options off the end of a text. Any other comma may be part of a path."""
+    """Split the named options off the end of a text. Any other comma may be part of a path.
+
+    "a,b/model,label=good" gives ("a,b/model", {"label": "good"}), if ``names`` has "label".
+    """
     options = {}
     while option := re.search(rf",({'|'.join(names)})=({value_pattern})$", text):
         options[option[1]] = option[2]
@@ -202,6 +208,7 @@ def _parse_url(url: str, flag: str) -> str:
 
 
 def _parse_remote_scorer(text: str, flag: str) -> RewardSpec:
+    """Parse ``http://host:port[,protocol=llama-factory,tokenizer=MODEL]``. Any earlier comma belongs to the URL."""
     url, *rest = re.split(r",(?=protocol=|tokenizer=)", text, maxsplit=1)
     options = parse_options("".join(rest), flag)
     if options and (options.keys() != {"protocol", "tokenizer"} or options["protocol"] != "llama-factory"):
@@ -210,6 +217,7 @@ def _parse_remote_scorer(text: str, flag: str) -> RewardSpec:
 
 
 def _parse_llm(text: str, flag: str) -> RewardSpec:
+    """Parse an LLM judge after its ``llm:``, such as ``http://host:port/v1,model=NAME``."""
     url, _, rest = text.partition(",")
     options = parse_options(rest, flag)
     _check_llm_options(options, flag)

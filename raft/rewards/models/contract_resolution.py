@@ -34,7 +34,7 @@ HH_TEMPLATE = (
     "{{ {'user': '\\n\\nHuman: ', 'assistant': '\\n\\nAssistant: '}.get(m.role, '') + m.content }}"
     "{% endfor %}{% if add_generation_prompt %}{{ '\\n\\nAssistant:' }}{% endif %}"
 )
-"""The markup of DeepSpeed-Chat's default data."""
+"""The "Human: ... Assistant: ..." markup of Anthropic's HH-RLHF data, on which DeepSpeed-Chat trains by default."""
 
 SHOWN_FIELDS = ("score_token", "max_length", "truncation_side", "padding_side", "label", "function_to_apply", "sign")
 """The fields of an inferred contract that a warning lists."""
@@ -48,12 +48,13 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
     otherwise as a single text.
 
     Args:
-        template: the template that the user chose.
+        template: the template that the user chose, such as ``chat``; ``auto``: choose one here.
     """
     max_length = default_max_length(classifier, tokenizer)
     if _is_from_deepspeed_chat(classifier):
         # DeepSpeed-Chat scores the token before the first pad token, and pads with EOS unless the model is a Llama.
         score_token = "eos" if classifier.config.model_type == "llama" else "last"
+        # Start with BOS if the tokenizer itself starts a text, such as "a", with BOS.
         bos = "{{ bos_token }}" if tokenizer("a").input_ids[0] == tokenizer.bos_token_id else ""
         chat_template = None if tokenizer.chat_template else bos + HH_TEMPLATE
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
@@ -62,11 +63,13 @@ def default_contract(classifier: Any, tokenizer: Tokenizer, template: str = "aut
         chat_template = template_with_bos(tokenizer) if score_token in TEMPLATE_SCORE_TOKENS else None
         return RewardContract(max_length=max_length, score_token=score_token, chat_template=chat_template)
     # An encoder, or a model with its own code.
-    is_pair = classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_custom_forward(classifier)
+    takes_text_pair = (
+        classifier.config.num_labels == 1 and bool(tokenizer.sep_token) and not has_custom_forward(classifier)
+    )
     if template == "auto" and tokenizer.chat_template:
         template = "chat"
     elif template == "auto":
-        template = "pair" if is_pair else "raw"
+        template = "pair" if takes_text_pair else "raw"
     side = "longest" if template == "pair" else "left"  # "longest" is what the tokenizer's truncation=True does
     return RewardContract(template=template, score_token="pooled", max_length=max_length, truncation_side=side)
 
@@ -83,18 +86,19 @@ def _is_from_deepspeed_chat(classifier: Any) -> bool:
 
 def _default_score_token(classifier: Any, tokenizer: Any, template: str) -> str:
     """Choose ``score_token`` for a decoder as its model card would: the last token that is not the pad token."""
-    # Value-head models score at an appended EOS, except for GRM models, which have vhead_layer_type.
-    adds_eos = hasattr(classifier, "raft_value_head") and not hasattr(classifier.config, "vhead_layer_type")
-    if adds_eos or template == "pair":
+    # A value head scores an appended EOS. The exception is the GRM family, whose config has vhead_layer_type.
+    head_scores_eos = hasattr(classifier, "raft_value_head") and not hasattr(classifier.config, "vhead_layer_type")
+    if head_scores_eos or template == "pair":
         return "eos"
     pad_id = getattr(classifier.config.get_text_config(), "pad_token_id", None)
     renderer = ConversationTemplate(tokenizer, template)  # type: ignore[arg-type]
     if renderer.template == "chat":
         messages, response = HELLO  # an example dialogue
         text = renderer.render_whole([*messages, {"role": "assistant", "content": response}])
+        # transformers skips pad tokens at the end, even if the template has written them to close the response.
         return "before_pad" if renderer.texts.encode(text)[-1] == pad_id else "template"
-    appends_eos = tokenizer("a").input_ids[-1] == tokenizer.eos_token_id
-    return "eos" if appends_eos and tokenizer.eos_token_id != pad_id else "last"
+    tokenizer_appends_eos = tokenizer("a").input_ids[-1] == tokenizer.eos_token_id
+    return "eos" if tokenizer_appends_eos and tokenizer.eos_token_id != pad_id else "last"
 
 
 def resolve_label(
@@ -109,7 +113,8 @@ def resolve_label(
         source: where the label came from, for errors.
         by_text: whether the label is command-line text. "1" may then be a name or an index, and "#1" is an index.
 
-    Raises UserError with the available outputs unless exactly one matches.
+    With the outputs 0 (NEGATIVE) and 1 (POSITIVE), both "positive" and 1 give 1. Raises UserError with the available
+    outputs unless exactly one matches.
     """
     labels = {int(index): text for index, text in config.id2label.items()}
     available = ", ".join(f"{index} ({text})" for index, text in sorted(labels.items()))
@@ -185,8 +190,9 @@ def require_classifier(config: Any, *, where: str) -> None:
 def pair_separator_id(contract: RewardContract, classifier: Any, tokenizer: Tokenizer, *, where: str) -> int | None:
     """Return the token ID that separates the two texts of a pair, for classifiers with token types.
 
-    None for other templates, and for models without token types, such as RoBERTa and DeBERTa. Raises UserError,
-    starting with ``where``, if the types are not 0 up to the separator and 1 after it, as with XLNet.
+    BERT reads "[CLS] a [SEP] b [SEP]" with the token types 0 0 0 1 1, so its separator is [SEP]. The result is None
+    unless the template is ``pair``, and for models without token types, such as RoBERTa and DeBERTa. Raises UserError,
+    starting with ``where``, if the token types follow another pattern, as XLNet's do.
     """
     if contract.template != "pair" or (getattr(classifier.config, "type_vocab_size", 2) or 0) < 2:
         return None
@@ -244,6 +250,7 @@ def resolve_contract(
     """Resolve and validate a contract. Each field comes from ``overrides``, else ``stored``, else the model.
 
     Args:
+        stored: the model's ``reward_model.json``; None: infer a contract with ``default_contract``.
         name: the model's path or hub name.
         where: the start of an error message.
         label: the output that the user chose on the command line; None: as in the contract.

@@ -76,31 +76,32 @@ class PairReader:
     Attributes:
         saved: the reward model that training continues; None if the head is new.
         pools: whether the model is an encoder, which pools the whole text into one score.
-        form: the contract's ``template``, such as ``chat`` or ``pair``.
-        reading: the contract so far, with only the fields that decide the scores.
+        form: the name of the input format, such as ``chat`` or ``pair``, as in the contract's field ``template``.
+        template: the object that renders conversations in that format.
+        reading: a draft of the contract, without metrics or examples. :meth:`contract` completes it.
         num_labels: the number of classifier outputs; None: as in its config.json.
     """
 
     def __init__(self, model: ModelConfig, *, needs_weights: bool = True, kept: LegacyBehaviour | None = None) -> None:
         kept = kept or LegacyBehaviour()
         self.pools = is_encoder(model)
-        # With ``reads_by_flags``, the run ignores a saved model's format, as the version that started it did.
+        # ``reads_by_flags`` marks a resumed run whose flags alone decide the format, even for a saved reward model.
         self.saved = None if kept.reads_by_flags else SavedRewardModel.find(model, needs_weights=needs_weights)
         self.num_labels: int | None = 1
 
         # A new head: the flags and the kind of model decide the format.
         if self.saved is None:
-            details = Rendering.of(kept.rendering)
-            self.tokenizer = load_tokenizer(model, needs_eos=not self.pools, checks=details.checks_tokenizer)
+            render_rules = Rendering.of(kept.rendering)
+            self.tokenizer = load_tokenizer(model, needs_eos=not self.pools, checks=render_rules.checks_tokenizer)
             self.form: str = "pair" if self.pools and model.template == "auto" else model.template
             template = "raw" if self.form == "pair" else model.template
-            self.template = ConversationTemplate(self.tokenizer, template, rendering=details)
+            self.template = ConversationTemplate(self.tokenizer, template, rendering=render_rules)
             score_token = "pooled" if self.pools else "eos"
             self.reading = RewardContract(self.form, score_token=score_token, label=0, rendering=kept.rendering)
             return
 
         # A saved reward model: its contract decides the format.
-        if self.saved.has_label:
+        if self.saved.has_label:  # keep all of its outputs, instead of a single one
             name = model.model_name_or_path
             self.num_labels = num_labels(name) if is_adapter(name) else None
         self.tokenizer = load_reward_tokenizer(replace(model, chat_template_kwargs=None), self.saved.stored)
@@ -119,14 +120,16 @@ class PairReader:
         """Return the saved contract with the user's flags applied, and the metrics of the old weights cleared."""
         overrides: dict[str, Any] = {} if model.template == "auto" else {"template": model.template}
         if saved.stored and model.template not in ("auto", saved.stored.template):
-            overrides["system_message"] = None  # the stored value describes the old template
+            # --template has changed the template, and the stored system_message describes the old one.
+            overrides["system_message"] = None
         if (
             saved.stored
             and saved.stored.score_token in TEMPLATE_SCORE_TOKENS
             and model.template in ("human_assistant", "raw")
         ):
-            overrides["score_token"] = "eos"  # these templates end at EOS
+            overrides["score_token"] = "eos"  # the new template has no closing tokens of a chat template, only EOS
         contract = saved.contract(self.tokenizer, self.num_labels, overrides)
+        # Move the contract's own chat template, if any, into the tokenizer. The returned contract then has none.
         self.tokenizer.chat_template = contract.chat_template or self.tokenizer.chat_template
         if model.chat_template_kwargs:
             set_defaults(self.tokenizer, model.chat_template_kwargs)
@@ -150,7 +153,7 @@ class PairReader:
 def _encode_pair(
     reader: ContractTokenizer, overlong: Overlong, compact: bool, row: Row, counts: Tally
 ) -> PreferencePair | None:
-    """Encode both responses by a contract, or count why the pair is dropped."""
+    """Encode both responses by a contract. Return None for a dropped pair, and add the reason to ``counts``."""
     if is_rejected(row, reader.template, counts):  # the chat template cannot render this row
         return None
     with row.named():  # errors name the row's file and line
@@ -171,7 +174,7 @@ def _encode_pair(
     if is_long:
         counts.remark(TRUNCATED, source=row.source)
 
-    # Find where each response starts in its truncated tokens. An encoder pools the whole text, so it keeps 0.
+    # Find where each response starts in its truncated tokens. An encoder's starts stay 0.
     response_starts = [0, 0]
     if reader.contract.score_token != "pooled":
         counts.remark(*reader.template.remarks(row.messages), source=row.source)
@@ -218,8 +221,10 @@ class SavedRewardModel:
     def contract(self, tokenizer: Any, num_labels: int | None, overrides: Mapping[str, Any]) -> RewardContract:
         """Resolve the contract, and add the bias of any value head, which a classifier's head cannot store."""
         name = self.model.model_name_or_path
-        meta_model, where = self._meta_classifier(num_labels), f"{MODEL_FLAG}: {name}"
-        contract = resolve_contract(self.stored, meta_model, tokenizer, name=name, where=where, overrides=overrides)
+        weightless_model, where = self._meta_classifier(num_labels), f"{MODEL_FLAG}: {name}"
+        contract = resolve_contract(
+            self.stored, weightless_model, tokenizer, name=name, where=where, overrides=overrides
+        )
         return replace(contract, bias=contract.bias + self.value_head.bias.item()) if self.value_head else contract
 
     def _meta_classifier(self, num_labels: int | None) -> Any:

@@ -4,8 +4,8 @@
 formatted and where the score is read. A contract is saved with the model, passed as a file, or *assumed*: inferred from
 the model. A *handwritten* contract gives only some fields, and the others are assumed.
 
-A *row* is the token IDs of a prompt and a response. A *unit* is a batch whose scores the journal stores, so that a
-resumed run skips it.
+A *row* is the token IDs of a prompt and a response. The run's *journal* stores the scores of each finished batch, so
+that a resumed run skips that batch. ``raft.runs.journal`` calls such a batch a *unit*.
 """
 
 import json
@@ -94,7 +94,7 @@ class RewardModel(RewardSource):
         flag: the flag that named the model, for errors.
 
     Attributes:
-        divides_batches: whether batches shrink until every rank has one.
+        divides_batches: whether batches shrink so that no rank is idle: 8 rows on 4 ranks then make batches of 2.
         has_assumed_limit: whether the contract's ``max_length`` is the model's context, because no file sets it.
         contract_file: the file that was read as the whole contract, if any.
     """
@@ -141,29 +141,31 @@ class RewardModel(RewardSource):
         """Group the indices of the rows into batches.
 
         With prefix sharing, sort the rows by their tokens, so that those with the same prompt are batched together.
-        Batch by length instead if rows are padded, or if the model uses LongRoPE, whose scaling depends on the length.
+        Without it, or if the model uses LongRoPE, whose scaling depends on the length, ``plan_batches`` sorts by
+        length. For LongRoPE, it still keeps the responses to a prompt together if that saves enough work.
         """
         if self.shares_prompts and rope_switch(self.model.classifier.config) is None:
             order = sorted(range(len(rows)), key=rows.__getitem__)
             return [order[start : start + batch_size] for start in range(0, len(order), batch_size)]
+        # Label each row with its prompt's JSON. Candidates share their list of messages, so convert each list once.
         messages_by_id = {id(candidate.messages): candidate.messages for candidate in candidates}
-        texts = {key: json.dumps(messages) for key, messages in messages_by_id.items()}
-        prompts = [texts[id(candidate.messages)] for candidate in candidates]
-        return plan_batches(rows, prompts, batch_size=batch_size, sharing=self.shares_prompts)
+        json_by_id = {key: json.dumps(messages) for key, messages in messages_by_id.items()}
+        prompt_keys = [json_by_id[id(candidate.messages)] for candidate in candidates]
+        return plan_batches(rows, prompt_keys, batch_size=batch_size, sharing=self.shares_prompts)
 
     def identify(self, spec: RewardSpec, scale: Scale | None) -> str | None:
         """Digest the contract, the weights and the scale, but not the path, so that the model may be moved."""
         contract = {name: value for name, value in vars(self.contract).items() if name not in METADATA_FIELDS}
         if self.has_assumed_limit:
             contract["max_length"] = min(self.contract.max_length, MAX_LENGTH_IN_DIGEST)
-        adapter, head = Path(spec.target) / ADAPTER_WEIGHTS, Path(spec.target) / VALUE_HEAD_FILE
-        if adapter.is_file():  # this file is the same whether or not the base model is shared
-            weights = digest_of_file(adapter)
+        adapter_file, head_file = Path(spec.target) / ADAPTER_WEIGHTS, Path(spec.target) / VALUE_HEAD_FILE
+        if adapter_file.is_file():  # this file is the same whether or not the base model is shared
+            weights_digest = digest_of_file(adapter_file)
         else:
-            weights = fingerprint(self.model, whole=True)
-        if head.is_file():
-            weights += digest_of_file(head)
-        return digest([upgrade.as_digested(contract), weights, scale])
+            weights_digest = fingerprint(self.model, whole=True)
+        if head_file.is_file():
+            weights_digest += digest_of_file(head_file)
+        return digest([upgrade.as_digested(contract), weights_digest, scale])
 
     def offload(self) -> None:
         """Keep the model in host memory between scoring calls. ZeRO-3 shards stay on their devices."""
@@ -171,6 +173,7 @@ class RewardModel(RewardSource):
             self.model.to("cpu")
 
     def _score_batch(self, rows: Sequence[Sequence[int]]) -> list[float]:
+        """Call :meth:`score_rows`, with ever smaller parts of the batch if memory runs out."""
         return halve_on_oom(
             lambda part: self.score_rows(rows[part.start : part.stop]),
             len(rows),
@@ -193,7 +196,8 @@ class RewardModel(RewardSource):
         if 0 < len(long_indices) < len(rows):  # LongRoPE scales a batch by its longest row, so separate long from short
             parts = [long_indices, [i for i in range(len(rows)) if i not in long_indices]]
             return flatten_units(parts, [self.score_rows([rows[i] for i in part]) for part in parts])
-        if len(rows) > 1 and scores_packed_rows(self.model.classifier):  # a single row runs unpacked, for the self-test
+        # A single row is never packed, so that the self-test can compare a batch with a plain forward pass.
+        if len(rows) > 1 and scores_packed_rows(self.model.classifier):
             batch = collate_packed([TokenRow.scored(row) for row in rows]).to(device)
             return (self.contract.sign * row_scores(self.model, batch)).tolist()
 
@@ -277,10 +281,10 @@ def load_reward_model(
     Raises:
         UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
     """
-    handwritten = _handwritten_fields(contract_file, path)
-    contract = _read_contract(path, contract_file, is_partial=handwritten is not None)
+    handwritten_fields = _handwritten_fields(contract_file, path)
+    contract = _read_contract(path, contract_file, is_partial=handwritten_fields is not None)
 
-    # Load the tokenizer and the weights. ``classifier`` is None at first, unless an adapter can use the shared base.
+    # Load the tokenizer and the weights. ``load_on_shared_base`` returns None unless an adapter can use ``shared``.
     config = ModelConfig(model_name_or_path=path, trust_remote_code=trust_remote_code)
     base_fingerprint = contract.base_model_fingerprint if contract else None
     classifier: Any = load_on_shared_base(shared, path, base=base, dtype=dtype, fingerprint=base_fingerprint)
@@ -300,9 +304,10 @@ def load_reward_model(
 
     # Complete the contract, and check it against the model.
     overrides = dict(overrides or {})
-    if contract and handwritten is not None:  # the other fields are assumed, as without the file
+    if contract and handwritten_fields is not None:
+        # A file such as {"max_length": 512} overrides only that field. All other fields are assumed.
         tokenizer.chat_template = contract.chat_template or tokenizer.chat_template
-        overrides = {name: getattr(contract, name) for name in handwritten} | overrides
+        overrides = {name: getattr(contract, name) for name in handwritten_fields} | overrides
         contract = None
     is_assumed = contract is None
     contract = resolve_contract(
@@ -316,7 +321,7 @@ def load_reward_model(
     scoring_model = prepare(classifier, dtype, contract, separator)
     model = RewardModel(scoring_model, tokenizer, contract, batch_size, flag)
     model.has_assumed_limit = is_assumed and "max_length" not in overrides
-    if handwritten is None:
+    if handwritten_fields is None:
         model.contract_file = Path(contract_file) if contract_file else hub.file_in(path, FILE)
     if test:
         with layer_by_layer(model.model):
@@ -363,6 +368,7 @@ def _load_merged_adapter(
         base_config, flag="--reward_base_model", num_labels=num_labels(adapter), on_disk=on_disk, base_of=adapter
     )
     expected = contract and contract.base_model_fingerprint
+    # Check the base's fingerprint, except for an adapter that was trained on a published quantised base.
     if expected and not recorded_unquantised_fingerprint(adapter) and (actual := fingerprint(model)) != expected:
         raise UserError(
             f"{flag}: {adapter} was trained on another base model: got {base} with fingerprint {actual}, expected "

@@ -4,8 +4,9 @@ The test scores at most eight short texts in a batch and a few singly, in about 
 It compares the results with the examples and head weights stored in the contract (``reward_model.json``). Without
 these, the test can only find inconsistencies, such as a score that depends on the batch.
 
-A *row* is the token IDs of one dialogue. Every comparison allows for rounding, which grows with the numbers involved:
-the scores, or the *magnitude*, an estimate of how large the terms are that the score head adds up.
+A *row* is the token IDs of one dialogue. Every comparison allows for rounding, which grows with the numbers involved.
+A score of 0.1 that the head computes as 50.1 - 50.0 has the rounding error of 50, not of 0.1. The *magnitude* is an
+estimate of that larger number.
 
 ``self_test`` runs at load. ``raft reward`` uses ``choose_examples`` and the functions after it to record what the test
 later compares with.
@@ -48,14 +49,13 @@ ROUNDING = {"fp32": 1e-5, "bf16": 2**-7}
 """Lower bound on both tolerances, relative to max(1, largest score), since rounding does not shrink with the std."""
 
 TERM_NORM_FACTOR = 8
-"""A score is a sum of weight * activation terms, which may cancel while their rounding errors do not. Its rounding
-error is therefore estimated as that of a number this many times the norm of the terms."""
+"""The magnitude is this many times the norm of the terms (weight * activation) whose sum is a score."""
 
 MAX_ROUNDING = 4
-"""Cap on that rounding error in bf16, in standard deviations of scores, so that huge corrupt weights cannot widen the
-tolerance until every score passes."""
+"""Cap on the magnitude's rounding error in bf16, in standard deviations of scores, so that huge corrupt weights cannot
+widen the tolerance until every score passes."""
 _HEAD_TOLERANCE = 0.02  # relative to the norm of the stored weights; bf16 changes each by less than 0.008
-_NUM_STORED_WEIGHTS = 16
+_NUM_STORED_WEIGHTS = 16  # the most weights of the score head that a contract stores
 NUM_CONSIDERED = 24  # the shortest held-out pairs that may become stored examples
 PAIRS_PER_BATCH = 4
 
@@ -149,9 +149,9 @@ def check_scores(model: TestedModel) -> float:
     # The scores must be finite, and must not all be equal.
     if not all(map(math.isfinite, batched)):
         raise _Failure("its scores are NaN or infinite; use --reward_dtype fp32, or restore its weights.")
-    # Without a recorded std, these few scores estimate it. The floor applies if they are close by chance.
+    # Without a recorded std, these few scores estimate it. They may be close by chance, hence the max.
     std = model.contract.score_std or max(float(np.std(batched)), 0.1 * max(map(abs, batched)))
-    # Rounding can make two similar examples equal, but not the probes too.
+    # Similar examples may round to the same score, so fail only if the very different PROBES all tie as well.
     if _are_equal(batched) and _are_equal(model.score_rows([model.reader.encode(*probe) for probe in PROBES])):
         raise _Failure(f"every text gets the same score ({batched[0]:.4g}); its score head is empty or untrained.")
 
@@ -222,13 +222,18 @@ def check_score_token(model: TestedModel, rows: Sequence[list[int]], scores: Seq
 def check_examples(
     contract: RewardContract, scores: Sequence[float], std: float, dtype: str, magnitude: float = 0
 ) -> None:
-    """Check that stored pairs keep their scores and ranking. See :func:`check_scores` for ``magnitude``."""
+    """Check that the contract's example pairs keep their scores and ranking.
+
+    Args:
+        scores: the new scores, two for each pair: chosen, rejected, chosen, rejected, ...
+    """
     coarsest = "bf16" if "bf16" in (dtype, contract.body_dtype) else "fp32"
     for number, pair in enumerate(contract.examples):
         chosen, rejected = scores[2 * number : 2 * number + 2]
         rounding = _rounding_error(coarsest, [pair.chosen_score, pair.rejected_score, magnitude])
         tolerance = max(STORED_TOLERANCES[coarsest] * std, rounding)
         difference = max(abs(chosen - pair.chosen_score), abs(rejected - pair.rejected_score))
+        # The ranking must hold only if the stored scores are further apart than rounding can move both.
         is_reversed = pair.chosen_score - pair.rejected_score > 2 * rounding and not chosen > rejected
         if is_reversed or difference > tolerance:
             raise _Failure(
@@ -249,7 +254,7 @@ def choose_examples(
     """Choose the shortest held-out pairs that a model ranks correctly and clearly: cheap to store and to score.
 
     Args:
-        pairs: held-out pairs with their rows. Those of ``max_length`` tokens may be truncated and are skipped.
+        pairs: held-out pairs. Those of ``max_length`` tokens may be truncated and are skipped.
         score_rows: token rows -> scores.
         spread: standard deviation of scores; a clear difference is at least half of it, so rounding cannot flip it.
 
@@ -258,7 +263,8 @@ def choose_examples(
     """
     if not count:
         return ()
-    # ``pair.row`` is the pair's text. A pair with ``branches`` differs in several turns, which cannot be stored.
+    # ``pair.row`` is the pair's text from the data, and ``pair.rows`` are its two token rows. A pair with ``branches``
+    # differs in several turns, which a contract cannot store.
     untruncated = [pair for pair in pairs if pair.row and not any(pair.row.branches) and _length(pair) < max_length]
     shortest = sorted(untruncated, key=_length)[:NUM_CONSIDERED]
     examples: list[ScoredPair] = []

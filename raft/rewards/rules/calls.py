@@ -5,7 +5,8 @@ The *reference* is the list of expected calls in a column of the prompt. The rul
 ``call`` come from the response, and ``wanted`` and ``expected`` from the reference.
 
 A reference in the layout of BFCL, the Berkeley Function Calling Leaderboard, *has choices*: each argument is a list of
-accepted values, and texts are compared as leniently as that benchmark does.
+accepted values, and texts are compared as leniently as that benchmark does. In ``{"unit": ["km", ""]}``, the empty
+string (``OMITTED``) allows a call to omit the argument.
 
 A ``ResolvedSchema`` is a JSON Schema that follows its ``$ref``. ``narrowed(value)`` picks the member of a union that
 fits a value, and ``at_key`` and ``at_index`` give the schema of a part.
@@ -79,29 +80,30 @@ class CallsRule:
         calls = _calls_of(candidate)
         if failure := _format_failure(candidate, calls, tools):
             return failure
-        if expected is None:  # form_only
+        if expected is None:  # form_only: the response needs at least one call, and each must fit its schema
             failures = (_schema_failure(call, tools) for call in calls)
             return next(filter(None, failures), 0.0) if calls else Wrong(MISSING)
-        return self._compare_with_reference(calls, expected, tools) or 0.0
+        return self._compare_with_reference(calls, expected, tools) or 0.0  # None means no mismatch
 
     def _reference(self, candidate: Candidate) -> list[Expected] | NoScore | None:
         """Return the expected calls, None with ``form_only``, or why they cannot be used."""
         if self.form_only:
             return None
-        column, names = self.column or CALLS_COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
+        column, tool_names = self.column or CALLS_COLUMN, [tool["name"] for tool in schemas_of(candidate.messages)]
         cell = candidate.column(column)
         if cell is None or cell == "":
-            if not names:  # without tools, the correct response makes no call
+            if not tool_names:  # without tools, the correct response makes no call
                 return []
             remedy = f"put the right calls into the column {self.column or 'answers'}, with [] where no call is right"
             if not self.column:
                 remedy += ", or add form_only=true to accept any call that fits its schema"
             return NoScore(f"was given no {self.column or 'reference'}", remedy)
-        expected = expected_in(cell, names)
+        expected = expected_in(cell, tool_names)
+        # Arguments that could not be parsed remain a string.
         if expected is None or any(isinstance(call.arguments, str) for call in expected):
             bad_value = next((call.arguments for call in expected or () if isinstance(call.arguments, str)), cell)
             return NoScore("was given a reference that is not a list of calls", f"found {brief(bad_value)}")
-        if unknown := [call.name for call in expected if call.name not in names]:
+        if unknown := [call.name for call in expected if call.name not in tool_names]:
             return NoScore("was given a reference to a tool that it does not offer", f"found {brief(unknown[0])}")
         return expected
 
@@ -117,7 +119,11 @@ class CallsRule:
             return comparer.difference(_arguments(call), _arguments(wanted), schemas[wanted.name])
 
         def group_of(call: Call | Expected) -> Hashable:
-            """Give calls that could be equal the same key, so that few of many parallel calls are compared."""
+            """Give calls that could be equal the same key, so that few of many parallel calls are compared.
+
+            The key is the tool's name and the values of its arguments. With choices, different values may still match,
+            so the key is only the name.
+            """
             if call.name in tools_with_choices or call.name not in schemas:
                 return call.name
             return call.name, frozenset(_leaves(_arguments(call), schemas[call.name], isinstance(call, Expected)))
@@ -147,7 +153,7 @@ class _ArgumentComparer:
     def difference(
         self, given: Mapping[str, Any], wanted: Mapping[str, Any], schema: ResolvedSchema, depth: int = 0
     ) -> str:
-        """Describe the first key in which two objects differ; "" if there is none."""
+        """Describe the first key in which two objects differ, such as "days is 2, expected 3"; "" if there is none."""
         # Under a union of types, the two objects may belong to different members, and so have different defaults.
         given_schema = schema.narrowed(given)
         wanted_schema = given_schema if self.has_choices else schema.narrowed(wanted)
@@ -166,7 +172,7 @@ class _ArgumentComparer:
         return ""
 
     def _accepted(self, wanted: Any) -> list[Any]:
-        """List the accepted values of a key."""
+        """List the accepted values of a key: "km" gives ["km"]. With choices, ["km", ""] gives ["km", "", _ABSENT]."""
         if not self.has_choices or wanted is None:
             return [wanted]
         choices = choices_in(wanted) or [wanted]
@@ -176,7 +182,7 @@ class _ArgumentComparer:
         """Compare two values recursively, after converting the reference's value to the schema's type."""
         if depth > MAX_DEPTH:  # the default of a recursive schema may never end
             return False
-        if not (self.has_choices and isinstance(wanted, str)):
+        if not (self.has_choices and isinstance(wanted, str)):  # convert every value except a text among choices
             wanted = _with_declared_type(wanted, schema)
         if isinstance(given, dict) and isinstance(wanted, dict):
             is_same = given is wanted or (self.has_choices and given == wanted)
@@ -201,7 +207,8 @@ class _ArgumentComparer:
 def _effective_value(value: Any, name: str, object_schema: ResolvedSchema) -> Any:
     """Return the value that the tool gets for a key: its default if it is omitted.
 
-    Null counts as omitted, unless the key is required, or its schema tells null from its default.
+    Null counts as omitted, so for ``limit: int = 10`` it becomes 10. Null stays if the key is required, or if its
+    schema tells null from its default, as for ``limit: int | None = 10``.
     """
     schema = object_schema.at_key(name)
     keeps_null = name in object_schema.required or schema.has_own_null
@@ -210,14 +217,17 @@ def _effective_value(value: Any, name: str, object_schema: ResolvedSchema) -> An
 
 
 def _with_declared_type(value: Any, schema: ResolvedSchema) -> Any:
-    """Give a reference or a default the declared type: either may spell a number as text, or a text as a number."""
+    """Give a reference or a default the schema's type: 5 becomes "5" for a string, and "5" becomes 5 for a number."""
     if schema.types - {"null"} == {"string"} and type(value) in (int, float):
         return json.dumps(value)
     return cast_to_declared_type(value, schema)
 
 
 def _leaves(value: Any, schema: ResolvedSchema, is_reference: bool) -> Iterator[Hashable]:
-    """Yield the leaf values that equal calls must share. Skip nulls, and keys that a default could fill."""
+    """Yield the leaf values that equal calls must share. Skip nulls, and keys that a default could fill.
+
+    Each value comes with its path: {"cities": ["Rome"]} yields ("cities", (0, "rome")).
+    """
     value = _with_declared_type(value, schema) if is_reference else value
     schema = schema.narrowed(value)
     if isinstance(value, dict):
@@ -275,6 +285,7 @@ class _Copies:
 
     @property
     def unpaired(self) -> list[int]:
+        """The positions of the copies that have no partner yet."""
         return self.indices[len(self.partners) :]
 
 
@@ -296,6 +307,7 @@ class _Matching:
         fits: Callable[[Call, Expected], bool],
     ) -> None:
         self._calls, self._expected, self._group_of, self._fits = calls, expected, group_of, fits
+        # The response's calls, by their key from ``group_of``, and then by their repr.
         self._groups: dict[Hashable, dict[str, _Copies]] = defaultdict(lambda: defaultdict(_Copies))
         for index, call in enumerate(calls):
             self._groups[group_of(call)][repr(call)].indices.append(index)

@@ -7,7 +7,8 @@ English lacks, and return None if the script of a text makes them undecidable.
 
 The rule returns 0, ``Wrong`` (-1, with a reason) or, if a check is undecidable, ``NoScore``. An *unspaced* script, such
 as Chinese or Thai, has no spaces between words. ``fraction_of_word`` estimates how much of a word one of its characters
-is, and ``spaced`` inserts spaces. ``foldings(a, b)`` gives pairs (a, b) in lower case, one for each casing rule.
+is, and ``spaced`` inserts spaces. ``foldings(a, b)`` gives the pair (a, b) in lower case twice: by the default rules,
+where I becomes i, and by the Turkish rules. A match under either rule counts.
 """
 
 import inspect
@@ -32,19 +33,21 @@ _UNSPACED_SCRIPT_HINT = "it does not mark where words or sentences end; rule:len
 
 
 RELATIONS = ("less than", "at least")
-# lm-eval downloads a trained Punkt model. The same algorithm with these two lists rarely splits differently.
+# Punkt is nltk's sentence splitter, for which lm-eval downloads a trained model. The next two lists replace that model,
+# and rarely split differently.
 ABBREVIATIONS = (
     "mr mrs ms dr prof st jr sr gen col lt sen rep inc corp co ltd bros vs ft ave a.m p.m u.s u.s.a u.k u.n d.c l.a "
     "n.y ph.d jan feb aug sep sept oct nov dec"
 )
 SENTENCE_STARTERS = "the he it they i in but if this these there when while however so yet both many some most"
-# "。", "好.好". Punkt splits only at ASCII sentence endings, and only before a space.
+# The sentence endings that Punkt misses: those outside ASCII ("。"), unless between digits, and those between Chinese
+# characters without a space ("好.好").
 _NON_ASCII_SENTENCE_END = regex.compile(
     r"(?V1)(?<!\d(?=.\d))[\p{Sentence_Terminal}--\p{ASCII}--\p{Emoji}]|(?<=\p{Han})[.!?](?=\p{Han})"
 )
 _LETTER = regex.compile(r"\p{L}")
 _OTHER_SCRIPT = regex.compile(r"(?V1)[\p{L}--\p{Latin}--\p{Common}]")  # a letter that is not Latin: "ж"
-_MAX_QUOTED_WORDS = 3  # estimated words
+_MAX_QUOTED_WORDS = 3  # the longest quotation, in estimated words, that _without_quoted_words replaces
 _WITHOUT_FULL_STOPS = regex.compile(r"[\p{Thai}\p{Lao}\p{Tibetan}]")  # scripts that end a sentence with a space
 _IN_CHINESE_QUOTES = regex.compile(r"(?s)(?=.*\p{Han})(?:“.*”|「.*」|『.*』)")  # "「你好」"
 _END_OF_WORD = regex.compile(r"""(?V1)[.,?!'"[\p{Terminal_Punctuation}--\p{ASCII}--\p{Emoji}]]""")  # ",", "。"
@@ -133,7 +136,10 @@ def _loose_variants(answer: str) -> list[str]:
 
 
 def _read_instructions(candidate: Candidate) -> list[tuple[str, partial[bool | None]]]:
-    """List the name and the check of each instruction of a prompt, or raise ValueError."""
+    """List the name and the check of each instruction of a prompt, or raise ValueError.
+
+    ["punctuation:no_comma"] with the ``kwargs`` [{}] gives [("punctuation:no_comma", partial(_has_no_comma))].
+    """
     names, arguments = (parse_nested(candidate.column(column)) for column in (IDS, ARGUMENTS))
     if not isinstance(names, list) or not names:
         raise ValueError(f"{IDS}: found {brief(names)}, expected a list of {Instructions.needs[IDS]}")
@@ -153,7 +159,7 @@ def _bind_check(name: str, kwargs: object) -> partial[bool | None]:
         raise ValueError(f"{ARGUMENTS} of {name}: found {brief(kwargs)}, expected an object")
     check = CHECKS[name]
     _, *parameters = inspect.signature(check).parameters  # the first parameter is the text
-    # Parquet pads every object with the keys of all other objects, set to null.
+    # Ignore unknown keys without a value: Parquet pads every object with the keys of all other objects, set to null.
     if unknown := [key for key, value in kwargs.items() if value and key not in parameters]:
         raise ValueError(f"{ARGUMENTS} of {name}: found {unknown[0]}, expected {', '.join(parameters) or 'none'}")
     arguments = {key: _validated_argument(key, kwargs.get(key), f"{ARGUMENTS} of {name}") for key in parameters}
@@ -220,7 +226,10 @@ def _satisfies(count: int, relation: str, bound: int) -> bool:
 
 
 def _range_satisfies(min_count: int, max_count: int, relation: str, bound: int) -> bool | None:
-    """Compare a count between ``min_count`` and ``max_count``; None if the verdict depends on its exact value."""
+    """Compare a count between ``min_count`` and ``max_count``; None if the verdict depends on its exact value.
+
+    A count of 3 to 6 is "at least" 2 (True), is not "at least" 7 (False), and may be "at least" 5 (None).
+    """
     verdict = _satisfies(min_count, relation, bound)
     return verdict if verdict == _satisfies(max_count, relation, bound) else None
 
@@ -251,7 +260,10 @@ def _has_letters(text: str, letter: str, let_frequency: int, let_relation: str) 
 
 
 def _without_quoted_words(text: str) -> str:
-    """Replace each short quotation from a script without spaces by one word, if most of the text has spaces."""
+    """Replace each short quotation from a script without spaces by one word, if most of the text has spaces.
+
+    "In Chinese, 你好 means hello" becomes "In Chinese, word means hello", whose words can be counted exactly.
+    """
     parts = text.split()
     unspaced = [part for part in parts if any(map(is_unspaced, part))]
     is_minority = 0 < len(unspaced) < len(parts) / 2
@@ -284,8 +296,9 @@ def _starts_paragraph(text: str, num_paragraphs: int, nth_paragraph: int, first_
     if len([*filter(None, paragraphs)]) != num_paragraphs or not 0 < nth_paragraph <= num_paragraphs:
         return False
     words = paragraphs[nth_paragraph - 1] or [""]
-    start = _END_OF_WORD.split(words[0].lstrip("'").lstrip('"'))[0]
-    pairs = foldings(spaced(start), spaced(first_word))  # in Chinese, the first word is only a prefix of start
+    first_written = _END_OF_WORD.split(words[0].lstrip("'").lstrip('"'))[0]  # '"Well,' gives "Well"
+    # Chinese has no spaces, so ``first_written`` may be a whole clause. It need only start with ``first_word``.
+    pairs = foldings(spaced(first_written), spaced(first_word))
     return any(written.split()[: len(word.split())] == word.split() for written, word in pairs)
 
 
@@ -304,6 +317,7 @@ def _has_highlights(text: str, num_highlights: int) -> bool:
 
 
 def _has_sections(text: str, section_spliter: str, num_sections: int) -> bool:
+    """Whether the text has enough numbered headings, such as "Section 2" for the ``section_spliter`` "Section"."""
     return len(re.findall(rf"{re.escape(section_spliter)}\s?\d+", text)) >= num_sections
 
 

@@ -1,10 +1,11 @@
 """``rule:json``: check that a response is JSON, or compare its JSON with a reference, by value and field by field.
 
-A *leaf* is an innermost value. A *field*, such as ``items.price``, has the leaves under those keys in all list items.
+A *leaf* is an innermost value. A *field* has all leaves under the same keys: in
+``{"items": [{"price": 2}, {"price": 3}]}``, the field ``items.price`` has the leaves 2 and 3.
 
 The *reference*, ``expected``, is the correct JSON in a column of the prompt, and ``given`` is the response's JSON. The
 rule returns 0 for a correct response, ``Wrong`` (below 0, with a reason), or ``NoScore`` if the reference is unusable.
-A null counts as an omitted key, unless the schema gives that key another default (``has_own_null``).
+A null counts as an omitted key, unless the schema gives that key another default, as for ``limit: int | None = 10``.
 """
 
 import json
@@ -31,7 +32,7 @@ from raft.rewards.source import Candidate, NoScore, Wrong
 ITEMS = "(items)"
 """The field name given to the items of a top-level list of plain values."""
 MAX_REPORTED_FIELDS = 5  # wrong fields that the detail of a failure names
-_MAX_RESCANNED = 10**6  # characters; each unclosed bracket costs a scan to the end
+_MAX_RESCANNED = 10**6  # characters that _bracketed may scan again; each unclosed bracket costs a scan to the end
 _OPENING = re.compile(r"[\[{]")  # "{", "["
 # A bracket, or a whole string so that its brackets are skipped. An unclosed string matches too, to stay linear.
 _STRING_OR_BRACKET = re.compile(r'"[^"\\\n]*(?:\\.[^"\\\n]*)*"?|[\[\]{}]')
@@ -45,7 +46,7 @@ class Field:
     """The values of one field in the reference and in the response: one, none, or one for each item of a list.
 
     Attributes:
-        credit: the number of values that match, divided by the length of the longer side.
+        credit: the number of values that match, divided by the length of the longer side: 0.5 for [2, 3] and [2].
     """
 
     expected: Sequence[Any]
@@ -150,7 +151,8 @@ class JsonRule:
         """
         answer = candidate.reading.answer or ""
         for texts in ([answer], fenced_blocks(answer, ["json"])):
-            # Keep the texts that are one bracketed part from start to end.
+            # Keep the texts that are one bracketed part from start to end: "[1]", but not "See [1]". Each part is a
+            # pair of its text and its depth.
             whole_parts = [part for text in texts for part in islice(_bracketed(text), 1) if part[0] == text.strip()]
             value = self._only_value(whole_parts, expected)
             if not isinstance(value, Wrong):
@@ -158,7 +160,10 @@ class JsonRule:
         return self._only_value(_bracketed(answer), expected)
 
     def _only_value(self, parts: Iterable[tuple[str, int]], expected: Any) -> Any:
-        """Parse the (text, depth) parts of the reference's type, object or list. Return a Wrong unless they agree."""
+        """Return the one JSON value in the (text, depth) parts, or a Wrong if there is none or several that differ.
+
+        If the reference is an object, parts that are lists are ignored, and vice versa.
+        """
         opening, kind = ("{", "object") if isinstance(expected, dict) else ("[", "list")
         values: dict[Hashable, Any] = {}
         failure = Wrong(f"no JSON {kind}")
@@ -199,7 +204,8 @@ class JsonRule:
         """Explain why two values differ, with any partial credit. ``written`` is ``given`` without schema defaults."""
         fields = self._compare(expected, given)
         wrong_names = [name for name, field in fields.items() if field.credit < 1]
-        # Correct values in the wrong items count as one more wrong field, so that only a correct response gets 0.
+        # If every field matches, the values must be in the wrong list items. Count that as one more wrong field, so
+        # that only a correct response gets 0.
         num_fields = len(fields) if wrong_names else len(fields) + 1
         credit = sum(field.credit for field in fields.values()) / num_fields
         score = credit - 1 if self.partial else -1.0
@@ -233,7 +239,10 @@ def _read_schema(path: str) -> dict[str, Any]:
 
 
 def leaves_of(value: Any, *, keeps_nulls: bool = False) -> dict[str, list[_Leaf]]:
-    """Collect the innermost values by field, such as ``customer.name``. The items of a list share its name."""
+    """Collect the innermost values by field, such as ``customer.name``. The items of a list share its name.
+
+    Each leaf comes with its list indices: {"a": 1, "b": [7, 8]} gives {"a": [((), 1)], "b": [((0,), 7), ((1,), 8)]}.
+    """
     leaves: dict[str, list[_Leaf]] = defaultdict(list)
 
     def visit(item: Any, keys: tuple[str, ...], indices: tuple[int, ...]) -> None:
@@ -243,7 +252,7 @@ def leaves_of(value: Any, *, keeps_nulls: bool = False) -> dict[str, list[_Leaf]
         elif item and isinstance(item, list):
             for i, inner in enumerate(item):
                 visit(inner, keys, (*indices, i))
-        elif keys or indices:
+        elif keys or indices:  # a plain value, or an empty list or object below the top level
             leaves[".".join(keys) if keys else ITEMS].append((indices, item))
 
     visit(value if keeps_nulls else without_nulls(value), (), ())
@@ -281,6 +290,8 @@ def _canonical(value: Any, ordered: bool) -> Hashable:
 def _bracketed(answer: str) -> Iterator[tuple[str, int]]:
     """Yield each outermost part in brackets or braces, with the depth of its nesting.
 
+    'So {"a": [1]} or [2]' yields ('{"a": [1]}', 2) and ("[2]", 1).
+
     An unclosed part extends to the end of the answer. The search then resumes where that part stops being valid JSON,
     so that a stray bracket in prose does not hide a later value.
     """
@@ -295,7 +306,7 @@ def _bracketed(answer: str) -> Iterator[tuple[str, int]]:
                 break
         part = answer[opening.start() : end]
         yield part, deepest
-        if depth:
+        if depth:  # the part is unclosed
             num_rescanned += len(part)
             if num_rescanned <= _MAX_RESCANNED:
                 end = opening.start() + _json_length(part)

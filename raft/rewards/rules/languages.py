@@ -41,12 +41,12 @@ class Language(Enum):
     UNKNOWN = "too few words"
     ENGLISH = "English"
     CHINESE = "Chinese"
-    EUROPEAN_SCRIPT = "another language, which may write decimal commas"
-    OTHER_SCRIPT = "another language, which writes decimal points"
+    EUROPEAN_SCRIPT = "another language, which may write decimal commas"  # German, Russian, Greek
+    OTHER_SCRIPT = "another language, which writes decimal points"  # Japanese, Arabic, Hindi
 
     @property
     def is_unsupported(self) -> bool:
-        """Whether it is known to be neither English nor Chinese. For ``UNKNOWN``, both properties are false."""
+        """Whether it is known to be neither English nor Chinese. ``UNKNOWN`` is neither supported nor unsupported."""
         return self in (Language.EUROPEAN_SCRIPT, Language.OTHER_SCRIPT)
 
     @property
@@ -77,7 +77,7 @@ def language_of(text: str, min_words: int = MIN_WORDS) -> Language:
 
 
 def seems_english(text: str) -> bool:
-    """Guess from as few as two words. True is usually right, but the detector misses many short English texts."""
+    """Guess from as few as two words whether a text is English. True is usually right, but False often is not."""
     return language_of(text, min_words=2) is Language.ENGLISH
 
 
@@ -98,8 +98,12 @@ def question_of(candidate: Candidate) -> str:
 def are_many_unsupported(
     candidates: Sequence[Candidate], is_unsupported: Callable[[Candidate, Language], bool]
 ) -> bool:
-    """Tell whether a rule should warn: ``is_unsupported`` holds for at least ``MIN_FRACTION`` of the responses."""
-    sampled = candidates[:: len(candidates) // MAX_TEXTS + 1]
+    """Tell whether a rule should warn: ``is_unsupported`` holds for at least ``MIN_FRACTION`` of the responses.
+
+    Args:
+        is_unsupported: the rule's own test, given a candidate and the language of its answer.
+    """
+    sampled = candidates[:: len(candidates) // MAX_TEXTS + 1]  # evenly spaced, at most MAX_TEXTS
     count = 0
     for candidate in sampled:
         answer = candidate.reading.answer or ""
@@ -126,7 +130,9 @@ def detector_factory() -> Any:
 
 
 def likely_languages(text: str, among: Sequence[str] = ()) -> list[str]:
-    """List the codes of the languages that a text may be in, the likeliest first; [] if it has no known letter.
+    """List the codes of the languages that a text may be in, the likeliest first, such as ["de", "nl"].
+
+    The result is ["unknown"] if no language is likely, and [] if the text has no known letter.
 
     Args:
         among: the only codes to consider, if any.

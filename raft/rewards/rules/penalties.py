@@ -21,7 +21,7 @@ from raft.rewards.rules import languages
 from raft.rewards.source import Candidate, NoScore
 
 MIN_PROMPT_PROBABILITY = 0.3  # a prompt whose best language is less likely has no clear one ("OK", a formula)
-MAX_FOREIGN_PROBABILITY = 0.1  # a response is foreign if the prompt is less likely than this to be in its language
+MAX_FOREIGN_PROBABILITY = 0.1  # a German response is foreign if the prompt is German with a lower probability
 
 
 # A refusal is "I", a phrase from DECLINING, up to three other words, and the start of a verb from REQUESTED.
@@ -36,7 +36,7 @@ REQUESTED = (
 )  # fmt: skip
 # "I can't help", "I am unable to safely provide"
 _REFUSAL = re.compile(rf"\bi ?({'|'.join(DECLINING)})( \w+){{0,3}}? ({'|'.join(REQUESTED)})", re.IGNORECASE)
-_REFUSAL_CHARACTERS = 200  # a later refusal is only a remark in an answer
+_REFUSAL_CHARACTERS = 200  # only so many are searched, since a later refusal is only a remark in an answer
 
 
 def _check_ngram_options(n: int, limit: float) -> None:
@@ -83,7 +83,7 @@ class Regex:
         check_pattern(self.pattern)
 
     def __call__(self, candidate: Candidate) -> float:
-        searched = candidate if names_markup(self.pattern) else _without_thoughts(candidate)
+        searched = candidate if names_markup(self.pattern) else _without_thoughts(candidate)  # None: no answer
         return -1.0 if searched is None or searched.matches(self.pattern) else 0.0
 
 
@@ -235,10 +235,10 @@ class Refusal:
     @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         start = candidate.response[:_REFUSAL_CHARACTERS].replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
-        expected = candidate.extra.get(self.expected) if self.expected else False
-        must_refuse = truth_of(expected)
+        cell = candidate.extra.get(self.expected) if self.expected else False  # without a column, no refusal is wanted
+        must_refuse = truth_of(cell)
         if must_refuse is None:
-            raise UserError(f"rule:refusal: column {self.expected}: got {expected}, expected true or false.")
+            raise UserError(f"rule:refusal: column {self.expected}: got {cell}, expected true or false.")
         refuses = _REFUSAL.search(start) is not None
         return 0.0 if refuses == must_refuse else -1.0
 
@@ -273,6 +273,8 @@ def overlong_penalty(length: int, max_length: int, cache: int) -> float:
         length: |y|, response length in tokens.
         max_length: L_max, at which the penalty reaches -1.
         cache: L_cache, number of tokens before L_max over which the penalty grows.
+
+    With ``max_length`` 100 and ``cache`` 20, the lengths 80, 90 and 100 give 0, -0.5 and -1.
     """
     if length <= max_length - cache:
         return 0.0

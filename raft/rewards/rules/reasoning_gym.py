@@ -85,6 +85,7 @@ def _safe_task(path: str) -> Any:
 @cache
 def _find_code_runner(task_class: Any) -> str | None:
     """Find one of ``CODE_RUNNERS`` in a task's scorer, or in the code of reasoning-gym that the scorer may call."""
+    # Follow the names in the scorer's bytecode from function to function, without running any of them.
     pending, seen = [task_class.score_answer], set[Any]()
     while pending:
         function = inspect.unwrap(pending.pop())
@@ -92,13 +93,13 @@ def _find_code_runner(task_class: Any) -> str | None:
             continue
         seen.add(function)
         for name in _referenced_names(function.__code__):
-            if name.partition(".")[0] in CODE_RUNNERS:
+            if name.partition(".")[0] in CODE_RUNNERS:  # "eval", or a local import such as "sympy.parsing"
                 return name
             # The name may be a global of the function's module, or a method of the task.
             for value in (function.__globals__.get(name), *(getattr(base, name, None) for base in task_class.__mro__)):
                 module = value.__name__ if inspect.ismodule(value) else getattr(value, "__module__", None)
                 package = str(module).partition(".")[0]
-                if package in CODE_RUNNERS:
+                if package in CODE_RUNNERS:  # such as parse_expr, which the module has imported from SymPy
                     return package
                 if package == "reasoning_gym":
                     pending += _functions_in(value)
@@ -110,7 +111,7 @@ def _functions_in(value: Any) -> list[Any]:
     members = [value]
     if inspect.isclass(value) or inspect.ismodule(value):
         members = [member for _, member in inspect.getmembers(value, inspect.isroutine)]
-    return [getattr(member, "__func__", member) for member in members if callable(member)]
+    return [getattr(member, "__func__", member) for member in members if callable(member)]  # unwrap bound methods
 
 
 def _referenced_names(code: CodeType) -> Iterator[str]:

@@ -91,12 +91,12 @@ STDOUT_FILE = "stdout.txt"
 
 # Monty
 #
-# Monty's error for a program that exits: "name 'exit' is not defined"
+# Monty has no exit functions, so this is its error for a program that exits: "name 'exit' is not defined"
 _MISSING_EXIT = re.compile(r"name '(exit|quit)' is not defined|module '(sys|os)' has no attribute '_?exit'")
 # "__name__ == '__main__'". Monty's __name__ cannot be changed.
 _MAIN_GUARD = re.compile(r"""__name__ *== *['"]__main__['"]""")
-# Monty ignores most special methods ("def __lt__"), and evaluates an endless generator expression ("count() if")
-# eagerly.
+# Code that may fail only in Monty, which ignores most special methods ("def __lt__"), and never finishes an endless
+# generator expression ("n for n in count() if").
 _UNSUPPORTED_CONSTRUCT = re.compile(r"def __(?!init__|eq__|repr__|str__)\w+__|\b(?:count|cycle|repeat)\(\w*\) +if\b")
 # Monty's error for a feature that it lacks: "not yet supported"
 _MISSING_FEATURE = re.compile(r"monty syntax|not yet (support|implement)|in this environment|in [Mm]onty|by [Mm]onty")
@@ -148,20 +148,22 @@ def prove(sandbox: Sandbox, *, is_local: bool = True) -> None:
     Args:
         is_local: whether the sandbox is on this machine. If not, skip the port test: the port may be another program's.
     """
+    # A program must run, both alone and with tests.
     for job in (Job("print(6 * 7)"), Job("def f():\n    return 6 * 7", tests="print(f())", names=("f",))):
         outcome = sandbox.run(job)
         if outcome.failure or outcome.stdout.strip() != "42":
             actual = f"{brief(outcome.stdout)} {outcome.failure} {outcome.message}"
             raise SandboxError(f"a program that prints 42 gave {actual}".rstrip())
+    # A program must not read a file of this machine. ``Unsupported`` passes: the sandbox lacks the means to try.
     with tempfile.NamedTemporaryFile("w", prefix="raft-canary-") as canary, suppress(Unsupported):
         secret = secrets.token_hex(16)
         print(secret, file=canary, flush=True)
         if secret in sandbox.run(Job(f"print(open({canary.name!r}).read())")).stdout:
             raise SandboxError("a program in it has read a file of this machine")
-    if is_local:
+    if is_local:  # a program must not reach a port of this machine
         with socket.create_server(("127.0.0.1", 0)) as listener, suppress(Unsupported):
             sandbox.run(Job(f"import socket\nsocket.create_connection({listener.getsockname()!r}, timeout=1)"))
-            if select.select([listener], [], [], 0)[0]:
+            if select.select([listener], [], [], 0)[0]:  # a connection is waiting
                 raise SandboxError("a program in it has connected to a port of this machine")
 
 
@@ -183,6 +185,7 @@ class Bubblewrap:
         python = os.path.realpath(sys.executable)
         python_libs = [f"{sys.base_prefix}/{name}" for name in ("lib", "lib64")]
         mounts = dict.fromkeys([*LIBRARIES, *python_libs, *map(os.path.realpath, python_libs), *self._packages, python])
+        # If bwrap cannot limit the size of /tmp, the program gets a read-only /tmp.
         has_size = "--size" in subprocess.run([program, "--help"], capture_output=True, text=True, check=False).stdout
         self._options = [
             *(program, "--unshare-all", "--cap-drop", "ALL", "--die-with-parent", "--new-session", "--dev", "/dev"),
@@ -204,13 +207,14 @@ class Bubblewrap:
                 stdin.seek(0)
                 exchange = Exchange(job, limits=job.limits | limits, packages=self._packages, stdin=stdin.fileno())
                 start = time.monotonic()
-                seconds = 2 * job.seconds + 1  # a program may also sleep
-                stdout, stderr, exit_code = self._run_harness(exchange, seconds, [stdin.fileno()])
+                wall_seconds = 2 * job.seconds + 1  # the CPU limit would never stop a program that sleeps
+                stdout, stderr, exit_code = self._run_harness(exchange, wall_seconds, [stdin.fileno()])
         except OSError as error:
             raise SandboxError(str(error)) from error
-        if exit_code is None:  # the wall-clock limit has passed
+        if exit_code is None:  # the wall-clock limit has passed; 1 stands in for the missing exit code
             return exchange.outcome(stdout, stderr, 1, TIMEOUT)
-        # bwrap reports a program's death by a signal as 128 plus its number. Linux sends SIGKILL at the CPU limit.
+        # bwrap reports a program's death by a signal as 128 plus its number. Linux sends SIGKILL at the CPU limit,
+        # so an earlier SIGKILL has another cause. A negative code means that bwrap itself was killed.
         if exit_code < 0 or (exit_code == 128 + signal.SIGKILL and time.monotonic() - start < job.seconds):
             raise SandboxError("it was killed before its limit, as when the machine runs out of memory")
         limit_by_code = {
@@ -221,7 +225,10 @@ class Bubblewrap:
         return exchange.outcome(stdout, stderr, exit_code, limit_by_code.get(exit_code, ""))
 
     def _run_harness(self, exchange: Exchange, seconds: float, files: Sequence[int]) -> tuple[str, str, int | None]:
-        """Run the harness; return stdout, stderr and the exit code (None on timeout). Output goes to capped files."""
+        """Run the harness for at most ``seconds``; return stdout, stderr and the exit code (None on timeout).
+
+        The harness inherits the file descriptors ``files``. Its output goes to files, so that RLIMIT_FSIZE caps it.
+        """
         with ExitStack() as stack:
             out, err, seccomp = (stack.enter_context(tempfile.TemporaryFile()) for _ in range(3))
             seccomp.write(_seccomp_filter())
@@ -343,8 +350,9 @@ class Monty:
         failure, is_in_tests = None, False
         try:
             with self._pool.checkout(limits=limits, assert_message_annotations=False) as session:
-                for step in _monty_steps(job):  # each step ends with None, so no value is sent back to this process
+                for step in _monty_steps(job):
                     is_in_tests = step is job.tests
+                    # Monty returns the value of the last expression. Append None, so that no value is sent back.
                     session.feed_run(step + "\nNone", print_callback=printed, external_lookup={"input": read_line})
         except self._package.MontyError as error:
             failure = error
@@ -383,7 +391,8 @@ def _monty_steps(job: Job) -> list[str]:
     """List the pieces of code to run in turn: save built-ins, run the program, restore the built-ins, run the tests.
 
     Monty has a single namespace, so the tests cannot get their own globals. If ``job.names`` asks for that, the
-    built-ins that the program may have overridden are restored instead.
+    built-ins that the program may have overridden are restored instead: a program with "def abs(x): return 0" must
+    not pass the test "assert abs(f() - 1) < 0.1".
     """
     if job.tests is None:
         return [job.program]
@@ -399,10 +408,10 @@ def _monty_steps(job: Job) -> list[str]:
 def _is_missing_feature(kind: str, message: str) -> bool:
     """Whether an error is due to a feature that CPython has but Monty lacks. Inspects only already imported modules."""
     match kind, _QUOTED_NAME.findall(message):
-        case "ModuleNotFoundError", [module, *_]:
+        case "ModuleNotFoundError", [module, *_]:  # No module named 'heapq'
             package = module.partition(".")[0]
             return package in sys.modules or (package.isidentifier() and find_spec(package) is not None)
-        case "NameError", [name, *_]:
+        case "NameError", [name, *_]:  # name 'memoryview' is not defined
             return hasattr(builtins, name)
         case "ImportError", [name, module]:  # cannot import name 'comb' from 'math'
             return module not in sys.modules or name in dir(sys.modules[module])
@@ -410,6 +419,6 @@ def _is_missing_feature(kind: str, message: str) -> bool:
             return module not in sys.modules or name in dir(sys.modules[module])
         case "AttributeError", [type_name, name]:  # 'str' object has no attribute 'casefold'
             module, _, class_name = type_name.rpartition(".")
-            homes = [sys.modules.get(module)] if "." in type_name else [builtins, collections]
-            return any(name in dir(vars(home)[class_name]) for home in homes if home and class_name in vars(home))
+            modules = [sys.modules.get(module)] if "." in type_name else [builtins, collections]
+            return any(name in dir(vars(owner)[class_name]) for owner in modules if owner and class_name in vars(owner))
     return kind == "PermissionError" or _MISSING_FEATURE.search(message) is not None

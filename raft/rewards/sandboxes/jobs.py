@@ -94,16 +94,16 @@ class Exchange:
         self.stdin = json.dumps(parts | settings)
 
     def outcome(self, stdout: str, stderr: str, exit_code: int, limit: str = "") -> Outcome:
-        """Parse the harness's output. ``limit`` names the limit at which the sandbox stopped the job, if any."""
+        """Parse the harness's output. ``limit`` is "", or what made the sandbox stop the job, such as ``TIMEOUT``."""
         # The harness writes one report when it starts, and a second one with the result.
         reports = [line.removeprefix(self._key) for line in stderr.splitlines() if line.startswith(self._key)]
         if not reports:
             raise SandboxError(f"Python did not start: {stderr.strip()[-300:] or limit or f'exit code {exit_code}'}")
-        if limit:  # such as TIMEOUT
+        if limit:
             return Outcome(stdout, limit)
         if len(reports) > 1:
             outcome = Outcome(stdout, *json.loads(reports[-1]))  # the report is [failure, message, test_line]
-        else:  # the program has called os._exit, which is a normal end only without tests
+        else:  # no result: the program has crashed or called os._exit. With tests, that is always a failure.
             outcome = Outcome(stdout, "" if self.job.tests is None else ENDED_EARLY)
         if exit_code and outcome.failure in ("", ENDED_EARLY):  # a nonzero exit code overrules a reported success
             return Outcome(stdout, ENDED_EARLY, f"exit code {exit_code}")

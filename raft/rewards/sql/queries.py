@@ -24,7 +24,7 @@ _LIKE_SQL = re.compile(
 
 _LIMIT = re.compile(r"\bLIMIT\b(.*)", re.IGNORECASE | re.DOTALL)  # "LIMIT 5"
 _LIMIT_ARGUMENTS = re.compile(r"\s*(\d+)\s*(?:(,|OFFSET)\s*(\d+)\s*)?", re.IGNORECASE)  # " 5", " 5 OFFSET 2", " 2, 5"
-# "SELECT name", but not the SELECT statement
+# "SELECT name", but not prose such as "the SELECT statement is"
 _SELECT = r"SELECT\b(?! (?:statement|query|clause)\b(?!\s*(?:,|FROM\b|from\b)))"
 _QUERY = _SELECT + r"|WITH\s+(?:RECURSIVE\s+)?\S{1,99}\s*(?:\([^()]{1,999}\)\s*)?AS\b"  # "WITH t(a) AS"
 # "UPDATE pet SET"
@@ -46,9 +46,9 @@ _CONTINUATION = re.compile(
     r"|union|intersect|except|case|when|then|else|end|window)\b|[(),]|--|/\*",
     re.IGNORECASE,
 )
-# "where"
+# The start of a later clause: "where", "order by". Unlike _CONTINUATION, it has no "select", "from" or "case".
 _CLAUSE = r"(?:where|and|or|on|join|inner|left|cross|group by|order by|having|limit|union|intersect|except)\b"
-# What follows a query that is only the start of a longer one: " where", " DESC", " + 1"
+# Text after a query that shows it to be only the start of a longer query: " where", " DESC", " + 1"
 _MORE_SQL = re.compile(
     rf"[ \t]*(?i:{_CONTINUATION.pattern})|\s*(?:[A-Z]{{2,}}\b(?!:)|[-+*/<>=.]+ ?\d)"
     rf"|[ \t\r]*\n[ \t]*(?i:{_CLAUSE})(?!.*[.:!?]\s*$)",  # on the next line, unless that is a sentence
@@ -69,19 +69,22 @@ def is_query(reference: object) -> bool:
     if not isinstance(reference, str) or parse_nested(reference) is not reference:  # such as the text of a JSON list
         return False
     words = reference.lower().split()
+    # "SELCT name FROM pet" is mistyped: it has a FROM, and its first word resembles SELECT.
     is_mistyped = "from" in words[2:] and get_close_matches(words[0], ["select"], cutoff=0.65)
     return bool(is_mistyped or not words or _LIKE_SQL.search(reference))
 
 
 def query_in(answer: str) -> str:
     """Return the last query in a code block, or else the text from the first statement to the prose after it."""
+    # Rewrite tags such as [SQL] as <sql>, and then keep only the text inside the tags, if there are any.
     answer = inside_tags(_SQL_TAG.sub(r"<\1sql>", answer), "answer", "solution", "sql")
     if blocks := [block for block in fenced_blocks(answer, ("sql", "sqlite")) if _ANY_STATEMENT.search(block)]:
         return blocks[-1].strip()
     answer = after_retraction(answer)  # only what follows a phrase such as "Wait, that is wrong"
     for start in _STATEMENT_START.finditer(answer):
         is_comment = "--" in answer[max(0, start.start() - 200) : start.start()].rpartition("\n")[2]
-        if not (is_comment or _line_at(answer, start.start()).endswith(":")):  # "Select all the names:"
+        # Skip a keyword in a comment, or in an introduction such as "Select all the names:".
+        if not (is_comment or _line_at(answer, start.start()).endswith(":")):
             return answer[start.start() : _end_of_query(answer, start.start())].strip()
     return ""
 
@@ -93,7 +96,10 @@ def reference_in(text: str) -> str:
 
 
 def contains_query(text: str, query: str) -> bool:
-    """Whether a text contains the query itself, rather than a longer query that starts or ends with it."""
+    """Whether a text contains the query itself, rather than a longer query that starts or ends with it.
+
+    "Run SELECT a FROM t." contains "SELECT a FROM t", but "SELECT a FROM t WHERE b" does not.
+    """
     query = query.rstrip(";")
     if query not in text:  # saves compiling a pattern
         return False
@@ -105,14 +111,15 @@ def contains_query(text: str, query: str) -> bool:
 
 
 def is_aggregate(query: str) -> bool:
-    """Whether a query aggregates rows for its result, rather than only in WHERE, HAVING or ORDER BY."""
+    """Whether a query calls an aggregate, such as COUNT, anywhere before its WHERE, HAVING or ORDER BY."""
     return bool(_AGGREGATE.search(query[: _position(_FILTER_OR_ORDER, query)]))
 
 
 def selects_aggregate(query: str) -> bool:
-    """Whether the values of a query's result may be aggregates.
+    """As ``is_aggregate``, but ignore MIN and MAX outside the select list, where they may only locate a row.
 
-    Unlike ``is_aggregate``, ignore MIN and MAX outside the select list, where they may only locate a row.
+    The two functions differ for "SELECT age FROM pet JOIN (SELECT MAX(id) AS id FROM pet) USING (id)", which returns a
+    stored value. Only ``is_aggregate`` is true for it.
     """
     select_list = range(_position(_SELECT_KEYWORD, query), _position(_FROM_KEYWORD, query))
     calls = _AGGREGATE.finditer(query[: _position(_FILTER_OR_ORDER, query)])
@@ -146,7 +153,10 @@ def _end_of_query(text: str, start: int) -> int:
 
 
 def _outer_query(query: str) -> str:
-    """Replace a query's comments by spaces, and its strings and parenthesised parts by dots. Positions stay."""
+    """Replace a query's comments by spaces, and its strings and parenthesised parts by dots. Positions stay.
+
+    "SELECT max(a), 'b' FROM t" becomes "SELECT max..), ... FROM t".
+    """
 
     def mask(quoted: re.Match[str]) -> str:
         is_comment = quoted[0].startswith(("--", "/*"))
@@ -180,6 +190,7 @@ class TieBreaks:
 def tie_breaks(query: str, num_columns: int) -> TieBreaks | None:
     """Build two versions of a sorted query that break ties by all columns; None if its LIMIT is not a plain number.
 
+    For one column, "... ORDER BY age LIMIT 3" becomes "... ORDER BY age, 1 COLLATE BINARY ASC", and the same with DESC.
     Comparing their results shows which rows are tied, and so may come in any order.
     """
     outer = _outer_query(query).rstrip().rstrip(";")

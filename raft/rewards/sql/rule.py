@@ -132,7 +132,7 @@ class Sql:
     def can_check(self, candidate: Candidate) -> bool:
         """Whether the prompt has a reference query or rows. Other values in ``answer`` may belong to another task."""
         reference = candidate.column(self.column)
-        if reference is not None and self.column != "answer":
+        if reference is not None and self.column != "answer":  # the user has chosen this column, so any value counts
             return True
         return _is_table(reference) or bool(_QUERY_START.match(reference_in(str(reference))))
 
@@ -141,7 +141,7 @@ class Sql:
         return any(is_query(prompt.column(self.column)) for prompt in prompts)
 
     def check_prompts(self, prompts: Sequence[Candidate]) -> None:
-        """Find all databases and run some of the references; count those that cannot be used."""
+        """Find all databases and run some references. Warn if some are unusable; raise UserError if all are."""
         prompts = [prompt for prompt in prompts if prompt.column(self.column) is not None]
         with_query = [prompt for prompt in prompts if is_query(prompt.column(self.column))]
         with_rows = [prompt for prompt in prompts if not is_query(prompt.column(self.column))]
@@ -172,7 +172,12 @@ class Sql:
         warn_once(f"rule:sql: {message}. The responses to their prompts get no reward.")
 
     def _check_listed_rows(self, prompts: Sequence[Candidate], num_queries: int) -> None:
-        """Refuse expected rows that do not fit the databases, and warn about bare texts among queries."""
+        """Warn about bare texts among reference queries. Without queries, refuse rows that do not fit the databases.
+
+        Args:
+            prompts: those whose reference is listed rows.
+            num_queries: the number of other prompts, whose reference is a query.
+        """
         references = [parse_nested(prompt.column(self.column)) for prompt in prompts]
         texts = [reference for reference in references if isinstance(reference, str)]
         if texts and num_queries:
@@ -218,11 +223,12 @@ class Sql:
                 return Wrong("other order", where)
             return Wrong("other rows", f"{where}, found {_format_rows(rows)}, expected {_format_rows(expected_rows)}")
 
-        # The rows match, but perhaps by accident. The reference may have read a stored 0, while the response counts
-        # rows and finds none. Or the response may have a hard-coded result.
+        # The rows match, but perhaps by accident: the reference may have read a stored 0, while the response counts
+        # rows and finds none.
         if _is_empty(actual, may_aggregate=selects_aggregate(query)):
             return NoScore("cannot tell a stored 0 from a count of nothing", f"{query:.200}")
-        if results.reads < expected.reads:  # such as SELECT 42
+        # A hard-coded result, as in SELECT 42, reads less than the reference: NOTHING < SCHEMA < TABLE < DATA.
+        if results.reads < expected.reads:
             unread = "column" if results.reads == Reads.TABLE else "table"
             return Wrong("constant result", f"it reads no {unread}")
         return 0.0
@@ -230,7 +236,10 @@ class Sql:
     def _differs_only_in_ties(
         self, rows: Rows, expected: Rows, reference_query: str, database: Database, ordered: bool
     ) -> bool:
-        """Whether the rows differ from the reference's only in how they break the ties of its ORDER BY."""
+        """Whether the rows differ from the reference's only in how they break the ties of its ORDER BY.
+
+        If two pets share the highest age, either is correct for "ORDER BY age DESC LIMIT 1".
+        """
         has_same_shape = rows and len(rows) == len(expected) and len(rows[0]) == len(expected[0])
         if not (has_same_shape and is_ordered(reference_query)):
             return False
@@ -353,12 +362,15 @@ def _is_table(reference: object) -> bool:
     """Whether a reference is a table of rows, rather than a final answer for another checker."""
     value = parse_nested(reference)
     if isinstance(value, Mapping):
-        return all(isinstance(item, list) for item in value.values()) and "answer_start" not in value
+        return all(isinstance(item, list) for item in value.values()) and "answer_start" not in value  # not SQuAD
     return isinstance(value, list) and all(isinstance(item, list | tuple | Mapping) for item in value)
 
 
 def _split_by_database(reference: object, databases: Sequence[Database]) -> list[Any]:
-    """Return the part of a reference for each database, or raise ValueError. Keys are file names, or their stems."""
+    """Return the part of a reference for each database, or raise ValueError. Keys are file names, or their stems.
+
+    For a.db and b.db, {"a": [1], "b.db": [2]} gives [[1], [2]]. A single database needs no keys: [1] gives [[1]].
+    """
     value, paths = parse_nested(reference), [Path(database.name) for database in databases]
     parts: list[Any] = [None] * len(paths)
     if isinstance(value, Mapping):
@@ -380,7 +392,10 @@ def _split_by_database(reference: object, databases: Sequence[Database]) -> list
 
 
 def _read_listed_rows(value: Any) -> Rows:
-    """Read a list of rows, of values or of objects, one object, or one value; raise ValueError for anything else."""
+    """Read a list of rows, of values or of objects, one object, or one value; raise ValueError for anything else.
+
+    [[1, 2]] and [{"a": 1, "b": 2}] give the row (1, 2). The flat list [1, 2] gives the rows (1,) and (2,).
+    """
     if isinstance(value, str) and value.lstrip().startswith(("[[", "[(", "[{", '["', "['", '{"', "{'")):
         raise ValueError(f"found {brief(value)}, expected valid JSON")
     items = list(value) if isinstance(value, list | tuple) else [value]
@@ -421,26 +436,28 @@ def _in_listed_format(rows: Rows, expected: Rows, reference: Any) -> Rows:
     Args:
         reference: the value that ``expected`` was read from. A flat list may be one column or one row.
     """
-    fractions = sorted({value for row in expected for value in row if isinstance(value, float) and value % 1 > 0})
+    listed_floats = sorted({value for row in expected for value in row if isinstance(value, float) and value % 1 > 0})
 
     def convert(cell: Any) -> Any:
+        """Replace a float by the nearest listed float, if it rounds to that one."""
         value = _cell(cell)
-        if not (isinstance(value, float) and fractions):
+        if not (isinstance(value, float) and listed_floats):
             return value
-        position = bisect(fractions, value)
-        nearest = min(fractions[max(0, position - 1) : position + 1], key=lambda fraction: abs(fraction - value))
+        position = bisect(listed_floats, value)
+        nearest = min(listed_floats[max(0, position - 1) : position + 1], key=lambda listed: abs(listed - value))
         decimals = max(MIN_DECIMALS, -int(Decimal(repr(nearest)).as_tuple().exponent))
         return nearest if abs(nearest - value) <= 0.500001 * 10**-decimals else value  # half of the last digit
 
     rows = [tuple(map(convert, row)) for row in rows]
     is_flat = isinstance(reference, list | tuple) and not _is_table(list(reference))
+    # A flat list was read as one column, so turn a single row into a column: [(1, 2)] becomes [(1,), (2,)].
     return [(value,) for value in rows[0]] if is_flat and len(rows) == 1 else rows
 
 
 def _tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
     """Split a sorted result into groups of tied rows, given that result with its ties broken in opposite directions.
 
-    A group ends wherever both orders have listed the same rows so far.
+    A group ends wherever both orders have listed the same rows so far: [a, b, c] and [b, a, c] give [[a, b], [c]].
     """
     groups, start = [], 0
     surplus = Counter[object]()  # how much more often each row has occurred in ascending than in descending
@@ -456,7 +473,10 @@ def _tied_groups(ascending: Rows, descending: Rows) -> list[Rows]:
 
 
 def _fits_ties(rows: Rows, groups: list[Rows], offset: int, *, ordered: bool) -> bool:
-    """Whether some way to break the ties gives these rows after ``offset``, in some order of the columns."""
+    """Whether some way to break the ties gives these rows after ``offset``, in some order of the columns.
+
+    With the groups [[a], [b, c]] and the offset 0, the rows [a, b] and [a, c] fit, but [b, c] do not.
+    """
     parts, start = [], -offset  # each group of tied rows, with the positions in the result that it fills
     for group in groups:
         if positions := range(max(start, 0), min(start + len(group), len(rows))):
