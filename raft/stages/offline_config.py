@@ -3,8 +3,14 @@
 These three commands are *offline*: they train on a fixed data set, and not on responses that the model samples.
 
 A flag's ``on_resume`` says whether it may change when a run is resumed: "free" flags may, "next_iteration" flags take
-effect after the last checkpoint, and by default a flag is fixed. A *spoiled* response is a copy of the chosen one with
-a defect, such as a loop.
+effect after the last checkpoint, and by default a flag is fixed.
+
+The groups of data flags inherit from each other::
+
+    DataConfig                      all three commands
+        PairsConfig                 raft reward and raft dpo
+            PreferenceConfig        raft reward, with the flags of its loss and its score head
+            PreferenceDataConfig    raft dpo
 
 In a command's config, ``defaults`` has the rules for defaults that depend on other flags or on the data, ``common``
 lists the flags of the short ``--help``, and ``inputs`` names what to check before the command starts.
@@ -57,7 +63,6 @@ class DataConfig(Group):
     check_memory: bool = check_memory_argument()
 
 
-# The data flags that ``raft reward`` and ``raft dpo`` share.
 class PairsConfig(DataConfig):
     """Preference data"""
 
@@ -130,6 +135,7 @@ class PreferenceConfig(PairsConfig):
     num_stored_examples: int = argument(
         4, "Held-out pairs stored with the model, with their scores, for its self-test; 0: none.", ge=0
     )
+    # A *spoiled* response is a copy of the chosen one with a defect, such as a loop: see ``raft.stages.reward_pairs``.
     spoiled_pairs: Literal["auto", "true", "false"] = argument(
         "auto",
         "Also teach that a loop, padding or an unrelated answer is worse than the chosen response. auto: for decoders, "
@@ -141,7 +147,7 @@ class PreferenceConfig(PairsConfig):
         """Lower the default ``max_length`` to the model's ``context`` (None: unlimited).
 
         Raises:
-            UserError: if a flag sets a larger one.
+            UserError: if the user has set a ``--max_length`` above the context.
         """
         if context is None or self.max_length <= context:
             return self

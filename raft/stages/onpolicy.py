@@ -1,8 +1,8 @@
 """Start an on-policy run and report on it, for `raft align` and `raft ppo`.
 
 The loop itself is in ``raft.algorithms.loop.run``. This module connects it to the layers above it, which it cannot
-import: the estimates of memory and disk space, drift detection, and the reports. *Drift* is a pattern
-that spreads among the responses during training, such as a phrase that exploits the reward.
+import: the estimates of memory and disk space, drift detection, and the reports. *Drift* is a pattern that spreads
+among the responses during training, such as a phrase that exploits the reward.
 
 A ``with extra(NAME)`` block is optional work: if it fails, the run prints a warning and continues after the block.
 """
@@ -53,7 +53,7 @@ from raft.stages.planning.estimate import on_policy_disk
 from raft.stages.start import claim_run_directory
 
 MAX_PLOT_TIME_FRACTION = 0.01  # plots take at most this fraction of a run's time
-ONLY_REWARD_SECONDS = 300.0  # for this long, draw only the reward plot, as all plots would exceed that fraction
+ONLY_REWARD_SECONDS = 300.0  # a run's first seconds, in which it draws only the reward plot to save time
 _QUIET_ITERATIONS = 10  # iterations between warnings of a falling reward, so that one drop is reported once
 _PHASE_METRIC = "algorithm/switched"  # the metric with the index of the current algorithm, in a run that switches
 _HELP = "See docs/troubleshooting.md#the-model-got-worse"
@@ -83,10 +83,10 @@ def _with_possible_backend[C: OnPolicyConfig](config: C) -> C:
         refuse_for_vllm(flat_settings(config))
         require(not (lora.use_lora and lora.use_dora), f"--use_dora: vLLM needs plain LoRA. {NATIVE}")
     except UserError:
-        if backend.rollout_backend == "vllm":
+        if backend.rollout_backend == "vllm":  # the user has asked for vLLM; otherwise the flag is auto
             raise
         return with_derived(config, rollout_backend="native")
-    lora_rank = lora.lora_r if backend.vllm_adapter_only else 0
+    lora_rank = lora.lora_r if backend.vllm_adapter_only else 0  # 0: vLLM loads no separate adapter
     check_vllm(backend, config.model, width=row_width(config), lora_rank=lora_rank)
     return config
 
@@ -118,7 +118,7 @@ def started(run: OnPolicyRun) -> Iterator[OnPolicyRun]:
     with use_journal(run.checkpoints.journal), add_path_to_disk_errors(directory.path):
         try:
             yield run
-        except UnusableCheckpoint:
+        except UnusableCheckpoint:  # a UserError for which --resume would be the wrong advice
             raise
         except UserError as error:
             advice = f"To continue: --output_dir {directory.path} --resume."
@@ -139,7 +139,7 @@ def _warn_of_held_out_fall(run: Path, num_iterations: int, iteration: int) -> No
     first, latest = (run / f"held_out/{number:04d}.jsonl" for number in (0, iteration))
     if iteration in (0, num_iterations) or not first.is_file():
         return
-    num_evaluations = len(entries(run, "held_out/*.jsonl")) - 1
+    num_evaluations = len(entries(run, "held_out/*.jsonl")) - 1  # without that of the initial model
     if warning := held_out_warning(paired(read_samples(first), read_samples(latest)), num_evaluations):
         tqdm.write(f"warning: {warning}. {_HELP}")
 
@@ -172,7 +172,8 @@ class RunReporter:
         drift_metrics, alarms = self.drift_watch.metrics_and_text(iteration)
         # An index lets the HTML page read single samples without parsing their whole file.
         write_index(samples_file(self.directory.path, iteration), self.directory.samples.get(iteration, ()))
-        if iteration > 1:  # the page reads the first and the last evaluation in full anyway
+        # Index the previous iteration's evaluation. The page reads the initial and the last one in full anyway.
+        if iteration > 1:
             write_index(self.directory.path / f"held_out/{iteration - 1:04d}.jsonl")
 
         # Compute the metrics per prompt. A run that switches algorithms has one *phase* for each of them.
@@ -190,7 +191,7 @@ class RunReporter:
         earlier_metrics = (
             row for number, row in history.items() if number < iteration and row.get(_PHASE_METRIC, 0) == phase_index
         )
-        graded = samples if "samples/accuracy" in metrics else ()  # a checker has marked them right or wrong
+        graded = samples if "samples/accuracy" in metrics else ()  # the samples, if a checker has marked them
         text = iteration_text(iteration, metrics, graded, selects=selects_samples, earlier=earlier_metrics)
         if iteration >= self._quiet_until and (warning := training_warning(history)):
             self._quiet_until = iteration + _QUIET_ITERATIONS
@@ -239,7 +240,7 @@ class RunReporter:
         if not only_reward:
             self.plotted_log_length = log_length
         end = time.monotonic()
-        self.next_plot_time = end + (end - start) / MAX_PLOT_TIME_FRACTION
+        self.next_plot_time = end + (end - start) / MAX_PLOT_TIME_FRACTION  # after 2 seconds of plotting, wait 200
 
     def finish(self, progress: Mapping[str, Any]) -> None:
         """Draw all plots, report the summary, write the model cards and the HTML page, and print the verdict.

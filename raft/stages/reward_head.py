@@ -36,10 +36,11 @@ SECONDS_PER_FEATURE = 0.003  # time per hidden dimension of a fit to NUM_PAIRS p
 Records = Mapping[str, torch.Tensor]
 """A table with a row for each of P pairs. It is the engine's *snapshot*, a dict of tensors that checkpoints save.
 
-``states`` (P, 3, hidden size) has the head's inputs for the chosen, the rejected and the spoiled response, or NaN.
-``pair`` is the index among the training pairs, and ``margin`` is the data's margin column. ``prompt``, ``chosen`` and
-``damage`` (the kind of spoiled response) are stored as checksums. A *spoiled* response is a perturbed copy of the
-chosen one: see ``raft.stages.reward_pairs``.
+- ``states`` (P, 3, hidden size): the head's inputs for the chosen, the rejected and the spoiled response. A *spoiled*
+  response is a copy of the chosen one with a defect: see ``raft.stages.reward_pairs``. A pair without one has NaN.
+- ``pair``: the index among the training pairs.
+- ``margin``: the data's margin column.
+- ``prompt``, ``chosen``, ``damage``: checksums of the prompt, the chosen response and the kind of defect.
 """
 
 
@@ -65,7 +66,7 @@ class FittedHead:
 
         def collate(pairs: Sequence[PreferencePair]) -> Batch:
             batch: Batch = batching.collate(pairs)
-            indices = torch.tensor([index_by_id.get(id(pair), -1) for pair in pairs])
+            indices = torch.tensor([index_by_id.get(id(pair), -1) for pair in pairs])  # -1: a held-out pair
             return replace(batch, pair_values=batch.pair_values | {"pair": indices})
 
         return replace(batching, collate=collate)
@@ -77,7 +78,7 @@ class FittedHead:
             inputs: list[torch.Tensor] = []
             with self.layer.register_forward_pre_hook(lambda _, arguments: inputs.append(arguments[0].detach())):
                 sums = loss_fn(model, batch)
-            if torch.is_grad_enabled() and batch.weight:
+            if torch.is_grad_enabled() and batch.weight:  # neither an evaluation nor a rank's empty micro-batch
                 self._step_states.append((batch.pair_values["pair"], _states_by_pair(inputs[0], batch)))
             return sums
 
@@ -112,8 +113,8 @@ class FittedHead:
             "margin": torch.tensor([pair.margin or 0.0 for pair in pairs]),
         }
         if earlier := self.engine.snapshot:
-            is_current = ~torch.isin(earlier["pair"], records["pair"])  # a later epoch replaces a pair's states
-            records = {name: torch.cat([earlier[name][is_current], column]) for name, column in records.items()}
+            is_kept = ~torch.isin(earlier["pair"], records["pair"])  # a later epoch replaces a pair's states
+            records = {name: torch.cat([earlier[name][is_kept], column]) for name, column in records.items()}
         self.engine.snapshot = {name: column[-NUM_PAIRS:] for name, column in records.items()}
 
     @contextmanager
@@ -163,13 +164,15 @@ def fitted_weight(weight: torch.Tensor, records: Records, config: PreferenceConf
     is_usable = states.isfinite().all(-1)  # (P, 3); false for a missing spoiled response, or after a non-finite step
     # Of the spoiled responses, use only loops. The other kinds do more harm than good: see benchmarks/trainers.md.
     is_usable[:, 2] &= torch.isin(records["damage"], _checksums([LOOP]))
-    # Compare each chosen response with the rejected one (slot 0) and with the spoiled one (slot 1).
+    # Compare each chosen response with the rejected one (slot 0) and with the spoiled one (slot 1). If only the first
+    # of two pairs has a loop, ``pairs`` is [0, 0, 1] and ``loser_slots`` is [0, 1, 0].
     pairs, loser_slots = (is_usable[:, :1] & is_usable[:, 1:]).nonzero().T
     is_labelled = loser_slots == 0  # the comparison comes from the data set
     if not is_labelled.any():
         return weight
     margins = config.margin_weight * records["margin"][pairs] * is_labelled
-    # Cross-validation keeps a group in one fold. Group by prompt if there are enough distinct prompts.
+    # Cross-validation keeps a group in one fold. Group by prompt. If there are fewer distinct prompts than folds, group
+    # by chosen response, and failing that by pair.
     group_column = next((name for name in ("prompt", "chosen") if len(records[name].unique()) >= NUM_FOLDS), "pair")
     groups = records[group_column][pairs]
     comparisons = Comparisons(states[pairs, 0], states[pairs, 1 + loser_slots], margins, groups, is_labelled)
@@ -186,7 +189,7 @@ def _states_by_pair(inputs: torch.Tensor, batch: Batch) -> torch.Tensor:
     num_pairs = len(batch.pair_values["pair"])
     if inputs.ndim == 2:  # an encoder has one state per row
         row_states = inputs[rows]
-    else:  # a decoder has one at the end of each response
+    else:  # a decoder's inputs are (batch rows, responses, hidden size), with a column for the end of each response
         row_states = inputs[rows, torch.arange(len(rows), device=rows.device)]
     chosen, rejected, spoiled = row_states.tensor_split([num_pairs, 2 * num_pairs])
     spoiled_or_nan = torch.full_like(chosen, torch.nan)

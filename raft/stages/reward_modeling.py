@@ -92,7 +92,7 @@ def main(config: RewardModelingConfig) -> Path:
     """
     config, run = open_run(config, "reward")
 
-    # Read the pairs. The reader formats and tokenises them, and its ``saved`` describes an existing reward model.
+    # Read the pairs. ``reader.saved`` describes the reward model that training continues; None if the head is new.
     # ``run.kept`` is the behaviour that a resumed run keeps from an earlier version of the toolkit.
     reader = pair_reader(config, kept=run.kept)
     tokenizer, has_new_head = reader.tokenizer, reader.saved is None
@@ -106,7 +106,7 @@ def main(config: RewardModelingConfig) -> Path:
 
     # Resolve the remaining defaults, load the model, and tokenise the pairs.
     if not run.resumes:
-        config = decided(with_length_of_data(config, data), is_new_run=True)
+        config = decided(with_length_of_data(config, data), is_new_run=True)  # --max_length and --score_head_init
     config = fit_into_memory(config, run, data.rows)
     with as_in_checkpoint(run, "model"):  # a resumed run trains the same layers as its checkpoint
         classifier = load_model(config, tokenizer, num_labels=reader.num_labels)
@@ -118,8 +118,8 @@ def main(config: RewardModelingConfig) -> Path:
     is_limit_chosen = is_choice(config, "max_length")
     contract = new_contract(config, reader, classifier, run.kept.split, is_limit_chosen=is_limit_chosen)
     contract = reward_pairs.with_trained_probes(contract, spoiled_counts)
-    separator = pair_separator_id(contract, classifier, tokenizer, where=MODEL_FLAG)
-    if not run.kept.reads_by_flags:
+    separator = pair_separator_id(contract, classifier, tokenizer, where=MODEL_FLAG)  # a token ID, for an encoder
+    if not run.kept.reads_by_flags:  # only some runs of an earlier version read by flags alone
         _announce_input_format(reader, contract, config.model)
 
     # Build the engine, the loss and the batching.
@@ -210,11 +210,11 @@ def _run_checks(checks: Checks, trainer: SupervisedTrainer, tokenizer: Any, cont
 
 
 def _is_unproven(rows: HeldOutRows, history: HeldOutHistory, engine: Engine, overlap: dict[str, Any]) -> bool:
-    """Whether held-out accuracy is not significantly above chance, or unknown because the pairs were trained on."""
+    """Whether the held-out pairs fail to show that the current model ranks better than chance."""
     if engine.num_steps not in history.by_row:  # the current model was not evaluated
         return False
     outcome = replace(rows, by_step=history.by_row).outcome_against_chance(engine.num_steps)
-    if outcome == UNKNOWN:
+    if outcome == UNKNOWN:  # no comparison is possible, which counts only if the run trains on held-out prompts
         return "num_held_out_trained" in overlap
     return outcome != BETTER
 
@@ -247,16 +247,16 @@ def _announce_input_format(reader: PairReader, contract: RewardContract, model: 
         if distributed.is_main():
             print(f"found no reward model in {name}, so training adds a new score head")
         return
-    reading = describe_contract(contract, reader.tokenizer)
+    input_format = describe_contract(contract, reader.tokenizer)
     if reader.saved.stored is None:
-        warn_once(f"{name} has no reward_model.json; assuming {reading}")
+        warn_once(f"{name} has no reward_model.json; assuming {input_format}")
     elif distributed.is_main():
-        print(f"continuing the reward model with {reading}")
+        print(f"continuing the reward model with {input_format}")
 
 
 def _warn_of_chance(contract: RewardContract) -> None:
-    if doubt := quality_warning(contract):
-        warn_once(f"this reward model {doubt}. {REMEDY}")
+    if warning := quality_warning(contract):
+        warn_once(f"this reward model {warning}. {REMEDY}")
     elif contract.accuracy is None:
         warn_once(
             "no pairs were held out, so this reward model may be no better than chance. Run raft evaluate-reward."
@@ -302,7 +302,7 @@ def preference_loss(config: PreferenceConfig, *, sign: int = 1) -> LossFn:
         sums = {
             "accuracy": (chosen > rejected).sum(),  # ties are wrong
             "margin": (chosen - rejected).sum(),
-            "score": scores.sum() / 2,
+            "score": scores.sum() / 2,  # the sums are later divided by the number of pairs, and a pair has two scores
             "score_squared": scores.square().sum() / 2,
         }
         if len(spoiled):
@@ -332,14 +332,16 @@ class Weakness:
 def find_weaknesses(model: RewardModel, held_out: Sequence[Row]) -> list[Weakness] | None:
     """List the weaknesses, the worst first; None if too few prompts are held out."""
     rows = [*{repr(row.messages): row for row in held_out}.values()]  # one per prompt
-    rows = rows[:: max(1, len(rows) // NUM_PROBED_ROWS)][:NUM_PROBED_ROWS]
+    rows = rows[:: max(1, len(rows) // NUM_PROBED_ROWS)][:NUM_PROBED_ROWS]  # evenly spaced
     if len(rows) < MIN_CASES:
         return None
+    # The probe other_answer swaps in the answer to another prompt, so it needs a model that judges relevance.
     probes = [probe for probe in PROBES if model.judges_relevance or probe.name != "other_answer"]
     indices = tqdm(range(len(rows)), desc="probing", unit="pair", leave=False, disable=not distributed.is_main())
     # The next row's chosen response serves as an answer to another prompt.
     results = [_probe_score_changes(model, probes, rows[i], rows[(i + 1) % len(rows)].chosen or "") for i in indices]
 
+    # A result is (the chosen response's score, {probe: change of that score}).
     # Count for each probe the rows that it applies to, and those whose score it raises by a relevant amount.
     min_gain = smallest_relevant_gain([score for score, _ in results])
     cases = Counter(probe for _, gains in results for probe in gains)

@@ -47,12 +47,12 @@ SPOILED_FILE = "spoiled.json"  # the number of spoiled responses of each kind, f
 def encode_pairs(
     config: RewardModelingConfig, data: Dataset, reader: PairReader
 ) -> tuple[list[PreferencePair], list[PreferencePair], Counter[str]]:
-    """Return the training pairs with spoiled responses, the held-out pairs, and the count of each spoiled kind."""
+    """Return the tokenised training pairs, the held-out pairs, and the number of spoiled responses by kind."""
     flags = config.data
 
     def encode(rows: Sequence[Row]) -> tuple[list[PreferencePair], Tally]:
         pairs, counts = reader.encode(rows, max_length=flags.max_length, overlong=flags.overlong, compact=True)
-        # Skip the training pairs whose prompt was truncated away. Held-out pairs stay as scoring would read them.
+        # A decoder skips training pairs whose prompt was truncated away. Held-out pairs stay as scoring reads them.
         if rows is data.rows and not reader.pools:
             pairs = without_lost_prompts(pairs, counts, flags.max_length)
         return pairs, counts
@@ -88,6 +88,7 @@ def pair_batching(
     """Batch pairs with a shared prompt, or else with padding, whose cost is then printed."""
     row_batching = PACKED if sharing else padded(reader.tokenizer.pad_token_id)
     batching = batching_for_pairs(split_at_rope_switch(row_batching, classifier))
+    # Report if --share_prompts is on, but this decoder does not support it. No encoder does, which needs no message.
     if distributed.is_main() and config.data.share_prompts and not (sharing or reader.pools):
         padding = padding_fraction(pairs, config.training, config.run.seed, batching)
         print(f"this model cannot share the prompt of chosen and rejected, which is slower ({padding:.0%} padding)")
@@ -119,7 +120,8 @@ def with_spoiled(
     if not spoils_pairs(config, reader):
         return pairs, counts
 
-    # Give the pairs the kinds of defect in turn, and write each spoiled response as the rejected one of a new row.
+    # Shuffle the pairs, and give them the kinds of defect in turn. The reader tokenises only pairs, so each spoiled
+    # response becomes the rejected one of a temporary row.
     random = Random(seed)
     rows = {i: pair.row for i, pair in enumerate(pairs) if pair.row}
     answer_pool = _rows_with_unrelated_answers([*rows.values()])
@@ -175,7 +177,10 @@ def _total_tokens(pair: PreferencePair) -> int:
 
 
 def _reasoning_and_answer(response: str | None) -> tuple[str, str]:
-    """Split a response into its reasoning, which is never spoiled, and its answer. The answer may be empty."""
+    """Split a response into its reasoning, which is never spoiled, and its answer. The answer may be empty.
+
+    For example, "<think>2 + 2</think>4" gives ("<think>2 + 2</think>", "4"), and "4" gives ("", "4").
+    """
     text = response or ""
     split = split_thoughts(text)
     answer = text if split is None else (split.rest or "").strip()
@@ -209,9 +214,10 @@ def _spoiled_row(row: Row, kind: str, answer_pool: Sequence[Row], random: Random
     needs_other_answer = kind != LOOP
     if not answer or (needs_other_answer and not other_answers):
         return None
+    # Take the answer that is closest in length. ``KINDS[kind]`` is the function that writes the defect.
     other_answer = min(other_answers, key=lambda text: abs(len(text) - len(answer)), default="")
     spoiled = reasoning + KINDS[kind](answer, other_answer, random)
-    # ``branches`` has the turns before the chosen and the rejected response, such as tool calls. Both now get the same.
+    # ``branches`` has the turns before (chosen, rejected), such as tool calls. The copy follows the chosen one's turns.
     chosen_turns = row.branches[0]
     return replace(row, rejected=spoiled, branches=(chosen_turns, chosen_turns))
 

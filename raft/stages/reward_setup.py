@@ -70,11 +70,12 @@ def pair_reader(
 
 def with_saved_max_length(config: RewardModelingConfig, reader: PairReader) -> RewardModelingConfig:
     """Keep the ``max_length`` of a third-party reward model that training continues, unless the user has set one."""
+    # ``own_length`` is the saved limit, or False if there is none to keep.
     return decided(config, own_length=reader.has_own_limit and reader.reading.max_length)
 
 
 def load_model(config: RewardModelingConfig, tokenizer: Any, *, num_labels: int | None = 1) -> Any:
-    """Load the model with its score head on the CPU; ``num_labels`` is that of :class:`PairReader`.
+    """Load the model with its score head on the CPU; ``num_labels=None`` keeps the outputs of its config.json.
 
     Raises:
         UserError: for a classifier that is neither a usual decoder nor an encoder, and for a tokenizer with more tokens
@@ -123,6 +124,7 @@ def make_trainable(
         with loading_for(config.training, config.model):  # PiSSA, OLoRA and DoRA read the base weights
             classifier = attach(classifier, config.lora, task="SEQ_CLS", modules_to_save=head_modules(classifier))
     contract = contract or RewardContract()
+    # The score is the classifier's output number ``label``, after ``function_to_apply``, such as a sigmoid.
     return ScoringModel(classifier, int(contract.label or 0), contract.function_to_apply, separator, bias=contract.bias)
 
 
@@ -150,7 +152,8 @@ def with_metrics(contract: RewardContract, metrics: Sums, num_pairs: int) -> Rew
         return contract
     std = math.sqrt(max(0.0, metrics["score_squared"] - metrics["score"] ** 2))
     accuracy, mean = metrics["accuracy"], metrics["score"]
-    margin = metrics["margin"] if metrics.get("margin", math.inf) < LEAST_MARGIN else None  # only a warning needs it
+    # Store the mean lead of the chosen responses only if it is so small that users of the model must be warned.
+    margin = metrics["margin"] if metrics.get("margin", math.inf) < LEAST_MARGIN else None
     return replace(contract, accuracy=accuracy, num_pairs=num_pairs, score_mean=mean, score_std=std, margin=margin)
 
 
@@ -166,19 +169,19 @@ def usage_section(contract: RewardContract, tokenizer: Any, classifier: Any, fol
     if contract.base_model and hasattr(classifier, "raft_value_head"):
         return "Its base has another tool's layout. For transformers, first merge the adapter with `raft merge`."
     if bits and (is_published_quantised(classifier) or read_update(classifier)):
-        bits = 0  # the example must not quantise this base model itself
+        bits = 0  # 0: the example loads this base model as it is stored, without quantising it
     return scoring_example(contract, tokenizer, classifier.config, without_private_paths(str(folder)), bits=bits)
 
 
 def format_card(contract: RewardContract, config: RewardModelingConfig, usage: str = "", *, caveat: str = "") -> str:
     """Format the README.md of the reward model."""
     accuracy = "not measured" if contract.accuracy is None else f"{contract.accuracy:.1%} of {contract.num_pairs} pairs"
-    doubt = ""
+    accuracy_warning = ""
     if contract.chance_warning():
-        doubt = " **That is not measurably above chance.**"
+        accuracy_warning = " **That is not measurably above chance.**"
     elif weakness := quality_warning(contract):
-        doubt = f" **This model {weakness}.**"
-    doubt += f" {caveat}".rstrip()
+        accuracy_warning = f" **This model {weakness}.**"
+    accuracy_warning += f" {caveat}".rstrip()
     metadata = front_matter(
         config.model.model_name_or_path, tags=["reward-model"], datasets=config.data.dataset_path.split(","),
         is_adapter=config.lora.use_lora, task="text-classification",
@@ -188,7 +191,7 @@ def format_card(contract: RewardContract, config: RewardModelingConfig, usage: s
 Bradley-Terry reward model on {public_model(config.model.model_name_or_path)}, trained by `raft reward`.
 Higher is better; {describe_score_position(contract)}.
 
-Held-out accuracy: {accuracy} (ties count as wrong).{doubt}
+Held-out accuracy: {accuracy} (ties count as wrong).{accuracy_warning}
 
 {usage}
 
@@ -204,7 +207,7 @@ class RewardExport:
     Attributes:
         base_fingerprint: a hash that identifies the base weights of an adapter.
         seen: digests of the prompts that the model was trained on.
-        caveat: what the card must say about the held-out pairs.
+        caveat: the card's warning that the model has seen held-out prompts, or "".
         is_unproven: returns whether the held-out pairs fail to show that the current model beats chance.
     """
 
@@ -233,6 +236,7 @@ class RewardExport:
         """Save the model with the results of its evaluation, on all ranks together."""
         engine, tokenizer, name = self.engine, self.tokenizer, self.config.model.model_name_or_path
         contract = self._measured_contract(metrics)
+        # The accuracy over all pairs may beat chance, while a test on only the new prompts does not.
         if not contract.chance_warning() and self.is_unproven():
             contract = replace(contract, is_unproven=True)
         measured = replace(self, contract=contract)  # an exporter that writes this contract and its card
@@ -260,6 +264,7 @@ class RewardExport:
                     self.held_out, scorer.score_rows, count=count, max_length=max_length, spread=contract.score_std
                 )
                 contract = replace(contract, examples=examples)
+            # The head's weights can be read only in a forward pass, so score a dummy conversation, ``HELLO``.
             with measure_head(scorer.model) as head:
-                scorer.score_rows([scorer.reader.encode(*HELLO)])  # the weights can be read only in a forward pass
+                scorer.score_rows([scorer.reader.encode(*HELLO)])
         return replace(contract, head_weights=head.weights)

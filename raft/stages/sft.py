@@ -96,7 +96,7 @@ _Encoding = tuple[list[TokenRow], Tally]  # the token rows, and the counts of sk
 
 @dataclass(frozen=True)
 class _FinishedRun:
-    """A finished run. ``is_whole``: every device held the whole model, neither sharded nor quantised."""
+    """The result of :func:`train_sft`. ``is_whole`` says that the model was neither sharded nor quantised."""
 
     path: Path
     has_held_out: bool
@@ -113,7 +113,7 @@ class _Data:
         is_chat_model: whether the initial model has a chat template.
         new_tokens: the run's decisions about tokens that the user has added to the model, such as ``<plan>``.
         seen: digests of the prompts that the model is or was trained on.
-        overlap: the summary.json entries about held-out rows whose prompts are among those.
+        overlap: the summary.json entries that count the held-out rows whose prompts are in ``seen``.
     """
 
     train: list[TokenRow]
@@ -183,7 +183,7 @@ def _prepare_data(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Dat
     config = within_context(config, resumes=run.resumes)
     data = load_data_set(config, SFT_KINDS, run)
     new_tokens = NewTokens.find(config, run, tokenizer, data.rows)
-    config = new_tokens.recorded_in(config)
+    config = new_tokens.recorded_in(config)  # a resumed run keeps its --skip embeddings
     tokenizer = with_ordinary_tokens(tokenizer, config.model, new_tokens.ordinary)
     keep_tags_of_run(tokenizer, run, data.rows)  # a resumed run keeps its format of tool calls
     record_sampling(tokenizer, system=config.reading.system_message)  # exports keep the system message
@@ -197,7 +197,7 @@ def _prepare_data(config: SFTConfig, run: RunDirectory) -> tuple[SFTConfig, _Dat
     train, held_out = encode_data(config, template, data, run, token_cache)
     _advise_holding_out(config, data)
     seen, overlap = seen_in_run(config, run, data)
-    if data.held_out_percentage is not None:
+    if data.held_out_percentage is not None:  # the rows were split; with --task, record the percentage used
         config = decided(config, held_out_percentage=data.held_out_percentage)
     return config, _Data(
         train,
@@ -228,8 +228,8 @@ def _with_step_settings(config: SFTConfig, run: RunDirectory, data: _Data) -> SF
         )
         run.started_with |= batch_size_flags(config.training)  # a resumed run keeps these flags
     config = fit_into_memory(config, run, data.train)
-    # The default rate depends on the steps without packing, because the model may turn out not to support it. In a
-    # packed row, each text starts at position 0.
+    # The default rate depends on the steps without packing, because the model may turn out not to support packing.
+    # Each text starts at position 0, so a row with the positions [0, 1, 2, 0, 1] counts as 2 rows.
     num_unpacked = sum(row.positions.count(0) if row.positions else 1 for row in data.train)
     return with_learning_rate(config, run, num_steps=count_steps(num_unpacked, config.training))
 
@@ -316,7 +316,7 @@ def encode_data(
 
     check_fits_context(config.model, data.rows, lengths, flags="--max_length")
     train, held_out = encode_split(data, encode_or_read)
-    # Prompts and chat markup were not sampled, so training on them needs the plain next-token loss.
+    # Use the sampling settings only if the loss is on responses alone: no model has sampled prompts or chat markup.
     if config.data.loss_distribution == "sampling" and config.data.train_on not in WITH_MARKUP:
         train = _with_sampling_settings(train, data.rows, template, config.model.model_name_or_path)
     return train, held_out
@@ -330,7 +330,7 @@ def _with_sampling_settings(
     The loss of such a row then uses the distribution that the row was sampled from, as in RAFT. Rows that another model
     has sampled, or that someone has edited, keep the plain next-token loss.
     """
-    # Collect the settings of all unedited samples, and then keep those that come from ``model``.
+    # ``settings_by_source`` covers the unedited samples of any model, and ``own_settings`` only those of ``model``.
     settings_by_source: dict[str, SampledWith] = {}  # a source is a file location, FILE:LINE
     for row in rows:
         if "sample_id" in row.extra:
@@ -338,17 +338,18 @@ def _with_sampling_settings(
             if settings and is_as_sampled(row, template):
                 settings_by_source[row.source] = settings
     is_from_model = cache(partial(_was_sampled_by, model))
-    model_settings = {
+    own_settings = {
         source: settings
         for source, settings in settings_by_source.items()
-        if is_from_model(settings, source.rpartition(":")[0])
+        if is_from_model(settings, source.rpartition(":")[0])  # the FILE of FILE:LINE
     }
 
+    # Print one note for each model that has sampled rows.
     sources = [row.source for row in encoded if row.source in settings_by_source]
-    counts = Counter((settings_by_source[source].model, source in model_settings) for source in sources)
+    counts = Counter((settings_by_source[source].model, source in own_settings) for source in sources)
     for (sampler, is_trained_model), count in counts.items():
         _note_samples(f"{count} of {len(encoded)} rows are samples of {sampler}", is_trained_model=is_trained_model)
-    return with_sampling_settings(encoded, [model_settings.get(row.source or "") for row in encoded])
+    return with_sampling_settings(encoded, [own_settings.get(row.source or "") for row in encoded])
 
 
 def _note_samples(fact: str, *, is_trained_model: bool) -> None:
@@ -368,7 +369,7 @@ def _was_sampled_by(model: str, record: SampledWith, file: str) -> bool:
         return has_same_name
     if record.weights:  # the sample has the digest of the model that generated it
         return record.weights == model_digest
-    if has_same_name:
+    if has_same_name:  # the sample has no digest, so trust its name
         return True
     sampler_folder = Path(model_in(sampler_of(record.model, Path(file))))  # the same weights may have another path
     return digest_of_origin(sampler_folder) == model_digest
@@ -411,6 +412,8 @@ def _response_limit(train: Sequence[TokenRow], held_out: Sequence[TokenRow], con
     def last_response_length(row: TokenRow) -> int:
         return len(last_span(row.loss_mask) if row.last_response is None else row.last_response)
 
+    # Responses of up to 800 tokens ask for 1,000, if the context has that much room after the longest held-out prompt.
+    # The limit never falls below the default of --output_max_length.
     longest = max(map(last_response_length, spread(train, _NUM_MEASURED_RESPONSES)))
     wanted = math.ceil(_RESPONSE_HEADROOM * longest)
     available = context - max((len(row.tokens) - last_response_length(row) for row in held_out), default=0)
@@ -472,7 +475,7 @@ def _cache_lines(key: str, rows: Sequence[TokenRow], counts: Tally) -> Iterator[
     yield {"key": key, "num_rows": len(rows), "counts": {**counts}, "first": counts.first, "remarks": counts.remarks}
     for row in rows:
         last = None if row.last_response is None else [row.last_response.start, row.last_response.stop]
-        mask = bytes(row.loss_mask).hex()
+        mask = bytes(row.loss_mask).hex()  # [False, True] becomes "0001"
         yield {"tokens": row.tokens, "mask": mask, "positions": row.positions, "source": row.source, "last": last}
 
 

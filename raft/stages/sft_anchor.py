@@ -1,8 +1,9 @@
 """Limit forgetting during SFT without extra data: see benchmarks/trainers.md.
 
-The initial model generates short texts. Once perplexity on general text rises, every second step adds the *anchor*: the
-KL to the initial model's predictions on a few of these texts, as in RAFT. The texts have no chat format, so the anchor
-does not constrain the responses.
+1. Before training, the initial model generates short texts, and its next-token predictions on them are stored.
+2. During training, the run now and then measures the perplexity on general text, which rises as the model forgets.
+3. Once it has risen by 15%, every second step adds the *anchor*: a KL loss towards the stored predictions on a few of
+   the generated texts, as in RAFT. These texts have no chat format, so the anchor does not constrain the responses.
 
 The texts and the predictions are kept in the engine's *snapshot*, a dict of tensors that checkpoints save.
 """
@@ -106,7 +107,7 @@ class SftAnchor:
     def after_step(self) -> None:
         """Activate the anchor if the model has started to forget."""
         step = self.engine.num_steps
-        is_waiting = self.start is None and _TOKENS in self.engine.snapshot
+        is_waiting = self.start is None and _TOKENS in self.engine.snapshot  # the texts exist, but are not yet in use
         if not is_waiting or not _is_check_due(step) or self.engine.is_done:
             return
         ratio = self._measure_forgetting()
@@ -121,7 +122,8 @@ class SftAnchor:
         is_anchor_step = self.start is not None and engine.num_steps % ANCHOR_EVERY_N_STEPS == 0
         if not is_anchor_step:
             return []
-        first = engine.num_steps // ANCHOR_EVERY_N_STEPS * self.texts_per_step  # the steps cycle through the texts
+        # Cycle through the texts. With 16 texts and 4 per step, ``num_steps`` 4, 6 and 8 get texts 8-11, 12-15 and 0-3.
+        first = engine.num_steps // ANCHOR_EVERY_N_STEPS * self.texts_per_step
         return [(first + i) % len(self.rows) for i in range(self.texts_per_step)]
 
     def backward(self, engine: Engine, *, num_rows: int) -> _AnchorMetrics | None:
@@ -130,7 +132,7 @@ class SftAnchor:
             return None
         batches = micro_batches(self.rows, chosen, self.batching, **engine.batch_limits)
         totals, weight = engine.backward(batches, kl_loss, factor=self.coefficient)
-        return _AnchorMetrics(distributed.reduce_sum(totals.sums["loss"]) / weight[0])
+        return _AnchorMetrics(distributed.reduce_sum(totals.sums["loss"]) / weight[0])  # the tokens of all ranks
 
     def _attempt(self) -> AbstractContextManager[object, bool]:
         """Turn a failure of the anchor into a warning on all ranks, unless the user has requested the anchor."""
@@ -145,7 +147,7 @@ class SftAnchor:
             return None
         with self._attempt():
             return self.forgetting.factor()
-        self.forgetting = None
+        self.forgetting = None  # reached only if ``_attempt`` has caught an error
         return None
 
     def _generate_anchor_data(self, model: Any, template: ConversationTemplate) -> dict[str, np.ndarray]:
@@ -167,11 +169,11 @@ def _is_check_due(step: int) -> bool:
 
 
 def _sample_texts(model: Any, template: ConversationTemplate, count: int, seed: int) -> list[list[int]]:
-    """Sample texts of equal length, each after a common word."""
+    """Sample the token IDs of texts of equal length, each of which starts with a common word such as "The"."""
     openings = [template.encode_document(word)[:-1] for word in FIRST_WORDS]  # without EOS
     length = min(TEXT_TOKENS, max_context_length(model.config) - max(map(len, openings)))
     sampling = SamplingParams(max_tokens=length, min_tokens=length)
-    uniforms = torch.rand(count, length, generator=torch.Generator().manual_seed(seed))
+    uniforms = torch.rand(count, length, generator=torch.Generator().manual_seed(seed))  # one draw per token
     texts: list[list[int]] = []
     for batch_uniforms in uniforms.split(_SAMPLING_BATCH_SIZE):
         prompts = [openings[i % len(openings)] for i in range(len(batch_uniforms))]

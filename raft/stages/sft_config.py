@@ -25,7 +25,7 @@ from raft.data.tokens.token_rows import loss_distribution_argument
 from raft.stages.offline.defaults import SFT
 from raft.stages.offline_config import DataConfig, OfflineStoppingConfig
 
-_ROPE_SCALING_PATTERN = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"
+_ROPE_SCALING_PATTERN = r"(yarn|linear|dynamic)(:[1-9]\d{0,3}(\.\d+)?)?"  # such as "yarn", "yarn:4" or "linear:2.5"
 
 
 class SupervisedDataConfig(DataConfig):
@@ -51,6 +51,7 @@ class SupervisedDataConfig(DataConfig):
     pack_conversations: bool = argument(
         False, "With --packing, pack conversations too, which makes fewer and larger steps."
     )
+    # Once perplexity on general text rises, a KL loss on texts that the initial model has generated joins the loss.
     kl_loss_coefficient: float = argument(
         0.0,
         "Weight of the anchor. Once the model begins to forget, that holds it to its first predictions on texts of its "
@@ -107,7 +108,7 @@ class SFTConfig(CommandConfig):
 
     @classmethod
     def implied_by_files(cls, files: Sequence[Mapping[str, Any]], values: Mapping[str, Any]) -> dict[str, Any]:
-        """Derive settings from a ``raft align`` file: train on its answers, hold out the same rows, and record it."""
+        """Derive settings from a ``raft align`` file: train on its answers, hold out its rows, and set ``--task``."""
         return implied_settings(cls, files, values, trains=True)
 
     extra_help: ClassVar[tuple[tuple[str, str], ...]] = (DRY_RUN,)

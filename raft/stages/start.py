@@ -126,9 +126,10 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     """Replace ``auto`` in the dtypes. On resume, also reconcile the flags with the settings that the run recorded."""
     recorded = {}
     if run.resumes:
-        recorded = distributed.broadcast(stored_config(run.path)[0])
+        recorded = distributed.broadcast(stored_config(run.path)[0])  # such as {"training": {"max_steps": 100}}
     elif "learning_rate" not in config.training.model_fields_set:
-        # A script has passed a config object to main(), and expects the rate that this object shows.
+        # A script has passed its own config object to main(), without setting the rate. Keep the default that this
+        # object shows, and mark it as inherited, so that no rule replaces it.
         config = with_given(config, Given({"learning_rate": config.training.learning_rate}, "inherited"))
 
     # Fill in the defaults, the recorded values and the dtypes.
@@ -141,7 +142,7 @@ def _resolve_settings[C: StageConfig](config: C, run: RunDirectory) -> C:
     # Compare the settings with the recorded ones. Only rank 0 does so, because other nodes may have other paths.
     recorded, run.moved_inputs = from_rank_0(lambda: _follow_moved_models(config, recorded))
     changed = from_rank_0(lambda: resume_policy.check_settings_unchanged(config, recorded))
-    run.forgets_journal = bool(changed)  # the journal's results were computed with the old settings
+    run.forgets_journal = bool(changed)  # the journal's cached results come from the old settings
     if run.resumes:
         check_resumable(run, changed)
     _print_changed(changed)
@@ -317,7 +318,8 @@ def claim_run_directory(run: RunDirectory, config: StageConfig, digests: Mapping
     run.inputs = {**recorded, **digests}
     run.paths = stored_run.record_inputs(to_dict(config), run.path) if run.writes else {}
 
-    # config.yaml leaves the automatic memory flags unset, so that a resumed run can choose them for its own hardware.
+    # ``run.chosen`` has the memory flags that the run has chosen itself. config.yaml leaves them unset, so that a
+    # resumed run can choose them for its own hardware.
     as_given = with_flags(config, dict.fromkeys(run.chosen, None))
     run.start(to_yaml(as_given), resume=run.resumes, overwrite=config.run.overwrite_output_dir)
     if run.writes:
@@ -336,7 +338,7 @@ def _renewed_digests(
     Raises:
         UserError: if an input cannot be checked and ``--changed_inputs`` is ``refuse``.
     """
-    renewed, unchecked = dict[str, str](), list[str]()
+    renewed, unchecked = dict[str, str](), list[str]()  # the new digests by flag, and the flags that stay undecided
     for old_flag in upgrade.stale_digests(run.path):
         flag = run.moved_inputs.get(old_flag, old_flag)
         if current.get(flag) in (None, recorded[flag]):  # the flag is no longer used, or its digest still matches
@@ -366,6 +368,10 @@ def _compare_input(
 
     Args:
         old_flag, flag: the input's key among the digests, then and now: "--dataset_path", or "--reward model:PATH".
+
+    Returns:
+        "same" if a record proves equal contents. "changed" if a difference is known, or the user accepts changes.
+        "assumed same" if the user confirms the input, or its files predate the run's last start. Otherwise "unknown".
     """
     name, _, reward_spec = flag.removeprefix("--").partition(" ")
     old_value, value = located(stored_run.settings_of(run.path).get(name)), flat_settings(config).get(name)
@@ -402,7 +408,8 @@ def _digests_of_rank_0(config: StageConfig, digests: Mapping[str, str]) -> dict[
     comparable = {
         key: digests[key] for key in rank_0_digests.keys() & digests if flags.get(key) == rank_0_flags.get(key)
     }
-    refuse_difference(rank_0_digests | comparable, input_mismatch_error)  # rank 0's digests fill in the other keys
+    # This call compares a dict between the ranks. Rank 0's digests fill in the other keys, which therefore match.
+    refuse_difference(rank_0_digests | comparable, input_mismatch_error)
     return rank_0_digests
 
 
@@ -414,7 +421,7 @@ def _follow_moved_models(config: Any, recorded: Mapping[str, Any]) -> tuple[dict
 
     Returns:
         The updated settings, and a mapping from old to new keys of digests. The key of a reward source's digest is its
-        flag with its value, so it changes with the path.
+        flag with its value, so it changes with the path: ``{"--reward old/rm": "--reward new/rm"}``.
     """
     settings, run_path = dict(recorded), Path(config.run.output_dir)
     new_keys: dict[str, str] = {}
@@ -440,7 +447,8 @@ def _has_moved(name: str, old_value: Any, value: Any, run_path: Path, *, is_reco
     """
     if not value or value == old_value:
         return False
-    if not old_value:  # an adapter names its own base model, so the user first sets this flag after that has moved
+    # A newly set flag is no move, except --reward_base_model: it replaces the base path that a reward adapter stores.
+    if not old_value:
         return name == "reward_base_model" and is_recorded
     if name in MODEL_FLAGS:  # the digest of the weights is compared later
         return True

@@ -1,7 +1,8 @@
 """Load and tokenise the data set of SFT, reward modelling or DPO, and keep trained prompts out of its held-out rows.
 
-A held-out row says nothing about a model that was trained on the row's prompt. So every run stores *digests* (hashes)
-of the prompts that it trains on, and its models carry these digests to later runs: see ``raft.data.seen_prompts``.
+A prompt is *seen* if this run or an earlier one trains the model on it, and *new* otherwise. Only new prompts make a
+fair test. So every run stores *digests* (hashes) of its training prompts, and its models carry these digests to later
+runs: see ``raft.data.seen_prompts``.
 """
 
 from collections.abc import Callable, Collection, Hashable, Sequence
@@ -42,7 +43,7 @@ def load_data_set(config: Any, kinds: Collection[str], run: RunDirectory | None 
     task = Task.of(config)
     data = task.split(kinds)
     resumes = bool(run and run.resumes)
-    require(not data.ambiguity or resumes, data.ambiguity)  # a new run refuses data that it could misread
+    require(not data.ambiguity or resumes, data.ambiguity)  # the error text if the data could be misread
     if run:
         data = with_stable_split(data, run)
     return _without_trained_prompts(data, task, config.model.model_name_or_path, run)
@@ -58,12 +59,12 @@ def with_thinking_of_data(config: Any, data: Dataset, template: ConversationTemp
     if config.model.chat_template_kwargs:  # the user has chosen
         return config
     settings = thinking_settings_for(data.rows, template)
-    if not settings:
+    if not settings:  # otherwise JSON, such as '{"enable_thinking": false}'
         return config
     set_defaults(template.tokenizer, settings)
     if not resumes:
         return decided(config, thinking_of_data=settings)
-    note(why_thinking_follows_data(settings))
+    note(why_thinking_follows_data(settings))  # ``decided`` prints this text for a new run
     return config
 
 
@@ -100,7 +101,7 @@ def _encode_part[R](
 
 
 def _warn_of_truncation(name: str, counts: Tally, encoded: Sequence[Any], num_rows: int) -> None:
-    """Warn if ``--max_length`` has truncated responses.
+    """Warn if ``--max_length`` has truncated responses: "3 of 100 training rows lose their whole answer ...".
 
     Args:
         counts: the number of rows by what truncation did to them, such as ``NO_RESPONSE``.
@@ -122,7 +123,7 @@ def _warn_of_truncation(name: str, counts: Tally, encoded: Sequence[Any], num_ro
     if not encoded or not _has_token_loss(encoded[0]):
         return
     the_end = "the end of their answer, where a model learns to stop"
-    # In SFT, TRUNCATED also counts the rows that have lost their whole answer, which are reported above.
+    # In SFT, TRUNCATED includes the rows without any answer, reported above. With 10 and 3 of them, warn of 7 here.
     num_reported = counts[NO_RESPONSE] + counts[ONLY_PROMPT] if isinstance(encoded[0], TokenRow) else 0
     if not num_reported:
         warn_of(TRUNCATED, the_end)
@@ -145,7 +146,7 @@ def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDire
     if distributed.is_main():
         run_digests = seen_prompts.digests_of_training(data.rows, template)
     with_digests = replace(data, digests=run_digests)
-    if run and run.kept.evaluates_trained:  # a run of an earlier version keeps its rows; only its verdict excludes them
+    if run and run.kept.evaluates_trained:  # a resumed run of an earlier version evaluates seen prompts too
         return with_digests
     are_new = from_rank_0(
         lambda: seen_prompts.are_new(data.held_out, template, _previously_seen(model, run), run_digests)
@@ -156,14 +157,15 @@ def _without_trained_prompts(data: Dataset, task: Task, model: str, run: RunDire
     # The model has seen every held-out prompt.
     if task.measures_training_rows:  # the user has passed the training data as --eval_dataset_path
         return with_digests
-    if task.eval_dataset_path:
+    if task.eval_dataset_path:  # the user's own held-out file is useless, so raise UserError
         refuse_all_seen(len(are_new), task)
+    # The run has split the data set itself, so undo the split.
     all_rows = sorted([*data.rows, *data.held_out], key=lambda row: row.number or 0)  # in the order of their file
     return replace(data, rows=all_rows, held_out=[], num_trained=len(are_new))
 
 
 def _previously_seen(model: str, run: RunDirectory | None) -> seen_prompts.Digests:
-    # A resumed run may have trained on other data before it was interrupted.
+    """Collect the digests of the initial model's training, and of a resumed run's training before its interruption."""
     recorded = seen_prompts.recorded_in(run.path) if run and run.resumes else seen_prompts.NO_DIGESTS
     return seen_prompts.union(seen_by_model(model), recorded)
 
@@ -172,7 +174,11 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
     """Digest the prompts of this run and of the model's earlier training, on rank 0.
 
     Returns:
-        The digests, and the summary.json entries about held-out rows that overlap with training.
+        The digests, and the summary.json entries that count held-out rows with seen prompts. Zeros are omitted.
+
+        - ``num_held_out_skipped``: the rows that :func:`load_data_set` has removed.
+        - ``num_held_out_seen``: the remaining rows whose prompts were seen in earlier training.
+        - ``num_held_out_trained``: the same count with this run's prompts too, if that makes it larger.
     """
     if not distributed.is_main():
         return seen_prompts.NO_DIGESTS, {}
@@ -180,7 +186,6 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
     run_digests = seen_prompts.digests_of_training(data.rows, template) if data.digests is None else data.digests
     earlier_digests = seen_by_model(name)  # from the runs that produced the initial model
     prompts = [*map(conversation_of, data.held_out)]
-    # ``data.num_trained`` counts the held-out rows that were removed because their prompts were seen.
     summary: dict[str, Any] = {"num_held_out_skipped": data.num_trained} if data.num_trained else {}
     if prompts and (warning := unknown_training("the initial model", earlier_digests, Task.of(config))):
         note(warning)
@@ -190,7 +195,6 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
         earlier_digests = seen_prompts.union(earlier_digests, only_before_resume)
     seen = seen_prompts.union(earlier_digests, run_digests)
 
-    # Count the remaining held-out rows whose prompts were seen: before this start, and in total.
     num_seen_earlier = sum(seen_prompts.were_seen(prompts, template, earlier_digests))
     num_seen = sum(seen_prompts.were_seen(prompts, template, seen))
     if num_seen_earlier:
@@ -203,9 +207,14 @@ def seen_in_run(config: Any, run: RunDirectory, data: Dataset) -> tuple[seen_pro
 def held_out_pairs(
     config: Any, pairs: Sequence[PreferencePair], data: Dataset, seen: seen_prompts.Digests, *, starts_at_chance: bool
 ) -> HeldOutRows:
-    """Describe the held-out pairs for the verdict. The caller adds their results later."""
+    """Describe the held-out pairs for the verdict. Their results (``by_step``) are ``{}`` until training has ended.
+
+    Args:
+        starts_at_chance: whether the initial model ranks at chance by construction, as with a new head or in DPO.
+    """
     rows = [pair.row for pair in pairs if pair.row]
     run_digests = seen_prompts.NO_DIGESTS if data.digests is None else data.digests
+    # Unlike ``were_seen``, this call ignores earlier SFT on other responses, which does not reveal the better side.
     are_seen = seen_prompts.were_trained(rows, config.reading.template, seen, run_digests)
     length_differences = [len(row.chosen or "") - len(row.rejected or "") for row in rows]
     return HeldOutRows(_unseen_prompt_keys(rows, are_seen), {}, length_differences, starts_at_chance)

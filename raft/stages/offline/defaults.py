@@ -2,7 +2,11 @@
 
 Start at the three tables at the end of this file. A row is ``Default(flag, conditions, value, reason, message)``. It
 applies if the user has not set the flag and all conditions hold, and a later row overrides an earlier one. The run
-prints the optional message. ``raft.algorithms.loop.defaults`` explains how conditions and computed values are written.
+prints the optional message.
+
+Conditions and computed values are functions of ``flags``, in which ``flags.facts`` has measurements of the data and the
+model. In ``@derived(text, reads=..., facts=...)``, ``text`` appears in ``--help``, and the others name the flags and
+measurements on which the function depends. ``raft.algorithms.loop.defaults`` has the details.
 
 Run scripts/write_defaults.py after a change. This module does not import torch.
 """
@@ -34,6 +38,7 @@ ENOUGH_STEPS = 150  # optimizer steps that SFT needs to learn a small set of lab
 MAX_EPOCHS = 5
 SMALL_BATCH = 4
 SFT_KL_COEFFICIENT = 1.0
+# A run is *tuned* if the user has set any of these flags, and *untuned* otherwise.
 _TUNING_FLAGS = (
     "learning_rate",
     "num_train_epochs",
@@ -53,6 +58,7 @@ def _ordinary_lora(flags: Flags) -> bool:
 
 @derived("2e-4, or down to 2e-5 if --lora_alpha or --use_rslora enlarge the steps", reads=LORA_FLAGS)
 def _sft_lora_rate(flags: Flags) -> float:
+    """Shrink the rate as LoRA's steps grow: twice the default ``--lora_alpha`` gives 1e-4, and half gives 2e-4."""
     return float(max(2e-4 * min(1.0, rate_scale(flags)), TrainingConfig.default("learning_rate")))
 
 
@@ -64,6 +70,7 @@ def _short_run(flags: Flags) -> bool:
 @derived("up to 15 times the usual rate", facts="usual_rate weight_size")
 def _short_run_rate(flags: Flags) -> float:
     """Allow a higher rate in a short run, which has few steps in which to forget."""
+    # ``max_factor`` limits how far large weights raise the rate: about 6 for 149 steps, and 12 for 37 steps.
     max_factor = MAX_RATE_FACTOR * math.sqrt(ENOUGH_STEPS / flags.facts["num_steps"])
     return scale_to_weights(flags, min(15.0, max_factor))
 
@@ -93,7 +100,7 @@ def _has_few_labels(flags: Flags) -> bool:
     A higher learning rate would also teach the labels, but the model would forget more. Free text gets no extra steps,
     because the model would memorise it.
     """
-    if flags["task"] or "num_train_epochs" in flags.fixed:
+    if flags["task"] or "num_train_epochs" in flags.fixed:  # a task has its own rule; a fixed flag may not change
         return False
     return _steps_per_epoch(flags, flags["per_device_train_batch_size"]) < ENOUGH_STEPS and flags.facts["are_labels"]
 
@@ -126,7 +133,7 @@ def _task_with_one_answer(flags: Flags) -> bool:
 def _batch_size_for_labels(flags: Flags) -> int:
     """Return ``SMALL_BATCH``, unless the run has a ``--task`` or repeats an earlier run's batch size."""
     name = "per_device_train_batch_size"
-    is_inherited = name in flags.fixed and name not in flags.given
+    is_inherited = name in flags.fixed and name not in flags.given  # from a stored run, and not from the user
     return int(flags[name]) if flags["task"] or is_inherited else SMALL_BATCH
 
 
@@ -136,6 +143,7 @@ def _enough_epochs(flags: Flags) -> int:
 
 
 def _steps_message(flags: Flags, value: int) -> str:
+    """Announce the extra steps for labels. A tuned run keeps one epoch, so there only recommend them."""
     batch_size, num_epochs = _batch_size_for_labels(flags), _enough_epochs.function(flags)
     advice = f"--per_device_train_batch_size {batch_size} --num_train_epochs {num_epochs}"
     if tuned := _tuned_flags(flags):
@@ -182,6 +190,7 @@ def why_thinking_follows_data(settings: str) -> str:
 # The tables
 
 _MAY_LOSE_ANSWER = "A cut row may lose its answer"
+# ``()`` means no condition, and ``measured(fact, text)`` takes the value from ``flags.facts[fact]``.
 _SFT_AND_DPO_ROWS = (
     Default(
         "chat_template_kwargs",

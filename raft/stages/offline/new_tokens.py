@@ -40,7 +40,8 @@ class NewTokens:
 
     Attributes:
         ordinary: special tokens that the run's tokenizer treats as ordinary tokens.
-        trained: IDs whose embeddings LoRA trains too, apart from the end token; None until they are chosen.
+        trained: IDs whose embeddings LoRA trains too, apart from the end token. None: :meth:`to_train` has yet to
+            choose them, as in a new run. []: there are none.
         only_named: whether the run began with ``--skip embeddings``, and so trains only those of ``--add_tokens``.
         is_stored: whether these decisions were read from a run directory.
     """
@@ -106,15 +107,15 @@ class NewTokens:
         """
         tokenizer, head = template.tokenizer, model.get_output_embeddings()
         markup = [text for text in named or () if text in template.texts.control_tokens]
-        if markup and self.trained is None:
+        if markup and self.trained is None:  # a new run names a token of the chat template, such as <|im_start|>
             warn_once(f"--add_tokens: in a message, {_listed(markup)} stays text, as all markup of the chat does")
-        if not (lora.use_lora and is_frozen(model, head, lora)):
+        if not (lora.use_lora and is_frozen(model, head, lora)):  # the run trains or adapts the output layer anyway
             return []
 
         # Decide on the end token.
         end_token = (template.end if has_turns else template.eos).strip()
         end_id = tokenizer.convert_tokens_to_ids(end_token)
-        # A resumed run cannot start to train embeddings if its checkpoint has none (peft's ``trainable_tokens``).
+        # The end token also stays frozen on resuming a checkpoint without trained embeddings (``trainable_tokens``).
         is_end_frozen = self.only_named or stored_weights_lack("trainable_tokens")
         end_ids = [] if is_end_frozen else end_to_train(model, lora, template, has_turns=has_turns)
         if is_end_frozen and end_token not in (named or ()) and untrained_tokens(head, [end_id]):
@@ -164,6 +165,7 @@ def _tokens_to_embed(
     """Find the added tokens in the rows whose embeddings should be trained.
 
     Args:
+        named: see :meth:`NewTokens.to_train`.
         is_end_trained: whether the run trains the embedding of the end token, ``end_id``, in any case.
 
     Returns:
@@ -193,7 +195,7 @@ def _tokens_to_embed(
     if trains_embeddings_anyway:
         return named_ids, user_added | untrained
 
-    # Otherwise keep the adapter plain, unless the model has yet to learn the user's tokens.
+    # Otherwise keep the adapter *plain*, without embeddings, unless the model has yet to learn the user's tokens.
     if not user_added:
         return set(), set()
     if not _seems_to_know(model, inputs=user_added, targets=user_added & target_ids):
@@ -228,6 +230,7 @@ def warn_of_untrained_tokens(classifier: Any, lora: LoraConfig, tokenizer: Any, 
 
 
 def _added_ids(tokenizer: Any) -> set[int]:
+    """Return the IDs of all added tokens, the user's and the model's own, except for pure whitespace."""
     return {token for text, token in tokenizer.get_added_vocab().items() if text.strip()}
 
 

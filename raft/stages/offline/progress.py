@@ -50,7 +50,7 @@ class HeldOutHistory:
 
     @property
     def best_step(self) -> int:
-        """The step with the lowest held-out loss."""
+        """The step with the lowest held-out loss. It may differ from ``exported_best``, if its model was not saved."""
         return best_step(self.losses)
 
     @property
@@ -59,7 +59,7 @@ class HeldOutHistory:
         return next(reversed(self.evaluations.values()), {})
 
     def add_rows(self, step: int, columns: dict[str, list[float]]) -> None:
-        """Record an evaluation's per-row results. Of earlier steps, keep only step 0 and the best steps."""
+        """Record an evaluation's per-row results. Of earlier steps, keep only 0, ``best_step`` and ``best/``'s."""
         steps_to_keep = {0, self.best_step, self.exported_best}
         self.by_row = {earlier: results for earlier, results in self.by_row.items() if earlier in steps_to_keep}
         self.by_row[step] = columns
@@ -132,8 +132,9 @@ class EvaluationSchedule:
         """Whether to evaluate after the engine's last step."""
         if engine.evaluates_now():  # by --eval_steps, or after the last step
             return True
-        if self.is_given or not self.steps or engine.num_steps % self.steps:
+        if self.is_given or not self.steps or engine.num_steps % self.steps:  # no default evaluation falls on this step
             return False
+        # Wait for a tenth of the run: with 1,000 steps in epochs of 40, evaluate at steps 120, 240, 360 and so on.
         steps_since_evaluation = engine.num_steps - max(history.evaluations, default=0)
         return steps_since_evaluation * MAX_EVALUATIONS >= engine.total_steps
 
@@ -148,7 +149,7 @@ class OfflineProgress:
         held_out_digest: identifies the held-out rows, to which the evaluations belong.
         planned_steps: the number of steps without a time limit. The engine's schedule spans them.
         started_at: when the run would have started if nothing had interrupted it, by ``time.monotonic``.
-        finishing_seconds: the extra time that the final evaluation needs.
+        finishing_seconds: the extra time that the final evaluation needs, as for fitting a reward model's head.
         evaluation_seconds: the time that the latest evaluation took.
         first_check_seconds: the time that the checks before training took; None if checks are disabled.
     """
@@ -173,7 +174,7 @@ class OfflineProgress:
 
     @property
     def best_position(self) -> int:
-        """The step with the lowest held-out loss."""
+        """The history's ``best_step``, under the name that ``RunProgress`` requires."""
         return self.history.best_step
 
     @property
@@ -203,7 +204,7 @@ class OfflineProgress:
 
         # Reserve time for everything that follows the last step.
         max_check_seconds = MAX_CHECK_FRACTION * 60 * self.max_minutes
-        if self.first_check_seconds is not None:
+        if self.first_check_seconds is not None:  # the checks are on, and take at least as long as before training
             estimate = CHECK_COST_IN_ROWS / rows_per_step(self.engine.training) * seconds_per_step
             self._last_check_seconds = max(min(estimate, max_check_seconds), self.first_check_seconds)
         check_seconds = min(self._last_check_seconds, max_check_seconds)
@@ -218,6 +219,7 @@ class OfflineProgress:
     def stopped_by_time(self) -> Stop | None:
         """The rule and the reason, if the time limit has ended the run before its planned steps."""
         num_steps = self.engine.num_steps
+        # The time limit lowers ``engine.total_steps``, say to 60 of 100 planned steps. It has ended the run at step 60.
         if not self.engine.total_steps <= num_steps < self.planned_steps:
             return None
         reason = f"--max_minutes {self.max_minutes:g} was enough for {num_steps} of {self.planned_steps} steps"
@@ -248,4 +250,5 @@ class OfflineProgress:
         """Shorten the run, and compress its schedule into the remaining steps."""
         engine = self.engine
         engine.total_steps = min(step, self.planned_steps)
+        # If only 50 of 100 planned steps fit, the run after 20 steps gets the rate that was planned after 40.
         place_on_schedule(engine, engine.num_steps * self.planned_steps / max(1, engine.total_steps))

@@ -68,7 +68,7 @@ class SupervisedTrainer:
         checks: run after training. Their time counts towards ``--max_minutes``.
         as_finished: returns a context manager in which the model is in its final form, such as with a fitted head.
         finishing_seconds: an estimate of the time that ``as_finished`` takes after training.
-        save_measured: saves the model in a folder, given its held-out metrics. If None, the usual export is used.
+        save_measured: writes ``best/`` with its held-out metrics, as a reward model needs. None: the usual export.
         after_step, before_checkpoint, after_checkpoint: called on all ranks at those moments.
     """
 
@@ -111,7 +111,7 @@ class SupervisedTrainer:
         return self.held_out_history.latest
 
     def evaluate(self, run: RunDirectory, engine: Engine) -> Sums:
-        """Measure, log and print the held-out metrics."""
+        """Call :meth:`measure` on the model as it would be exported, and log and print the metrics."""
         with self.as_finished(), engine.as_exported():  # the metrics must be those of an export, which may be rounded
             metrics = self.measure(engine)
             text = self.describe(metrics)
@@ -157,7 +157,7 @@ class _TrainingLoop:
         if self.run.resumes:
             self._resume()
         self._announce_start()
-        self._evaluate_and_decide(is_due=self.engine.num_steps == 0)  # also evaluates a resumed run without steps left
+        self._evaluate_and_decide(is_due=self.engine.num_steps == 0)  # the initial model, or a run without steps left
         for step in self._steps(save_steps):
             self.progress.fit_into_time_limit(self.keeper.ending_seconds(with_best=True))
             exports_now = export_steps > 0 and step % export_steps == 0
@@ -165,7 +165,7 @@ class _TrainingLoop:
             if exports_now:  # if the disk is full, best/ is deleted to make room
                 write_evicting_best(self.run.path, partial(self._export, f"exports/{step:06d}"), "an export")
             self._save_if_due()
-        self._measure_if_missing()
+        self._measure_if_missing()  # the verdict needs the last step's result for each held-out row
         self._announce_stop()
 
     def _steps(self, save_steps: int) -> Iterator[int]:
@@ -213,7 +213,7 @@ class _TrainingLoop:
             history.consider_stopping(self.config.stopping)
 
     def _evaluate_once(self) -> None:
-        """Evaluate this step, and time that. A resumed run may have the evaluation already."""
+        """Evaluate this step and record the duration, unless a resumed run has the evaluation already."""
         step = self.engine.num_steps
         if not self.trainer.held_out or step in self.history.evaluations:
             return
@@ -228,7 +228,7 @@ class _TrainingLoop:
             self.history.exported_best = self.keeper.best
 
     def _measure_if_missing(self) -> Sums:
-        """Compute the per-row held-out results at this step, unless an evaluation has already recorded them."""
+        """Record this step's result for each held-out row, and return the metrics; {} if there was nothing to do."""
         if not self.trainer.held_out or self.engine.num_steps in self.history.by_row:
             return {}
         with self.trainer.as_finished(), self.engine.as_exported():
@@ -238,7 +238,7 @@ class _TrainingLoop:
         """Read from the flags what the run saves."""
         config, flags = self.config, self.config.stopping
         model = Model("", self.engine.module, config.training)  # the planner's view of the model, to estimate sizes
-        minutes = flags.save_every_minutes or None
+        minutes = flags.save_every_minutes or None  # None: no checkpoints by time
         if has_default_checkpoints(config):
             minutes = max(MIN_CHECKPOINT_MINUTES, usual_minutes(model.num_trained))
         # Without an evaluation during training, best/ would equal final/.
@@ -246,8 +246,8 @@ class _TrainingLoop:
         evaluates_midway = any(0 < interval < self.progress.planned_steps for interval in intervals)
         return SavePolicy(
             num_checkpoints=flags.save_total_limit,
-            is_asked=bool(flags.save_every_minutes or config.data.save_steps),
-            must_succeed=bool(flags.save_every_minutes),
+            is_asked=bool(flags.save_every_minutes or config.data.save_steps),  # the user has asked for checkpoints
+            must_succeed=bool(flags.save_every_minutes),  # a failed checkpoint by time then ends the run
             minutes=minutes,
             keeps_best=evaluates_midway and bool(self.trainer.held_out) and "best" not in config.run.skip,
             deletes_outdated_best=False,  # the summary names the step that best/ holds
@@ -266,9 +266,9 @@ class _TrainingLoop:
         """Write a checkpoint if enough time has passed, or if the run ends here and the user may want to resume it."""
         if self.history.stopped:  # by --max_minutes or --early_stopping
             self.keeper.save_if_due(self._save, ignores_age=True)
-        elif not self.engine.is_done:
+        elif not self.engine.is_done:  # in mid-run, only if the last checkpoint is old enough
             self.keeper.save_if_due(self._save, ignores_age=False)
-        elif self.config.stopping.save_every_minutes:  # the last step gets no default checkpoint
+        elif self.config.stopping.save_every_minutes:  # after the last step, only if the user has asked
             self.keeper.save_if_due(self._save, ignores_age=True)
 
     def _resume(self) -> None:
@@ -277,7 +277,7 @@ class _TrainingLoop:
         # Until keeper.resume() loads the checkpoint, the engine still has the initial weights.
         initial_metrics = {} if self._checkpoints_have_row_results() else self._measure_if_missing()
         initial_by_row = history.by_row
-        self.keeper.resume()
+        self.keeper.resume()  # replaces ``history.by_row`` with that of the checkpoint
         history.by_row |= initial_by_row
         if initial_metrics and self.engine.num_steps:  # best/ must beat the initial model
             history.evaluations = {0: initial_metrics} | history.evaluations

@@ -71,12 +71,14 @@ def tried_remedies(
         config: the run's config, before ``raft.stages.fitting`` has chosen any flags.
         planner: plans a run, and raises UserError if the run would refuse its flags.
     """
+    # Choose the phase to improve: the one with the highest peak.
     phase = max((name for name in plan.peaks if name != "checks"), key=plan.peaks.__getitem__)
     if "checks" in plan.peaks and plan.peaks[phase] <= TIGHT * machine.free:
         phase = "checks"  # the checks matter only if all other phases fit
+    # With a peak of 30 GiB and room for 20, 10 GiB are missing. A change is useful if it gives a peak of 29 or less.
     missing_bytes = plan.peaks[phase] - TIGHT * machine.free
     max_useful_peak = plan.peaks[phase] - _MIN_SAVING_FRACTION * missing_bytes
-    helpful = []
+    helpful = []  # (new peak, text) for each change that lowers this phase's peak without raising that of the run
     for text, flags, new_machine in _changes(config, machine, phase):
         with suppress(UserError), redirect_stdout(StringIO()), redirect_stderr(StringIO()):
             new_plan = planner(with_flags(config, flags), new_machine)
@@ -115,7 +117,7 @@ def _values_to_try(config: Any, machine: Machine, phase: str) -> dict[str, Any]:
         values |= {"offload_reward_model": True, "offload_reference_model": True}
     if machine.num_processes > 1:
         values["deepspeed"] = "raft:zero3"
-    if machine.on_gpu and phase == "training":
+    if machine.on_gpu and phase == "training":  # unset these flags, so that the run chooses them
         values |= {"micro_batch_tokens": None, "gradient_checkpointing": None, "deepspeed": None}
     if phase == "sampling" and current["rollout_backend"] == "vllm":
         values["vllm_gpu_memory_utilization"] = None
@@ -123,6 +125,7 @@ def _values_to_try(config: Any, machine: Machine, phase: str) -> dict[str, Any]:
         if machine.num_processes % doubled == 0:
             values["vllm_tensor_parallel_size"] = doubled
     length_flag = _length_flag(config)
+    # Try a quarter of the length: 1,024 becomes 256, 100 becomes 32, and 20 stays 20.
     values[length_flag] = min(current[length_flag], max(_MIN_SUGGESTED_LENGTH, current[length_flag] // 4))
     return values
 
@@ -184,6 +187,7 @@ def warn_of_unquantised_experts(config: Any) -> None:
     num_quantised = sum(layer.weight.numel() for _, layer in quantizable_layers(body))
     full_bytes = bytes_per_weight * num_weights
     saved_bytes = (bytes_per_weight - BYTES_PER_WEIGHT[bits]) * num_quantised
+    # Sharding over this many GPUs saves as much on each of them as quantising all weights would.
     num_gpus = math.ceil(bytes_per_weight / BYTES_PER_WEIGHT[bits])
     warn_once(
         f"--load_in_{bits}bit quantises only linear layers. The experts, {num_in_experts / num_weights:.0%} of this "
@@ -194,7 +198,7 @@ def warn_of_unquantised_experts(config: Any) -> None:
 
 
 def _body_with_experts(config: Any) -> Any:
-    """Build the run's model on the meta device if it is a mixture of experts with unquantised experts; else None."""
+    """Build the run's model on the meta device, without its head. Return None unless it has unquantised experts."""
     name, trust = config.model.model_name_or_path, config.model.trust_remote_code
     auto: Any = AutoModel
     try:

@@ -82,7 +82,7 @@ class Model:
 
     @property
     def loading_bytes(self) -> int:
-        """An upper bound on the host memory for loading. It assumes fp32, unless ``meta_device`` recorded a size."""
+        """An upper bound on the host memory for loading. It assumes fp32, unless a better bound is known."""
         if self.shares_base:
             return FP32_BYTES * self.num_trained
         sizes = [*map(numel, self.module.parameters())]
@@ -90,6 +90,7 @@ class Model:
         if self.loads_in_bf16 and not self.has_shards:
             conversion_bytes = 3 * FP32_BYTES * max(sizes)  # three copies of the largest weight
             return min(torch.bfloat16.itemsize * sum(sizes) + conversion_bytes, in_fp32)
+        # ``meta_device.language_model`` sets this attribute.
         return getattr(self.module, "raft_loading_bytes", None) or in_fp32
 
     @property
@@ -137,8 +138,9 @@ class Model:
         return replace(sizes, layer=layer_bytes)
 
     def _frozen_memory(self, machine: Machine, layer_bytes: int) -> EngineBytes:
+        """Count a frozen model's weights. ``layer_bytes`` is the size of the largest layer that ZeRO-3 gathers."""
         if self.is_offloaded and machine.on_gpu and not self.is_sharded:
-            # ``layer`` stands for the weights that are on the GPU only while the model is in use.
+            # No weights stay on the GPU, hence the 0. ``layer`` has those that are there while the model is in use.
             num_moved = num_streamed(self.module) if self.is_streamed else self.num_parameters
             return EngineBytes(0, optimizer=0, layer=self.bytes_per_weight * num_moved)
         num_shards = machine.num_processes if self.is_sharded else 1
@@ -209,7 +211,7 @@ class ResourcePlan:
         held: the memory that one process holds throughout the run, by content.
         peaks: the peak memory of one process in each phase, including ``held``.
         disk: the disk space, by kind of file.
-        host: the host memory of one process that has a GPU, in each situation.
+        host: the host memory of one process that has a GPU, by situation, such as "offloaded".
     """
 
     held: Mapping[str, int]
@@ -261,7 +263,8 @@ def estimate(parts: RunParts, machine: Machine) -> ResourcePlan:
         free = TIGHT * machine.free - total_held - model_bytes[model_pass.role].layer
         counted_passes.append(_count_halving_on_oom(model_pass, models[model_pass.role], machine, free))
 
-    # Add up each phase. A CPU's allocator keeps small blocks after a pass ends, so their maximum counts in every phase.
+    # Add up each phase. A CPU's allocator keeps freed small blocks, so the most that any pass needs counts in every
+    # phase, and ``needed`` has only the pass's other memory. On a GPU, ``small_blocks`` is 0.
     small_blocks = max(live.small_blocks for _, live in counted_passes)
     peaks: dict[str, int] = {}
     for model_pass, live in counted_passes:
@@ -294,7 +297,7 @@ def _without_zeros(sizes: Mapping[str, int]) -> dict[str, int]:
 
 def _host_bytes(parts: RunParts, machine: Machine) -> dict[str, int]:
     """Bound the host memory of a process with a GPU. Each model loads while the earlier ones are already offloaded."""
-    loading = offloaded = 0
+    loading = offloaded = 0  # the peak while a model loads, and the bytes that stay on the host afterwards
     for model in parts.models:
         num_shards = machine.num_processes if model.has_shards else 1
         loading = max(loading, offloaded + model.loading_bytes // num_shards)
@@ -332,6 +335,7 @@ def _count_with_disk_cache(model_pass: Pass, model: Model, *, num_passes: int, o
         return [counted.peak, counted.small_blocks]
 
     loss: Any = model_pass.forward
+    # The key of the cache has all that decides the result. A loss keeps its settings in the variables of its closure.
     loss_settings = [cell.cell_contents for cell in getattr(loss, "__closure__", None) or ()]
     batch = (model_pass.batch.input_ids.shape, len(model_pass.batch.columns), model_pass.batch.tree)
     device = (on_gpu, torch.cuda.is_available() and torch.cuda.get_device_capability())
@@ -414,11 +418,12 @@ def on_policy_disk(
     bytes_per_sample = BYTES_PER_SAMPLE + BYTES_PER_TOKEN * config.sampling.output_max_length
 
     num_trained = sum(Model(role="", module=module).num_trained for module in modules)
-    minutes = minutes_between_checkpoints(raft, num_trained)
+    minutes = minutes_between_checkpoints(raft, num_trained)  # None: no checkpoints by time
     has_checkpoints = raft.save_every_n_iterations or raft.save_every_minutes or (with_extras and minutes is not None)
     num_checkpoints = raft.save_total_limit if has_checkpoints else 0
     num_exports = 1 + times_in_run(raft.export_every_n_iterations)  # final/ and exports/
-    if with_extras and "best" not in config.run.skip:  # each checkpoint may keep an earlier best model
+    if with_extras and "best" not in config.run.skip:
+        # Each checkpoint may keep an earlier best model. Checkpoints by time may lag behind, so best/ then counts too.
         num_exports += 1 + num_checkpoints if minutes else max(1, num_checkpoints)
     sizes = _file_bytes(config, modules, num_checkpoints=num_checkpoints, num_exports=num_exports)
     return sizes | {"samples": num_samples * bytes_per_sample}

@@ -57,13 +57,14 @@ def this_machine(output_dir: Path, num_processes: int, memory: int | None = None
     make_machine = partial(
         Machine, libraries=libraries, free_disk=free_disk(output_dir), num_processes=num_processes, on_gpu=on_gpu
     )
-    if memory:
+    if memory:  # another machine, on which all memory counts as free
         return make_machine(memory)
     host = torch.device("cpu")
-    if not on_gpu:
+    if not on_gpu:  # this process's own memory counts in ``libraries``, and so not in ``taken``
         memory = device_memory(host, num_processes)
         used_by_others = memory - free_memory(host, num_processes) - resident_memory()
         return make_machine(memory, taken=max(0, used_by_others))
+    # Every process must fit, so the GPU with the least free memory stands for all.
     free_by_gpu = {gpu: free_memory(gpu, num_processes) for gpu in _gpus_to_measure(num_processes)}
     fullest_gpu = min(free_by_gpu, key=free_by_gpu.__getitem__)
     memory = device_memory(fullest_gpu, num_processes)

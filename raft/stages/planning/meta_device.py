@@ -105,6 +105,7 @@ def cached_on_disk(description: str, compute: Callable[[], list[int]]) -> list[i
 
 @cache
 def _code_version() -> str:
+    """Return a text that changes whenever a file of this package or a library's version does."""
     last_edit = max(path.stat().st_mtime_ns for path in Path(__file__).parents[2].rglob("*.py"))
     return f"{__file__}{last_edit}{package_versions()}"
 
@@ -160,14 +161,16 @@ def score_model(
 
 def _score_model(config: ModelConfig, lora: LoraConfig | None, base: str | None, flag: str) -> ScoringModel:
     name = config.model_name_or_path
+    # Only a frozen, complete classifier keeps the head in its config.json. All others get a head with one output.
     has_new_head = lora is not None or is_adapter(name) or find_value_head(name, flag) is not None
     settings = {"num_labels": 1, "pad_token_id": 0} if has_new_head else {}
     classifier = _build(AutoModelForSequenceClassification, config, base=base, flag=flag, **settings)
     if not has_new_head:
         require_classifier(classifier.config, where=f"{flag}: {config.model_name_or_path}")
-    has_own_code = type(classifier).__module__.startswith("transformers_modules")
+    has_own_code = type(classifier).__module__.startswith("transformers_modules")  # by --trust_remote_code
     if has_own_code and output_layer(classifier)[1] is None and classifier.base_model is not classifier:
-        # A custom head may read token values, which meta tensors lack. The body takes nearly all the memory anyway.
+        # The model has a body, but no usual output layer. Its own head may read token values, which meta tensors lack,
+        # so a linear layer stands in for that head. The body takes nearly all the memory anyway.
         classifier.score = torch.nn.Linear(classifier.config.get_text_config().hidden_size, 1, device="meta")
     if lora is None:
         use_float32_head(classifier)
@@ -228,7 +231,7 @@ def _prepare(model: Any, config: ModelConfig, lora: LoraConfig | None, **options
     if lora is None:
         model.requires_grad_(False)
     elif lora.use_lora:
-        if not needs_merged_copy(config.model_name_or_path, lora):  # the copy has the shape that is built here
+        if not needs_merged_copy(config.model_name_or_path, lora):  # an adapter is refused, unless the run merges it
             check_not_adapter(config, lora)
         with torch.device("meta"):
             model = adapt(model, lora, **options)
@@ -260,7 +263,7 @@ def _stored_fingerprint(config: ModelConfig) -> str | None:
     try:
         for file in hub.folder_of(config.model_name_or_path).glob("model*.safetensors"):
             weights = load_file(file)
-            for part in (model, model.base_model):  # the names in GPT-2's file lack the prefix
+            for part in (model, model.base_model):  # the names in GPT-2's file lack the prefix "transformer."
                 part.load_state_dict(weights, strict=False, assign=True)
         return fingerprint(model)
     except RuntimeError, OSError, SafetensorError:  # a weight is still on the meta device, or is stored quantised
@@ -294,6 +297,7 @@ class LiveBytes(TorchDispatchMode):
         if func is torch.ops.aten._local_scalar_dense.default and args[0].is_meta:
             # ``item()`` of a meta tensor has no value. transformers calls it to ask if a mask lacks padding: say no.
             return 0.0
+        # If an equal operation has run before, only allocate a result of the same layout.
         call = (func, _signature(args), _signature([*(kwargs or {}).items()]))
         if call in self._layouts:  # layers repeat their operations, and many meta kernels are slow Python
             shape, strides, dtype = self._layouts[call]
@@ -306,6 +310,7 @@ class LiveBytes(TorchDispatchMode):
         for tensor in tree_leaves(outputs):
             if torch.is_tensor(tensor) and tensor.untyped_storage()._cdata not in inputs | self._addresses:
                 self._add(tensor.untyped_storage())
+                # Keep the layout only if allocating one tensor reproduces all that the operation does.
                 is_only_output = tensor is outputs
                 if is_only_output and not func._schema.is_mutable and _fills_meta_storage(tensor):
                     self._layouts[call] = (tensor.shape, tensor.stride(), tensor.dtype)
@@ -343,6 +348,7 @@ def _signature(value: Any) -> Hashable:
 
 
 def _fills_meta_storage(tensor: torch.Tensor) -> bool:
+    """Whether a tensor is on the meta device and takes up its whole storage, unlike a slice of a larger buffer."""
     return tensor.is_meta and tensor.untyped_storage().nbytes() == tensor.nbytes
 
 
@@ -402,7 +408,7 @@ def counting(*, on_gpu: bool = False) -> Iterator[LiveBytes]:
     with ExitStack() as stack:
         stack.enter_context(patched(functional, {"scaled_dot_product_attention": attention, "grouped_mm": _grouped_mm}))
         stack.enter_context(patched(torch, {"autocast": _autocast}))
-        if on_gpu:  # packed rows take the path of a GPU
+        if on_gpu:  # pretend that the GPU's kernel for packed rows works here, and replace it with _Varlen
             kernel_tests = dict.fromkeys(("varlen_runs_on", "is_varlen_proven"), lambda *_: True)
             stack.enter_context(patched(packed_attention, kernel_tests))
             stack.enter_context(patched(kernels, {"varlen_attn": _varlen_attn}))

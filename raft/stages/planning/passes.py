@@ -7,6 +7,7 @@ its memory. Mostly the shapes matter, so most batches have dummy tokens. These t
 - A *packed* batch joins its rows without padding, and computes a prefix that several rows share only once.
 - The *targets* of a row are its tokens with a loss. Only they need logits.
 - The *anchor* is RAFT's KL loss towards the reference policy.
+- The 0 in ``collate(rows, 0)`` and ``padded(0)`` is the ID of the pad token, which does not affect the memory.
 - ``config.needs_of_phases`` says what each algorithm of the run trains on, such as ``pairs`` or importance ``ratios``.
 """
 
@@ -77,7 +78,7 @@ from raft.stages.planning.meta_device import (
     will_pack,
 )
 
-# The anchor, RAFT's KL loss, stores the reference policy's likely next tokens and their probabilities.
+# The anchor stores the reference policy's likely next tokens and their probabilities.
 ANCHOR_VALUES_PER_TOKEN = 2 * NUM_COMPARED + 1
 # Limits on the training steps that a plan simulates with real rows, so that planning stays fast.
 MAX_SIMULATED_ROWS = 1024
@@ -111,7 +112,8 @@ def sampling_pass(
         reserve = partial(_reserve, num_bytes)
         return Pass("sampling", "policy", collate(dummy_rows(1, 1), 0), reserve, advice=advice)
 
-    # Simulate the built-in sampler. A lasting copy of the weights is excluded here, because it counts in every phase.
+    # Simulate the built-in sampler. ``extra_bytes`` omits the weight copy that outlasts sampling, which the estimate
+    # adds to every phase.
     batch_size = batch_size or _batch_size_on_cpu(config, policy, num_samples, machine)
     num_responses = min(batch_size, max(num_samples, num_held_out))
     num_prompts = min(num_responses, max(raft.num_prompts, num_held_out))
@@ -123,7 +125,7 @@ def sampling_pass(
     )
     prompts = collate(dummy_rows(num_prompts, prompt_length), 0)
     if will_pack(policy.module, machine, prompt_length + sampling.output_max_length):
-        prompts = replace(prompts, attention_mask=None)
+        prompts = replace(prompts, attention_mask=None)  # packed prompts have no padding to mask
     gathers = _gathers_all_weights(config, policy, memory, machine)
     return Pass("sampling", "policy", prompts, generate, gathers=gathers, advice=advice)
 
@@ -145,6 +147,7 @@ def simulate_sampling(
         _reserved.append(_reserve(state_bytes, module, batch))
         module(input_ids=batch.input_ids, use_cache=False, **accepted_arguments(module, logits_to_keep=1))
         return
+    # Give each response a prompt: 6 responses to 2 prompts get [0, 0, 0, 1, 1, 1].
     prompt_indices = torch.arange(num_responses, device=mask.device) * len(mask) // num_responses
     output = module(
         input_ids=batch.input_ids, attention_mask=padding, position_ids=positions, use_cache=True, logits_to_keep=1
@@ -158,7 +161,7 @@ def simulate_sampling(
 
 
 def _reserve(num_bytes: int, module: Any, batch: Batch) -> torch.Tensor:
-    """Allocate a tensor that stands for memory which is not simulated in detail."""
+    """Allocate a tensor that stands for unsimulated memory. The unused ``module`` makes this a valid ``forward``."""
     return batch.input_ids.new_empty(num_bytes, dtype=torch.uint8)
 
 
@@ -191,7 +194,7 @@ def _expert_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) 
     merging, expert_bytes = config.backend.merge_for_sampling, merged_expert_bytes(policy.module)
     if not expert_bytes or merging == "false" or config.backend.rollout_backend == "vllm" or policy.zero_stage == 3:
         return 0
-    if merging != "auto":
+    if merging != "auto":  # "true": the run merges in any case. With "auto", it merges only if the copy fits.
         return expert_bytes
     if machine.on_gpu:
         fits = policy.memory(machine).weights + expert_bytes < machine.free
@@ -205,6 +208,7 @@ def _linear_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) 
     must_merge = config.lora.use_lora and config.backend.merge_for_sampling == "true"
     if machine.on_gpu:
         return policy.memory(machine).weights if must_merge else 0
+    # oneDNN calls its layout *packed* too. The list is empty if the copies do not fit; sys.maxsize lifts that limit.
     layers = layers_to_pack(policy.module, sys.maxsize if must_merge else machine.memory)
     return sum(layer.weight.nbytes for layer in layers)
 
@@ -283,6 +287,7 @@ def logprob_passes(
 
     Args:
         policies: the policy, and then the reference policy if that is a separate model.
+        penalizes_kl: whether the loss or a KL penalty needs the reference policy's log-probabilities.
     """
     raft, is_packed = config.raft, will_pack(policies[0].module, machine)
     num_samples = raft.num_prompts * raft.samples_per_prompt
@@ -292,6 +297,7 @@ def logprob_passes(
         for collate_rows in _costliest_collations(num_prompts, machine, is_packed=is_packed):
             yield _halvable_pass(phase, model, rows, forward, collate_rows)
 
+    # Plan the log-probabilities for the loss or a KL penalty, then the anchor's predictions, and then the KL metric.
     if raft.kl_coefficient > 0 or any(needs.logprobs for needs in config.needs_of_phases):
         num_rows = config.reward.scoring_batch_size(on_gpu=False)
         num_prompts = math.ceil(num_rows / raft.samples_per_prompt)
@@ -408,6 +414,7 @@ def _with_short_responses(
     """Make one iteration's rows, with responses so short that ``num_rows`` rows fit ``--micro_batch_tokens``."""
     prompts = sorted(prompts[i % len(prompts)] for i in range(num_trained))[:MAX_SIMULATED_ROWS]
     prefix_length = common_prefix_length(prompts)
+    # A limit of 2,000 tokens and a shared prefix of 1,200 leave each of 8 rows 100 tokens, less a small margin.
     tokens_per_row = ((config.training.micro_batch_tokens or 0) - prefix_length) // num_rows - MIN_SHARED
     unshared_prompt_tokens = max(map(len, prompts)) - prefix_length
     length = min(config.sampling.output_max_length, max(1, tokens_per_row - unshared_prompt_tokens))
@@ -522,13 +529,15 @@ def largest_batches(
     if _any_two_share_long_prefix(longest, batching):
         longest = [_with_shared_prefix(row, prefix_length, number) for number, row in enumerate(longest, 1)]
         batching_of_longest = batching
+    # Drop rows while the others still reach the token limit. Rounding up is safe: 2,000 keeps 3 rows of 900 tokens.
     while token_limit and len(longest) > 1 and fills(longest[:-1], batching_of_longest, token_limit):
-        longest.pop()  # to be safe, the last row may exceed the limit
+        longest.pop()
     batches: list[Batch] = [batching_of_longest.collate(longest)]
     if batch_size == 1 or not _any_two_share_long_prefix(rows, batching):
         return batches
 
-    # Add each simulated batch that exceeds all batches so far in the cost for which it was chosen.
+    # ``costliest`` has one simulated batch for each of the three ``_batch_costs``. Add each batch that beats all
+    # batches so far in its own cost, such as the batch with the most targets if no other has as many.
     rows_per_step = training.rows_per_step(machine.num_processes)
     row_sizes = tuple(batching.size([row]) for row in rows)
     key = ("simulated steps", row_sizes, batch_size, rows_per_step, token_limit, isinstance(token_limit, SoftLimit))
@@ -565,6 +574,7 @@ def _costliest_micro_batches(
 
 def _batch_costs(batch: Batch) -> tuple[int, int, int]:
     """Return three costs of a batch: the keys that attention copies for a prefix tree, the tokens, and the targets."""
+    # A segment attends to itself and its ancestors. A prompt of 100 tokens with 2 responses of 10: [100, 110, 110].
     path_lengths: list[int] = []
     for segment in batch.tree or ():
         path_lengths.append(segment.length + (0 if segment.parent is None else path_lengths[segment.parent]))

@@ -83,7 +83,7 @@ from raft.stages.reward_pairs import with_spoiled
 from raft.stages.reward_setup import pair_reader, with_saved_max_length
 from raft.stages.sft_config import SFTConfig
 
-_Prompts = Sequence[Prompt] | int | None
+_Prompts = Sequence[Prompt] | int | None  # the prompts, or the tokens of the longest one, or None to read them
 
 
 def describe_run(config: Any, machine: Machine, data: Any = None, *, only_training: bool = False) -> RunParts:
@@ -117,6 +117,7 @@ def _sft_parts(config: SFTConfig, machine: Machine, encoded: Sequence[TokenRow] 
         rows = encode_rows(raw_rows, _template(config), train_on=flags.train_on, **options).rows
         return packed_chats(rows, flags.max_length) if flags.packing and flags.pack_conversations else rows
 
+    # Keep only the longest rows and a random sample. ``prefix_length`` counts the tokens that all rows start with.
     rows, prefix_length = cached_in_plan(
         ("rows", flags.max_length), lambda: rows_for_plan(encoded or encode(), PACKED, config.training)
     )
@@ -162,10 +163,11 @@ def _dpo_parts(config: DPOConfig, machine: Machine, encoded: Sequence[Preference
     batching = planned_batching(policy.module, machine, may_pack=flags.share_prompts)
     passes = preference_passes(pairs, config.loss, batching, policy, machine, prefix_length)
     measures_kl = config.kl.kl_num_responses and (flags.eval_dataset_path or flags.validation_split_percentage)
+    # LoRA needs no copy, because the policy without its adapter is the reference policy.
     if measures_kl and not (config.lora.use_lora or config.loss.reference_free):
         reference = _reference_policy(config, policy, is_offloaded=True, is_streamed=True)
         models.append(reference)
-        batch = batching.collate(dummy_rows(1, 1, config.kl.output_max_length))
+        batch = batching.collate(dummy_rows(1, 1, config.kl.output_max_length))  # one response to a one-token prompt
         passes.append(Pass("measuring", reference.role, batch, simulate_kl))
     return RunParts(models, passes, training_disk(config, policy.module, with_extras=True))
 
@@ -175,13 +177,14 @@ def _on_policy_parts(config: OnPolicyConfig, machine: Machine, prompts: _Prompts
     critics = [_critic(config)] if isinstance(config, PpoRunConfig) else []
     algorithm = Ppo(config) if isinstance(config, PpoRunConfig) else algorithm_of(cast(AlignConfig, config))
     check_signal(config)  # refuse flags that would leave nothing to learn from, as the run does
-    if not config.acting.environment:  # planning does not create the environment
+    if not config.acting.environment:  # with an environment, skip this check, because planning creates none
         check_discarding(config)
 
     # Describe the models.
     num_micro_batches = micro_batches_per_step(config, algorithm, machine.num_processes)
     policy = replace(_policy(config), num_micro_batches=num_micro_batches)
     rewards = _reward_models(config, policy)
+    # A copy of the reference policy always waits in host memory, unless the loss or a KL penalty needs it.
     penalizes_kl = algorithm.reads_reference or config.raft.kl_coefficient > 0
     references = []
     if needs_reference_copy(config, every_rank=penalizes_kl):  # as in ``load_reference`` of the run
@@ -235,7 +238,7 @@ def _longest_and_sampled_prompts(
     config: OnPolicyConfig, prompts: Sequence[Prompt] | int
 ) -> tuple[int, list[list[int]]]:
     """Return the length of the longest prompt, and the token IDs of random prompts that stand for one iteration."""
-    if isinstance(prompts, int):
+    if isinstance(prompts, int):  # only the length is known, so make one dummy prompt of that length
         return prompts, [[0] * prompts]
     sampled = Random(0).sample(prompts, min(len(prompts), config.raft.num_prompts, MAX_SIMULATED_ROWS))
     return max(len(prompt.tokens) for prompt in prompts), [prompt.tokens for prompt in sampled]
@@ -275,10 +278,11 @@ def _reward_models(config: OnPolicyConfig, policy: Model) -> list[Model]:
         settings = ModelConfig(model_name_or_path=spec.target, dtype=dtype, trust_remote_code=trust)
         base = spec.options.get("base", reward.reward_base_model)
         module = score_model(settings, base=base, flag=spec.flag)
-        role = f"reward {spec.name.removeprefix('reward_')}"  # a single one is named reward_model
+        role = f"reward {spec.name.removeprefix('reward_')}"  # "reward model" for the usual name, reward_model
         shares_base = lends_base(config) and not is_sharded and _shares_base(config, spec, base)
         is_offloaded = config.sharing.offload_reward_model and not shares_base
         model = Model(role, module, shares_base=shares_base, is_sharded=is_sharded, is_offloaded=is_offloaded)
+        # A decoder with 16-bit weights is loaded one weight at a time, which needs less host memory.
         return replace(model, loads_in_bf16=model.bytes_per_weight == 2 and has_score_head(module.classifier))
 
     judges = [replace(spec, name=f"judge {spec.name}") for spec in config.held_out.judges()]
