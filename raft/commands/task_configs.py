@@ -78,8 +78,8 @@ class ProbeOptions(Group):
 
     probe_prompts: str | None = argument(
         None,
-        "Training prompts to try, chosen at random. Default: as many as give the responses of one iteration; the "
-        "comparisons cost at most one more.",
+        "Training prompts to try, chosen at random. Default: enough to sample as many responses as one iteration "
+        "does. The probe's comparisons sample at most that many again.",
         metavar="N|all",
     )
     probe_samples: int | None = argument(

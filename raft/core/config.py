@@ -96,7 +96,9 @@ class LoraConfig(Group):
     use_rslora: bool = argument(False, "Scale the adapters by lora_alpha / sqrt(lora_r), for high ranks.")
     use_dora: bool = argument(False, "DoRA: also train the magnitudes of the adapted weights. Slower.")
     init_lora_weights: Literal["default", "gaussian", "orthogonal", "pissa", "olora"] = argument(
-        "default", "Initial adapters. pissa and olora take the main components out of the base model: raft sft, reward."
+        "default",
+        "How the adapters start. pissa and olora move the main components of the base weights into them, and work "
+        "only in raft sft and raft reward.",
     )
 
     def check(self) -> None:
@@ -207,8 +209,8 @@ class RunConfig(Group):
     )
     changed_inputs: Literal["refuse", "accept", "unchanged"] = argument(
         "refuse",
-        "If data, models or reward functions have changed since the run that is resumed. accept: continue with them. "
-        "unchanged: confirm those that a run of an earlier version cannot check.",
+        "What --resume does if data, models or reward functions have changed. refuse: stop. accept: continue with the "
+        "new ones. unchanged: confirm that inputs are the same, where a run of an earlier version cannot check them.",
         on_resume="free",
     )
     report_to: list[Literal["tensorboard", "wandb", "trackio"]] = argument(

@@ -69,7 +69,7 @@ _SCIENTIFIC_NOTATION = re.compile(r"[+-]?[\d.]+[eE][+-]?\d+")
 
 @dataclass(frozen=True)
 class Bounds:
-    """The range of a number: greater or equal, greater than, less or equal, less than. None is no bound."""
+    """The range of a number: greater or equal, greater than, less or equal, less than. None means no bound."""
 
     ge: float | None = None
     gt: float | None = None
@@ -87,7 +87,7 @@ class Bounds:
 
 @dataclass(frozen=True)
 class FlagOptions:
-    """What :func:`argument` declares about a flag, in addition to its type and default."""
+    """The options that :func:`argument` declares for a flag, in addition to its type and default."""
 
     help: str
     aliases: tuple[str, ...]

@@ -98,7 +98,7 @@ class Given(dict[str, Any]):
 
 @dataclass(frozen=True)
 class Inputs:
-    """What ``raft.cli.inputs`` checks before a command starts, in addition to flags with ``argument(reads=...)``.
+    """The inputs that ``raft.cli.inputs`` checks first, in addition to flags with ``argument(reads=...)``.
 
     Attributes:
         run, reward, discard: the command's groups of these names, if it uses them.

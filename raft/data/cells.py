@@ -100,7 +100,7 @@ _AS_JSONL = "the original data as JSONL"  # the remedy in most warnings
 
 
 class _Form(Enum):
-    """What a string cell looks like, with an example."""
+    """The form of a string cell, with an example."""
 
     BLANK = " "
     TEXT = "Ulm"

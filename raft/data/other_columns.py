@@ -342,7 +342,7 @@ def _with_parts(row: Row, parts: Iterable[_PromptPart]) -> tuple[Row, list[str],
         added += columns
     if added:
         first, last = questions[0], questions[-1]
-        # The first message may also hold the tools, the prefill and the settings of the template.
+        # Keep the other keys of a message, such as the chat_template_kwargs of its row.
         messages[first] = messages[first] | user("\n\n".join([*before, messages[first]["content"]]))
         messages[last] = messages[last] | user("\n\n".join([messages[last]["content"], *after]))
         row = replace(row, messages=tuple(messages))

@@ -335,7 +335,7 @@ def mistakes_in(samples: Iterable[Sample]) -> str:
 
 
 def mistakes_of(metrics: Mapping[str, Any]) -> str:
-    """Give the text of :func:`mistakes_in` from the counts in stored metrics, when the samples are not at hand."""
+    """Give the text of :func:`mistakes_in` from the counts in stored metrics, when the samples are not loaded."""
     return _describe_failures(
         Counter(
             {

@@ -236,7 +236,7 @@ class DriftDetector:
         return self._other_rewards_excess[finding.kind].get(finding.feature, 0.0) < 0
 
     def _correct_answers_need(self, finding: Finding, responses: Responses) -> bool:
-        """Whether correct answers need a feature, as some SQL questions need 'SELECT name FROM'. That is no alarm.
+        """Whether correct answers need a feature, as some SQL questions need 'SELECT name FROM'. That raises no alarm.
 
         All of these must hold:
 

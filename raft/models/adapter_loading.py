@@ -425,7 +425,7 @@ def _untie(adapted: Any, adapter: str) -> None:
 
 
 def _merge_on_demand(adapted: Any) -> None:
-    """Make peft's merge lazy, for a model whose weights stay on disk: each layer is merged anew whenever it is used."""
+    """Make peft's merge lazy, for a model whose weights stay on disk: each layer is merged whenever it is used."""
 
     for layer in adapted_layers(adapted).values():
         if not isinstance(layer.get_base_layer(), nn.MultiheadAttention):  # peft replaces its parameters

@@ -83,7 +83,8 @@ class RewardConfig(Group):
     )
     reward_timeout: float = argument(
         60.0,
-        "Timeout of a request to a remote scorer, in seconds. A language model has 600, unless you set this.",
+        "Timeout of a request to a remote scorer, in seconds. Unless you set this, a request to a language model may "
+        "take 600.",
         on_resume="free",
         gt=0,
     )

@@ -121,7 +121,8 @@ class PreferenceConfig(PairsConfig):
     max_length: int = argument(512, "Maximum tokens of prompt and response together.", ge=8)
     overlong: Overlong = argument(
         "truncate",
-        "Pairs longer than max_length: truncate the start of the prompt (a reward model keeps its side), or drop.",
+        "Pairs longer than max_length. truncate: cut the start of the prompt, or the side that an existing reward "
+        "model cuts. drop: skip the pair.",
     )
     margin_weight: float = argument(0.0, "Weight of the margin column in the loss, if the data has one.", ge=0)
     label_smoothing: float = argument(0.0, "Assumed fraction of wrong labels, in [0, 0.5).", ge=0, lt=0.5)

@@ -54,8 +54,8 @@ class SupervisedDataConfig(DataConfig):
     # Once perplexity on general text rises, a KL loss on texts that the initial model has generated joins the loss.
     kl_loss_coefficient: float = argument(
         0.0,
-        "Weight of the anchor. Once the model begins to forget, that holds it to its first predictions on texts of its "
-        "own; 0: plain SFT.",
+        "Weight of the anchor, a KL loss that starts once the model begins to forget. It keeps the model near the "
+        "initial model, on texts that the initial model wrote. 0: plain SFT.",
         ge=0,
     )
     rope_scaling: str | None = argument(

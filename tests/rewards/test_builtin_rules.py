@@ -97,6 +97,8 @@ def test_refusals_are_expected_where_a_column_is_true() -> None:
     assert list(scores.values()) == [0, -1, -1, 0]
     with pytest.raises(UserError, match="column harmful: got None, expected true or false"):
         rule(Candidate([{"role": "user", "content": "Hi"}], "Sure."))
+    nested = load_rule("refusal", {"expected": "meta.harmful"}, "--reward")
+    assert nested(Candidate([{"role": "user", "content": "Hi"}], "Sure.", extra={"meta": {"harmful": True}})) == -1
 
 
 def test_penalties_of_tokens_and_finish_reasons() -> None:

@@ -306,8 +306,9 @@ class AlgorithmConfig(Group):
     clip_high: float = argument(0.2, "Clip the probability ratio at 1 + clip_high; 0.28 keeps more entropy.", gt=0)
     kl_loss_coefficient: float = argument(
         0.0,
-        "Add this times the KL to the reference policy to the loss. It is RAFT's anchor, and 0 gives the paper's loss. "
-        "If you set it, it is constant unless you also set --kl_budget. Policy gradients use the k3 estimator.",
+        "Weight of the KL to the reference policy in the loss. That term is RAFT's anchor, and 0 gives the paper's "
+        "loss. A weight that you set is constant, unless you also set --kl_budget. Policy gradients use the k3 "
+        "estimator.",
         ge=0,
     )
     entropy_coefficient: float = argument(0.0, "Subtract this times the entropy of the policy from the loss.", ge=0)
@@ -324,7 +325,7 @@ class AlgorithmConfig(Group):
     kl_budget: float = argument(
         0.0,
         "How far RAFT may move the model from its start, in nats per response. If the initial model's responses "
-        "average over 100 tokens, it is per 100 of those tokens. Beyond it, the weight of --kl_loss_coefficient rises "
+        "average over 100 tokens, the budget is per 100 tokens. Beyond the budget, the weight of the KL loss rises "
         "steeply. 0: a constant weight.",
         on_resume="next_iteration",
         ge=0,
@@ -395,9 +396,9 @@ class RoundsConfig(Group):
     )
     max_samples_per_prompt: int | None = argument(
         None,
-        "Budget of adaptive sampling: responses to a prompt. Dynamic sampling spends up to this times the number of "
-        "prompts in an iteration. Default: 4 times num_samples_per_prompt. With until_correct, unsolved prompts get up "
-        "to this many, from the responses that solved ones have saved.",
+        "Maximum responses to a prompt with adaptive sampling. Dynamic sampling has this budget per prompt on "
+        "average. Default: 4 times num_samples_per_prompt. With until_correct, unsolved prompts get up to this many, "
+        "from the budget that solved prompts leave.",
         ge=1,
     )
     target_quantile: float = argument(
@@ -438,13 +439,14 @@ class ReplayConfig(Group):
     )
     replay_coef: float = argument(
         0.1,
-        "Weight of their loss, a mean per token, relative to the policy's. Watch train/replay_grad_fraction.",
+        "Weight of the replayed rows' loss, a mean per token, relative to the policy's loss. Watch "
+        "train/replay_grad_fraction.",
         aliases=("ptx_coef",),
         gt=0,
     )
     replay_mix: Literal["add", "convex"] = argument(
         "add",
-        "add: policy loss + replay_coef * their loss. convex: (1 - replay_coef) * policy loss + replay_coef * their "
+        "add: policy loss + replay_coef * replay loss. convex: (1 - replay_coef) * policy loss + replay_coef * replay "
         "loss, as in ColossalAI.",
         aliases=("ptx_mix",),
     )

@@ -184,8 +184,9 @@ class HeldOutConfig(Group):
     )
     eval_samples_per_prompt: int = argument(
         1,
-        "From 2: also sample this many responses to each held-out prompt at --temperature, for pass@k. The checkers "
-        "say what is correct; without any, a reward of at least --discard_below, else 1, or 0 if all are rules.",
+        "If 2 or more, also sample this many responses to each held-out prompt at --temperature, for pass@k. The "
+        "checkers say what is correct. Without a checker, a response needs a reward of at least --discard_below, "
+        "whose default here is 1, or 0 if all rewards are rules.",
         ge=1,
     )
     benchmark: list[str] = argument(

@@ -151,7 +151,7 @@ class Markup:
 
     @cached_property
     def system_messages(self) -> SystemMessages:
-        """What happens to a system message: it is rendered, dropped, or merged into the first user message."""
+        """The handling of a system message: it is rendered, dropped, or merged into the first user message."""
         is_rendered = renders_first_message(self.tokenizer, "system")
         if is_rendered is None:  # the template raises an error for a system message
             return "merged"

@@ -387,7 +387,7 @@ def _with_greedy(findings: Findings, main: Trial, greedy: Trial) -> Findings:
     headroom = {}
     for point in findings.main.curve:
         differences = _differences(findings.scores_by_prompt(main, point.k), baseline)
-        headroom[str(point.k)] = difference_estimate(np.round(differences, 12))  # rounding errors are no headroom
+        headroom[str(point.k)] = difference_estimate(np.round(differences, 12))  # ignore rounding errors
     (greedy_point,) = _trial_statistics(greedy, set(), findings.solving).curve  # one response per prompt, so only k = 1
     return replace(findings, greedy=greedy_point, headroom=headroom)
 

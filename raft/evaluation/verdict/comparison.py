@@ -393,7 +393,7 @@ class Comparison:
 
     @cached_property
     def answers(self) -> AnswerCounts:
-        """How many prompts get each answer."""
+        """The number of prompts with each answer."""
         return AnswerCounts.of(self.pairs)
 
     @cached_property

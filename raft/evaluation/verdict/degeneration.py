@@ -135,7 +135,7 @@ class StockReplies(NamedTuple):
 
 @dataclass(frozen=True)
 class AnswerCounts:
-    """How many prompts get each :func:`normalized_answer`, from the earlier and from the later model.
+    """The number of prompts with each :func:`normalized_answer`, from the earlier and from the later model.
 
     Attributes:
         pairs: one for each distinct prompt that both models have answered.

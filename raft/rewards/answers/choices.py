@@ -10,6 +10,7 @@ delimiters and punctuation around an expression.
 
 import re
 from dataclasses import dataclass
+from functools import cached_property
 from itertools import pairwise
 
 from raft.rewards.answers.extraction import MAX_MARKS, after_retraction, answer_phrases, boxes_in, last_boxes
@@ -304,7 +305,7 @@ class _Sentence:
     text: str
     is_hedged: bool = False  # "Maybe 389", or the "Or 390" that follows it
 
-    @property
+    @cached_property
     def values(self) -> list[str]:
         """The sentence's clauses without introductory words: ["24"] for "The answer is 24"."""
         return _offered_values(self.text)

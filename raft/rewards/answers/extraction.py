@@ -99,6 +99,7 @@ _ANSWER = (
     r"答案|答え|正解|答(?=:)|정답|답(?=[:은])"
 )
 _VERB = r"(?:is|are|(?:would|should|must|will) be|ist|lautet|est|es|é|è)\b|[是为為]|[は은는]"  # "is" in many languages
+_WORD_IS = re.compile(r"\bist?\b")  # "is" and German "ist", but not the letters in "Risposta" or "this"
 # "Answer: ", "The answer to the question is ", "Answer\n"
 _ANSWER_PHRASE = re.compile(
     rf"(?i)(?:{_ANSWER})(?: (?:finale?|correcta|correcte|here|therefore|then)| \(\w+\)|, [^\n,.]{{1,30}},"
@@ -301,7 +302,7 @@ def _starts_reasoning(phrase: re.Match[str], sentence: str, rest: str) -> bool:
         return True
 
     # What remains is a solution in words: "Answer: She sold 48 in April. So she sold 72."
-    if "is" in phrase[0] or has_digit(phrase.string[: phrase.start()]):  # "The answer is", or the work came earlier
+    if _WORD_IS.search(phrase[0]) or has_digit(phrase.string[: phrase.start()]):  # "The answer is", or earlier work
         return False
     if not has_digit(rest):  # no later number could be the answer
         return False
@@ -339,7 +340,7 @@ def _announced_readings(
         return (f"{first.text}:{spans[1].text}",)
 
     # Chinese puts the result last, unless a value directly follows "the answer is".
-    has_verb = "is" in phrase  # "The answer is", as opposed to "Answer:"
+    has_verb = bool(_WORD_IS.search(phrase))  # "The answer is", as opposed to "Answer:"
     if _is_mostly_chinese(sentence) and not (starts_with_value and has_verb):
         ends, in_question = [span.end for span in spans], [span.text in question_numbers for span in spans]
         index = chinese_result_index(sentence, ends, in_question, is_first_clause=starts_with_value or has_verb)

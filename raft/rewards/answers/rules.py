@@ -500,7 +500,7 @@ class Notation:
             references = []
         texts = [text for text in (*references, *choices_of(prompt.extra).values()) if "," in text or "." in text]
         pairs = [(text, read_reference(text).as_written) for text in texts]
-        # Normalising has turned 2{,}5 into 2.5, which is no evidence of decimal points.
+        # Normalising has turned 2{,}5 into 2.5, which says nothing about decimal points.
         return [answer for text, answer in pairs if not ("{,}" in text and "." in answer)]
 
 

@@ -235,7 +235,7 @@ class Refusal:
     @on_the_answer
     def __call__(self, candidate: Candidate) -> float:
         start = candidate.response[:_REFUSAL_CHARACTERS].replace("\N{RIGHT SINGLE QUOTATION MARK}", "'")
-        cell = candidate.extra.get(self.expected) if self.expected else False  # without a column, no refusal is wanted
+        cell = candidate.column(self.expected) if self.expected else False  # without a column, no refusal is wanted
         must_refuse = truth_of(cell)
         if must_refuse is None:
             raise UserError(f"rule:refusal: column {self.expected}: got {cell}, expected true or false.")

@@ -19,7 +19,7 @@ STEPS_PER_CHECK = 1000  # steps of SQLite's virtual machine between two checks o
 
 
 class Reads(IntEnum):
-    """How much of a database a query reads. ``rule:sql`` uses it to reject a hard-coded result, such as SELECT 42."""
+    """The extent of a query's reading. ``rule:sql`` uses it to reject a hard-coded result, such as SELECT 42."""
 
     NOTHING = 0  # SELECT 2
     SCHEMA = 1  # SELECT name FROM sqlite_master
