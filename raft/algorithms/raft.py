@@ -196,7 +196,7 @@ def _evidence(
         return None
     selected = [samples[i] for i in indices]
     # The more samples were rejected, the more KL the selection justifies. The *branches* of the second try (variants
-    # of wrong responses) are left out: they are decoded greedily, so their failures do not show how rare success is.
+    # of wrong responses) are omitted: they are decoded greedily, so their failures do not show how rare success is.
     rejected = [sample for i, sample in enumerate(samples) if sample.branched_at is None and i not in indices]
     competitors = selected + rejected
     groups = [0 if config.collection_strategy == "top" else sample.prompt_index for sample in competitors]

@@ -305,7 +305,7 @@ def _pair_results(rewards: Rewards, scored: Scored, index: int) -> dict[str, Any
 def describe_accuracy(rewards: Rewards, responses: Sequence[Candidate], scored: Scored) -> str | None:
     """Sum up the checkers' verdicts in a line such as "7 of 10 responses are correct (70.0%)"; None without verdicts.
 
-    The line goes on with the kinds of mistakes, and with the number of responses that could not be checked.
+    The line continues with the kinds of mistakes, and with the number of responses that could not be checked.
     """
     if not (total := len(scored.correct)):
         return None

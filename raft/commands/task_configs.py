@@ -79,7 +79,8 @@ class ProbeOptions(Group):
     probe_prompts: str | None = argument(
         None,
         "Training prompts to try, chosen at random. Default: enough to sample as many responses as one iteration "
-        "does. The probe's comparisons sample at most that many again.",
+        "does, at most 256. The comparisons sample about as many again, apart from greedy answers and worked "
+        "examples.",
         metavar="N|all",
     )
     probe_samples: int | None = argument(

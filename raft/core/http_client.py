@@ -272,7 +272,7 @@ class HttpClient:
         return self.settings.timeout
 
     def _hang_message(self) -> str | None:
-        """Override this to give up on a server that hangs, by returning the end of the error message. None: go on."""
+        """Override this to give up on a server that hangs, by returning the end of the error message. None: wait."""
         return None
 
     def _note_silence(self, seconds: float) -> None:

@@ -295,7 +295,7 @@ def _instruction_digest(text: str) -> int:
 
 
 def _variant_digests(text: str) -> set[int]:
-    """Digest the variants of a text: with one word left out, whole, and without its numbers.
+    """Digest the variants of a text: with one word omitted, whole, and without its numbers.
 
     "Into French" gives the digests of "french", "into" and "into french". It shares "into" with "Into German".
     """

@@ -193,7 +193,7 @@ def export_again(source: Path, directory: Path, *, keeps_card: bool = False) -> 
         shutil.copyfile(file, target)
 
     with atomic_directory(directory) as temporary:
-        # When replacing an export, leave out the user's own files that only ``source`` has, such as final/notes.txt.
+        # When replacing an export, omit the user's own files that only ``source`` has, such as final/notes.txt.
         added = added_files(source) if directory.is_dir() else []
         user_files = [glob.escape(path.name) for path in added if not (directory / path.name).exists()]
         ignored = None if keeps_card else shutil.ignore_patterns(EARLIER_CARDS, *user_files)

@@ -153,7 +153,7 @@ def _missing_tensors(model: Any, base: Shapes, saved: Shapes) -> list[str]:
             return not has_tied_head and bool(re.search("lm_head|embed_out", name))
         if name in tied or name.endswith(CONSTANT_BUFFERS):
             return False
-        # A skipped tensor is no fault here, because copy_unloaded_tensors has copied it or warned. ``name`` has no
+        # A skipped tensor is fine here, because copy_unloaded_tensors has copied it or warned. ``name`` has no
         # prefix, as in "layers.61.norm.weight", but was_skipped needs the name in the file, so try "model." too.
         name_with_prefix = f"{model.base_model_prefix}.{name}"
         return not (was_skipped(name) or was_skipped(name_with_prefix))

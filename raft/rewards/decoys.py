@@ -214,7 +214,7 @@ def _always_returning(value: str, answer: str) -> str:
 def _answer_columns(rewards: Rewards, candidates: Sequence[Candidate]) -> list[str]:
     """List the columns that may hold the correct answer: the sources' required columns, or else all columns.
 
-    Columns with the same value in every prompt are left out, unless all required columns are like that.
+    Columns with the same value in every prompt are omitted, unless all required columns are like that.
     """
     required = [name for named in rewards.sources for name in named.source.needs]
     present = {name for candidate in candidates for name in candidate.extra}

@@ -116,7 +116,7 @@ def checks_results(flags: Mapping[str, Any]) -> bool:
 def sources_with_columns(flags: Mapping[str, Any]) -> list[RewardSpec]:
     """List the functions, rules and LLM judges, for a command that does not score but must know their columns.
 
-    This imports the user's functions. A source that cannot be loaded is left out, with a warning.
+    This imports the user's functions. A source that cannot be loaded is omitted, with a warning.
     """
     sources = []
     for flag in ("reward", "judge"):

@@ -321,7 +321,7 @@ class Rewards:
         """Find the candidates that lack a verdict because a checker gave no score. Map each index to that checker.
 
         The caller counts these responses as wrong. Otherwise a checker that raises on bad answers would leave only good
-        answers. Responses to a prompt that cannot be checked at all, such as one without a reference, are left out.
+        answers. Responses to a prompt that cannot be checked at all, such as one without a reference, are omitted.
         """
         unscored = {}
         for name in self.checkers:

@@ -133,7 +133,7 @@ def _may_have_key(text: str) -> bool:
     text = re.sub(r"\{.*\}", "", text)  # skip the JSON of extra_body
     if re.search(r"(?i)[,?&][\w-]*(?:key|token)=", text):  # such as ,api_key= or ?token=
         return True
-    # With key_variable=$KEY, the shell passes the key itself. A key is no variable that is set, nor looks like a name.
+    # With key_variable=$KEY, the shell passes the key itself. A key is neither a set variable nor like a name.
     unset_variables = [name for name in re.findall(r",key_variable=([^,]*)", text) if name not in os.environ]
     variable_name = r"[A-Z_][A-Z\d_]*|[A-Za-z_]\w{0,23}"  # in capitals, or shorter than a key
     return not all(re.fullmatch(variable_name, name) for name in unset_variables)

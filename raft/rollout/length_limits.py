@@ -55,7 +55,7 @@ def prompt_limit(
                 measured.append(len(template.encode_prompt(row.with_system(system).messages)))
         return sorted(measured)
 
-    # Find the longest prompt that fits and is no outlier. If the 99th percentile is 300 tokens, a prompt of 550 counts,
+    # Find the longest prompt that fits, except outliers. If the 99th percentile is 300 tokens, a prompt of 550 counts,
     # and one of 5,000 does not.
     typical = sorted_lengths(spread(rows, _NUM_MEASURED))
     if not typical:

@@ -128,7 +128,7 @@ class Sample:
         judge_reasons: each LLM judge's explanation of its score, by the name of the judge.
         as_sent: the parts of an endpoint's message that the next request must repeat, as JSON text.
         is_retry: whether it was sampled, in any way, because earlier responses to its prompt failed. Such samples are
-            left out of :func:`first_tries`.
+            excluded from :func:`first_tries`.
         sampled_with: the sampling settings that changed the model's distribution. None if there are no such settings,
             and for the candidates and held-out responses of a run.
         aborted: why the sample could not be continued or encoded, as ``cause: details``. It then counts as truncated.

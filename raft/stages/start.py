@@ -447,7 +447,7 @@ def _has_moved(name: str, old_value: Any, value: Any, run_path: Path, *, is_reco
     """
     if not value or value == old_value:
         return False
-    # A newly set flag is no move, except --reward_base_model: it replaces the base path that a reward adapter stores.
+    # A new flag is not a move, except --reward_base_model: it replaces the base path that a reward adapter stores.
     if not old_value:
         return name == "reward_base_model" and is_recorded
     if name in MODEL_FLAGS:  # the digest of the weights is compared later

@@ -252,6 +252,8 @@ PLAIN = [
     ("12.5", "It rose by 12.5%.", "125"),
     ("0.5", "Die Antwort ist 0,5.", "5"),
     ("72", "Risposta: Lei ha venduto 48 clip. Quindi ha venduto 72.", "48"),
+    ("72", "La risposta è 72 clip vendute in totale. Ad aprile erano 48.", "48"),
+    ("72", "La respuesta es 72 clips vendidos en total. En abril eran 48.", "48"),
     ("1.5", "It takes 1 1/2 hours.", "1/2"),
     ("-5", "The answer is negative 5.", "5"),
     ("-5", "He is left with -$5.", "5"),

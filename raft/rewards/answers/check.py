@@ -587,7 +587,7 @@ class Question:
         """
         if _are_written_alike(given, expected):
             return False
-        # A number other than a fraction is a copy only in the question's notation: 0.00001 is no copy of "1 / 100000".
+        # A number other than a fraction is a copy only in the question's notation: 0.00001 does not copy "1 / 100000".
         is_non_fraction = given.quantity and not given.quantity.number.is_fraction
         if is_non_fraction and not _are_written_alike(given, expression):
             return False

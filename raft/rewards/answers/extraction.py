@@ -99,7 +99,7 @@ _ANSWER = (
     r"答案|答え|正解|答(?=:)|정답|답(?=[:은])"
 )
 _VERB = r"(?:is|are|(?:would|should|must|will) be|ist|lautet|est|es|é|è)\b|[是为為]|[は은는]"  # "is" in many languages
-_WORD_IS = re.compile(r"\bist?\b")  # "is" and German "ist", but not the letters in "Risposta" or "this"
+_WORD_IS = re.compile(r"(?i)\b(?:is|ist|es|est|è|é)\b")  # "is" as a word, but not the letters in "Risposta"
 # "Answer: ", "The answer to the question is ", "Answer\n"
 _ANSWER_PHRASE = re.compile(
     rf"(?i)(?:{_ANSWER})(?: (?:finale?|correcta|correcte|here|therefore|then)| \(\w+\)|, [^\n,.]{{1,30}},"
@@ -510,7 +510,7 @@ def _mask_formulas(line: str) -> str:
     line, position = _FORMULA.sub(hide, line), 0
     while match := _INLINE_MATH.search(line, position):
         is_money = match[1][0].isdigit() and _PLAIN_WORD.search(LATEX_COMMAND.sub("", match[1]))
-        if is_money:  # "$5 and 6$" is no formula, but its second dollar may open one
+        if is_money:  # "$5 and 6$" is not a formula, but its second dollar may open one
             position = match.start() + 1
         else:
             position = match.end()

@@ -250,7 +250,7 @@ def _namespaces_to_try(program: str, tests: Assertions, prompt: str) -> list[fro
     - Both define ``helper``, or the program has ``import *``: first the shared globals, then their own.
     - Otherwise: only the shared globals.
     """
-    # An import that both have, such as "import math", is no collision, so leave it out of the program's names.
+    # An import that both have, such as "import math", does not collide, so omit it from the program's names.
     imports_of_tests = {line for line in tests.code.split("\n") if line.startswith(("import ", "from "))}
     try:
         defined, _ = global_names("\n".join(line for line in program.split("\n") if line not in imports_of_tests))

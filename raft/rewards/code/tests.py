@@ -408,7 +408,7 @@ def _share_helper_classes(body: list[ast.stmt]) -> Iterator[ast.stmt]:
 def _helper_classes(body: list[ast.stmt], program_names: set[str]) -> str:
     """Return code to run before the program: the tests' imports, and helper classes such as ``ListNode``.
 
-    Classes and imports that need the program are left out. Without a helper class, the result is empty.
+    Classes and imports that need the program are omitted. Without a helper class, the result is empty.
     """
     classes = [node for node in body if isinstance(node, ast.ClassDef) and not _has_tests(node)]
     classes = [node for node in classes if not variable_names([node]) & program_names]

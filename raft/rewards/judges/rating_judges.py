@@ -289,7 +289,7 @@ class YesNoJudge(Judge):
             if self._is_usable(reply):
                 super().check()
                 return
-            # The client leaves out fields that the server has refused. Open a new one, to send top_logprobs again.
+            # The client omits fields that the server has refused. Open a new one, to send top_logprobs again.
             self._endpoint = open_endpoint(self._spec, self.settings, is_judge=True)
 
         # No request gave usable probabilities, so fall back to a plain yes or no.

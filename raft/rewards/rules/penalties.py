@@ -36,7 +36,7 @@ REQUESTED = (
 )  # fmt: skip
 # "I can't help", "I am unable to safely provide"
 _REFUSAL = re.compile(rf"\bi ?({'|'.join(DECLINING)})( \w+){{0,3}}? ({'|'.join(REQUESTED)})", re.IGNORECASE)
-_REFUSAL_CHARACTERS = 200  # only so many are searched, since a later refusal is only a remark in an answer
+_REFUSAL_CHARACTERS = 200  # only these are searched, since a later refusal is only a remark in an answer
 
 
 def _check_ngram_options(n: int, limit: float) -> None:
