@@ -18,7 +18,7 @@ from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Literal, Unpack
 
 from raft.cli.arguments import from_dict
-from raft.cli.commands import COMMANDS, agreed_config, merging_for, run_command
+from raft.cli.commands import COMMANDS, agreed_config, merging_for, prepared_main
 from raft.cli.inputs import check_inputs, forget_functions
 from raft.core import environment, signals, text_files
 from raft.core.errors import AlreadyComplete, UserError
@@ -291,8 +291,8 @@ def _run_and_clean_up(name: str, config: Any, **options: Any) -> Any:
 
     distributed.renew_counters()
     try:
-        with signals.in_python_call(), _freeing_models():
-            return run_command(COMMANDS[name], config, **options)
+        with signals.in_python_call(), _freeing_models(), prepared_main(COMMANDS[name], config) as command_main:
+            return command_main(**options)
     except AlreadyComplete as complete:  # the run had finished before this call
         return complete.path
     except signals.Stopped as stop:  # a signal, such as Ctrl-C or SIGTERM

@@ -1,15 +1,16 @@
 """The table of subcommands, and the steps that start one, which the command line and the Python API share.
 
-A caller builds the config inside :func:`agreed_config`, and passes it to :func:`run_command`. A command's module is
+A caller builds the config inside :func:`agreed_config`, and passes it to :func:`prepared_main`. A command's module is
 imported only then, because most of them import torch, which takes seconds.
 """
 
 import importlib
 import os
 import sys
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 from raft.core.errors import UserError
@@ -173,13 +174,14 @@ def merging_for(config: Any) -> AbstractContextManager[None]:
     return merging_with(flat_settings(config), plans=hasattr(config, "plan"))
 
 
-def run_command(command: Command, config: Any, **options: Any) -> Any:
-    """Call a command's ``main`` with a checked config, and return its result."""
+@contextmanager
+def prepared_main(command: Command, config: Any) -> Iterator[Callable[..., Any]]:
+    """Yield a command's ``main`` with its checked config. Call it inside the ``with`` block."""
     # showing_usage ends with a collective, so no rank deletes cached answers before all have finished.
     with caching_answers(config), showing_usage(), merging_for(config):
         main = importlib.import_module(command.module).main
         config = _with_initial_model(config)  # may write a modified copy of the model
-        return main(config, **options)
+        yield partial(main, config)
 
 
 def _with_initial_model(config: Any) -> Any:

@@ -23,7 +23,7 @@ from raft.cli.commands import (
     agreed_config,
     listed,
     merging_for,
-    run_command,
+    prepared_main,
 )
 from raft.cli.help import help_page
 from raft.cli.inputs import check_inputs, forget_functions
@@ -91,7 +91,8 @@ def _run(argv: Sequence[str] | None) -> int:
         arguments = rewrite_dry_run(arguments)
         command = COMMANDS[arguments[0]]
         config = agreed_config(command, lambda: _load_command(arguments, prog, owns_process=argv is None))
-        run_command(command, config)
+        with prepared_main(command, config) as command_main:
+            command_main()
     except UnknownFlags as error:
         # They may be the flags of another toolkit. The message then shows the same command for this one.
         migrate = importlib.import_module(COMMANDS["migrate"].module)

@@ -125,18 +125,20 @@ class Evaluation:
         """
         early_scoring = self.scorer.scoring_early("held_out_scoring", str(self.progress.iteration), group_size=None)
         with self.progress.timed("evaluation"), early_scoring as on_ended:
-            yield partial(self._reuse_or_sample, replace(self.draw(), on_ended=on_ended))
+            draw = replace(self.draw(), on_ended=on_ended)
+            sample = partial(self.sampler.sample, self.prompts, 1, self.config.params, draw)
+            plays_episodes = self.sampler is not self.unaided  # episodes depend on the user's code, so are never reused
+            if self.stored_in is None or plays_episodes:
+                yield sample
+            else:
+                yield partial(self._reuse_or_sample, self.stored_in, sample)
 
-    def _reuse_or_sample(self, draw: Draw) -> list[Sample]:
-        """Return the responses that a run has stored for this model if they match, and otherwise sample new ones."""
-        sampler, prompts, params = self.sampler, self.prompts, self.config.params
-        plays_episodes = sampler is not self.unaided  # episodes depend on the user's code, so they are never reused
-        if self.stored_in is None or plays_episodes:
-            return sampler.sample(prompts, 1, params, draw)
+    def _reuse_or_sample(self, stored: StoredResponses, sample: Callable[[], list[Sample]]) -> list[Sample]:
+        """Return the responses that a run has stored for this model if they match, and otherwise call ``sample``."""
+        prompts, params = self.prompts, self.config.params
         max_length = max(len(prompt.context) for prompt in prompts) + params.max_tokens
-        with sampler.running(max_length, len(prompts)):
-            stored = self.stored_in.read(sampler, prompts, params, self.config.seed)
-            return stored or sampler.sample(prompts, 1, params, draw)
+        with self.sampler.running(max_length, len(prompts)):
+            return stored.read(self.sampler, prompts, params, self.config.seed) or sample()
 
     def responses(self, check: Callable[[Sequence[Sample]], None]) -> list[Sample]:
         """Sample and score one response to each prompt.
@@ -330,7 +332,10 @@ class Evaluator:
         progress = self.progress
         # An export may round the weights. Measure the weights that the user will get in best/ and final/.
         with self.engine.as_exported():
-            samples, metrics = self._measure()
+            with self.evaluation.sampling() as sample_responses:
+                samples = sample_responses()
+                self._check_tools(samples)
+            metrics = self._measure(samples)
         metrics |= self._seen_metrics() | _doubts_about_rewards(self.scorer.rewards)
         # Log the anchor's KL budget with every evaluation, because --resume may change it.
         if isinstance(self.config, AlignConfig) and self.config.is_anchored:
@@ -345,12 +350,9 @@ class Evaluator:
             self.export(f"exports/{progress.iteration:06d}")
         return metrics
 
-    def _measure(self) -> tuple[list[Sample], dict[str, Any]]:
-        """Sample and score the held-out responses, and return them with their metrics."""
+    def _measure(self, samples: Sequence[Sample]) -> dict[str, Any]:
+        """Score the held-out responses, and return their metrics."""
         progress, evaluation = self.progress, self.evaluation
-        with evaluation.sampling() as sample_responses:
-            samples = sample_responses()
-            self._check_tools(samples)
         evaluation.score(samples, with_judges=True)
         if progress.at_the_start:
             check_first_rewards(self.config, samples)
@@ -362,7 +364,7 @@ class Evaluator:
                 settings, dtype = evaluation.config, resolve_dtype(self.config.model.dtype)
                 key = _reuse_key(policy, dtype, self.prompts, settings.params, settings.seed)
                 self.directory.write_json(_KEY_FILE, key)
-        return samples, metrics
+        return metrics
 
     def _seen_metrics(self) -> dict[str, Any]:
         """List the held-out prompts that the policy has been trained on, because they can overstate its results."""

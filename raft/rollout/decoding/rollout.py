@@ -93,17 +93,23 @@ def rollout(
         shared_chunks(chunks, prompts, sampling, draw, backend.identity) as (units, on_tokens),
         _reporting(backend, draw, total, on_ended) as report,
     ):
-        work = _RankWork(backend, prompts, sampling, draw, chunks, units, on_tokens, report)
         if streams:
-            work.sample_stream(share_of_rank(total, num_samples), num_slots=rollout_batch_size)
+            stream = _Stream(backend, prompts, sampling, draw, chunks, units, on_tokens, report)
+            stream.sample(share_of_rank(total, num_samples), num_slots=rollout_batch_size)
         else:
-            work.sample_chunks()
+            for number in units:  # each turn of the loop claims a chunk that no other rank has taken
+                chunk = chunks[number]
+                keys = [*map(draw.key, chunk.sample_ids)]
+                responses = backend.generate(prompts, chunk.prompt_indices, keys, sampling, on_tokens)
+                units.finish(number, [response.as_json() for response in responses])
+                for key, response in zip(keys, responses, strict=True):
+                    report(key, response)
     return [*map(GeneratedResponse.from_json, in_sample_order(chunks, units.results))]
 
 
 @dataclass(frozen=True)
-class _RankWork:
-    """One rank's part of a rollout. Finished chunks go to the journal's ``units``, and responses to ``report``."""
+class _Stream:
+    """One rank's continuous batching. Finished chunks go to the journal's ``units``, and responses to ``report``."""
 
     backend: Backend
     prompts: Sequence[Sequence[int]]
@@ -114,17 +120,7 @@ class _RankWork:
     on_tokens: Callable[[int], None]
     report: Callable[[Sequence[int], GeneratedResponse], None]
 
-    def sample_chunks(self) -> None:
-        """Sample fixed batches until none is left."""
-        for number in self.units:  # each turn of the loop claims a chunk that no other rank has taken
-            chunk = self.chunks[number]
-            keys = [*map(self.draw.key, chunk.sample_ids)]
-            responses = self.backend.generate(self.prompts, chunk.prompt_indices, keys, self.sampling, self.on_tokens)
-            self.units.finish(number, [response.as_json() for response in responses])
-            for key, response in zip(keys, responses, strict=True):
-                self.report(key, response)
-
-    def sample_stream(self, chunk_numbers: Sequence[int], num_slots: int) -> None:
+    def sample(self, chunk_numbers: Sequence[int], num_slots: int) -> None:
         """Sample these chunks by continuous batching. Each has one response, which is stored as soon as it ends."""
         units, report = self.units, self.report
         prompts, keys = [], []

@@ -37,7 +37,7 @@ def draw_and_stop(*arguments, **options):
     return draw(*arguments, **options)
 
 RunDirectory.log, NativeBackend.generate = log_and_stop, draw_and_stop
-NativeBackend.streams = lambda self: False
+NativeBackend.streams = lambda *_: False
 # The counters of chunks are the process group's, which serves several runs here.
 distributed.take_chunks = lambda name, total: take(f"{number}/{name}", total)
 distributed.end_chunks = lambda name: end(f"{number}/{name}")
