@@ -231,6 +231,8 @@ class Flag:
     def _convert_item(self, value: Any, where: str) -> Any:
         if str(self.options.metavar).endswith("|inf") and value in ("inf", math.inf):
             return math.inf
+        if self.kind is int and isinstance(value, int) and not isinstance(value, bool):
+            return value  # pydantic would turn a subclass, such as the micro-batches' SoftLimit, into a plain int
         if isinstance(value, str) and "\0" in value:  # invalid in every file name, pattern and model
             raise self._wrong_type(value, where)
         try:

@@ -59,7 +59,7 @@ def counted(policy, slots):
 def in_rounds(policy):
     """The same for a backend without such slots, which reads every turn with all turns before it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(NativeBackend, "streams", lambda backend: False)
+        patch.setattr(NativeBackend, "streams", lambda *_: False)
         return counted(policy, 16)
 
 
