@@ -311,7 +311,9 @@ class Group(BaseModel):
     def __init__(self, /, *first_values: Any, **values: Any) -> None:
         names = [*self.flags()][: len(first_values)]  # positional arguments fill the flags in their declared order
         positional = dict(zip(names, first_values, strict=True))
-        super().__init__(**self._converted(positional), **self._converted(values))
+        converted = dict(**self._converted(positional), **self._converted(values))
+        super().__init__(**converted)
+        vars(self).update(converted)  # pydantic has turned subclasses of int into plain ones
         self._validate()
 
     def check(self) -> None:

@@ -254,6 +254,7 @@ PLAIN = [
     ("72", "Risposta: Lei ha venduto 48 clip. Quindi ha venduto 72.", "48"),
     ("72", "La risposta è 72 clip vendute in totale. Ad aprile erano 48.", "48"),
     ("72", "La respuesta es 72 clips vendidos en total. En abril eran 48.", "48"),
+    ("7", "Answer for the time in EST: She left at 4 sharp. So she arrives at 7.", "4"),
     ("1.5", "It takes 1 1/2 hours.", "1/2"),
     ("-5", "The answer is negative 5.", "5"),
     ("-5", "He is left with -$5.", "5"),

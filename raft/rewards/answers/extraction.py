@@ -99,7 +99,7 @@ _ANSWER = (
     r"答案|答え|正解|答(?=:)|정답|답(?=[:은])"
 )
 _VERB = r"(?:is|are|(?:would|should|must|will) be|ist|lautet|est|es|é|è)\b|[是为為]|[は은는]"  # "is" in many languages
-_WORD_IS = re.compile(r"(?i)\b(?:is|ist|es|est|è|é)\b")  # "is" as a word, but not the letters in "Risposta"
+_WORD_IS = re.compile(r"\b(?:is|ist|es|est|è|é)\b")  # "is" as a word, but not the letters in "Risposta"
 # "Answer: ", "The answer to the question is ", "Answer\n"
 _ANSWER_PHRASE = re.compile(
     rf"(?i)(?:{_ANSWER})(?: (?:finale?|correcta|correcte|here|therefore|then)| \(\w+\)|, [^\n,.]{{1,30}},"
