@@ -36,7 +36,7 @@ _RECORD_SECTION = re.compile(rf"({'|'.join(_ORIGIN_BY_KIND)})((?:\s+\w+=\w+)+)")
 _MAX_CHOSEN_FRACTION = 0.8
 """If a larger fraction of all flags counts as chosen, the run writes no record.
 
-No user sets so many flags. They come from an old config.yaml without a record, so their origins are unknown.
+No user sets that many flags. They come from an old config.yaml without a record, so their origins are unknown.
 """
 
 

@@ -470,7 +470,7 @@ class AlignConfig(OnPolicyConfig):
         else:  # such as online-dpo, which can train on guided responses and on those of other models
             expected = "raft"
             exempt = ("candidates", "candidates_per_prompt", *vars(self.guidance))
-        if self.pool.second_try == "false":  # any algorithm may be told to skip the second try
+        if self.pool.second_try == "false":  # every algorithm accepts --second_try false
             exempt = (*exempt, "second_try")
         for group in (self.guidance, self.pool):
             check_unchanged(group, algorithm, expected=expected, exempt=exempt)
