@@ -147,7 +147,7 @@ _GSM8K = Task(
     grpo_rates=(3e-5, 1e-4),
     prepare=_split_solution,
     minutes=60,
-    num_test_rows=500,
+    num_test_rows=400,  # the interval of a paired difference is then under five points
 )
 TASKS = {
     "sql": Task(
