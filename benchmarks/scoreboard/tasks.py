@@ -76,6 +76,11 @@ class Task:
         return self.num_test_rows or NUM_TEST
 
     @property
+    def dtype(self) -> str:
+        """The precision of the runs. With fp32, every CPU measures the same run, which a time limit rules out."""
+        return "auto" if self.minutes else "fp32"
+
+    @property
     def has_verdict(self) -> bool:
         """Whether RAFT evaluates itself, because the score alone does not show if the run has succeeded."""
         return self.pipeline is not None or self.wants_brevity

@@ -24,7 +24,6 @@ CURVES = (
     *("step_size/learning_rate", "step_size/kl", "step_size/target"),
 )
 _FEW_EVALUATIONS = ("--eval_every_n_iterations=0", "--perplexity_num_texts=0")  # only before and after training
-_FP32 = "--dtype=fp32"  # so that a CPU with fast bf16 measures the same runs
 
 
 @dataclass
@@ -101,7 +100,7 @@ class Workspace:
         """Run a stage that the cells of a pipeline share, unless today's code has finished it before."""
         run = self.folder / f"stage-{command}-{code_digest(Path(ROOT))}"
         if not (run / "summary.json").is_file():
-            self._run(command, *flags, _FP32, f"--output_dir={run}", "--overwrite_output_dir")
+            self._run(command, *flags, f"--dtype={self.task.dtype}", f"--output_dir={run}", "--overwrite_output_dir")
         return str(run / "final")
 
     def supervised(self, cell: Cell) -> Result:
@@ -136,7 +135,8 @@ class Workspace:
         return result
 
     def _train(self, command: str, cell: Cell, *flags: str) -> float:
-        own = [f"--model_name_or_path={self.first_model()}", f"--output_dir={self.folder_of(cell)}", _FP32]
+        own = [f"--model_name_or_path={self.first_model()}", f"--output_dir={self.folder_of(cell)}"]
+        own.append(f"--dtype={self.task.dtype}")
         if not self.task.pipeline:  # as in the README
             own.append("--use_lora")
         minutes = self._run(command, *flags, *own, "--overwrite_output_dir", *cell.words, version=cell.commit or ROOT)
@@ -158,7 +158,7 @@ class Workspace:
         output = self.folder_of(cell) / part
         export = self._in_bf16(model, output.with_name("export")) if Path(model).is_dir() else model
         scoring = f"--reward={self.task.pipeline.judge}" if self.task.pipeline else "--eval_temperature=0"
-        own = [f"--eval_dataset_path={part}.jsonl", f"--output_dir={output}", scoring, _FP32]
+        own = [f"--eval_dataset_path={part}.jsonl", f"--output_dir={output}", scoring, f"--dtype={self.task.dtype}"]
         shutil.rmtree(output, ignore_errors=True)
         self._run("evaluate", export, *self._task_flags(), *own, *flags)
         shutil.rmtree(output.with_name("export"), ignore_errors=True)
