@@ -1,4 +1,4 @@
-"""Write the table in docs/defaults.md from the rows in defaults.py of raft/algorithms/loop and raft/stages/offline.
+"""Write the table in docs/defaults.md from the main rows in defaults.py of algorithms/loop and stages/offline.
 
     python scripts/write_defaults.py
 
@@ -16,13 +16,11 @@ from raft.cli.schema import schema_of
 
 FILE = Path(__file__).resolve().parents[1] / "docs" / "defaults.md"
 MARK = "<!-- scripts/write_defaults.py writes the rest of this page. -->\n"
-TITLES = {
-    "sft": "`raft sft`",
-    "reward": "`raft reward`",
-    "align": "`raft align`",
-    "ppo": "`raft ppo`",
-    "dpo": "`raft dpo`",
-    "evaluate": "`raft evaluate`",
+TRAINERS = ("sft", "reward", "align", "ppo", "dpo")
+SHOWN_FLAGS = {  # --help_all has the defaults of the others
+    *("learning_rate", "critic_learning_rate", "num_train_epochs", "per_device_train_batch_size"),
+    *("raft_batch_size", "num_samples_per_prompt", "temperature", "validation_split_percentage"),
+    *("max_length", "prompt_max_length", "output_max_length"),
 }
 
 
@@ -36,10 +34,10 @@ def table(command: str) -> Iterator[str]:
     """Yield the lines of a command's table."""
     config_class = COMMANDS[command].load(())[0]
     rows = [row for row in config_class.defaults if command == "align" or row not in ON_POLICY]
-    yield from (f"### {TITLES[command]}", "")
-    yield from ("The rows of `raft align` for data and lengths also apply.", "") * (command in ("ppo", "evaluate"))
+    yield from (f"### `raft {command}`", "")
+    yield from ("The rows of `raft align` for data and lengths also apply.", "") * (command == "ppo")
     yield from ("| flag | default | with | why |", "|---|---|---|---|")
-    for name in dict.fromkeys(row.flag for row in rows):
+    for name in dict.fromkeys(row.flag for row in rows if row.flag in SHOWN_FLAGS):
         *cases, last = default_cases(schema_of(config_class).flags[name], rows)
         is_plain = not any(last[1:])  # neither a condition nor a reason
         flag = f"`--{name}`" + f" ({last[0]})" * is_plain
@@ -51,7 +49,7 @@ def table(command: str) -> Iterator[str]:
 def text() -> str:
     """Return the whole page."""
     written = FILE.read_text(encoding="utf-8").partition(MARK)[0]
-    return written + MARK + "".join("\n" + "\n".join(table(command)) + "\n" for command in TITLES)
+    return written + MARK + "".join("\n" + "\n".join(table(command)) + "\n" for command in TRAINERS)
 
 
 if __name__ == "__main__":
