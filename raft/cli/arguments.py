@@ -208,7 +208,9 @@ def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -
 
 
 def _read_file(schema: Schema, path: str) -> _ConfigFile:
-    contents, lines = load_yaml_with_lines(located(path, "--config"))
+    text_flags = {name: flag for name, flag in schema.flags.items() if flag.kind is str}
+    text_keys = frozenset(key for name, flag in text_flags.items() for key in ((name,), (flag.group, name)))
+    contents, lines = load_yaml_with_lines(located(path, "--config"), text_keys)
     contents = upgrade.settings(contents)
     used = schema.config_class.used_in_file(contents)
     if tool := tool_of(used.keys() - schema.flags.keys() - schema.groups.keys()):

@@ -15,7 +15,7 @@ from itertools import groupby
 from pathlib import Path
 from typing import Any
 
-from raft.core.config_files import load_yaml
+from raft.core.config_files import NOT_DECIMAL, load_yaml
 from raft.core.errors import UserError, reason_of
 from raft.core.text_files import decode
 
@@ -455,11 +455,11 @@ def flags_of(words: Sequence[str]) -> dict[str, Any]:
 
 
 def _parse_value(text: str) -> Any:
-    """Parse a number or a boolean as YAML does. Return any other text unchanged."""
+    """Parse a decimal number or a boolean as YAML does. Return any other text unchanged."""
     import yaml
 
     try:
         value = yaml.safe_load(text)
     except yaml.YAMLError, ValueError:
         return text
-    return value if isinstance(value, bool | int | float) else text
+    return value if isinstance(value, bool | int | float) and not NOT_DECIMAL.match(text) else text

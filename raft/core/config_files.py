@@ -23,6 +23,10 @@ if TYPE_CHECKING:
 KeyPath = tuple[str, ...]  # the place of a key in a file, such as ("training", "seed")
 MAX_BYTES = 1 << 18  # PyYAML is slow, and this is fifty times the size of any command's settings
 _MERGE_TAG = "tag:yaml.org,2002:merge"  # the tag of the key <<
+_TEXT_TAG = "tag:yaml.org,2002:str"
+_GUESSED_TAGS = {f"tag:yaml.org,2002:{name}" for name in ("bool", "int", "float", "timestamp", "value")}
+NOT_DECIMAL = re.compile(r"[-+]?(?:0[\d_xb]|[\d_]+:)")
+"""Matches the start of the numbers that YAML reads in another base: for it, 010 is 8, and 1:30 is 90."""
 _NO_BREAK_SPACE_AFTER_KEY = re.compile(r"(?m)^( *\w+:)\xa0")  # as in text that was copied from a web page
 # Finds both files in "a.jsonl,b.jsonl", and only "rewards.py" in "length=rewards.py:score".
 _POSSIBLE_PATH = re.compile(r"(?:^|(?<=[,=]))[^,=:]+(?=[,:]|$)")
@@ -98,8 +102,14 @@ def load_yaml(path: str | Path) -> dict[Any, Any]:
     return load_yaml_with_lines(path)[0]
 
 
-def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
-    """As ``load_yaml``, plus the line (from 1) of every key by its path, such as ``("training", "seed")``."""
+def load_yaml_with_lines(
+    path: str | Path, text_keys: frozenset[KeyPath] = frozenset()
+) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
+    """As ``load_yaml``, plus the line (from 1) of every key by its path, such as ``("training", "seed")``.
+
+    Args:
+        text_keys: the keys whose values stay as they are written, such as no or 1.10. Only null is not a text.
+    """
     import yaml
 
     try:
@@ -107,7 +117,7 @@ def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise UserError(f"{path}: found more than {MAX_BYTES:,} bytes, expected a file of settings")
-        return deepcopy(_parse(decode(data), str(path)))  # the caller must not change the cached result
+        return deepcopy(_parse(decode(data), str(path), text_keys))  # the caller must not change the cached result
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror or error})") from None
     except UnicodeEncodeError:
@@ -125,7 +135,7 @@ def load_yaml_with_lines(path: str | Path) -> tuple[dict[Any, Any], dict[KeyPath
 
 
 @lru_cache(maxsize=8)  # the model cards and the page of a run all read its settings
-def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
+def _parse(text: str, path: str, text_keys: frozenset[KeyPath]) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
     """Parse YAML in the two steps of ``yaml.safe_load``, and check the keys and record their lines in between."""
     import yaml
 
@@ -139,7 +149,7 @@ def _parse(text: str, path: str) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
     if not isinstance(root, yaml.MappingNode):
         kind = "list" if isinstance(root, yaml.SequenceNode) else "single value"
         raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")
-    lines = dict(_key_lines(root, path, (), set()))  # at the root, the key path is empty and no node has been visited
+    lines = dict(_key_lines(root, path, text_keys, path=(), seen=set()))
     return _construct(loader, root, path), lines
 
 
@@ -164,19 +174,26 @@ def _construct(loader: yaml.SafeLoader, root: yaml.Node, path: str | Path) -> di
     return mapping
 
 
-def _key_lines(node: yaml.Node, file: str, path: KeyPath, seen: set[int]) -> Iterator[tuple[KeyPath, int]]:
+def _key_lines(
+    node: yaml.Node, file: str, text_keys: frozenset[KeyPath], path: KeyPath, seen: set[int]
+) -> Iterator[tuple[KeyPath, int]]:
     """Yield every key's path and line, such as (("training", "seed"), 3). ``seen`` has the IDs of visited nodes.
 
-    Reject repeated keys, which PyYAML would silently overwrite.
+    Reject repeated keys, which PyYAML would silently overwrite. Tag as text the values that it would read differently
+    than the command line does.
     """
     import yaml
 
     if id(node) in seen:  # an alias; it may even point at its own parent
         return
     seen.add(id(node))
+    if isinstance(node, yaml.ScalarNode) and node.tag in _GUESSED_TAGS:
+        flag_path = tuple(_flag_name(key) for key in path if key != "[]")
+        if flag_path in text_keys or NOT_DECIMAL.match(node.value):
+            node.tag = _TEXT_TAG
     if isinstance(node, yaml.SequenceNode):
         for item in node.value:
-            yield from _key_lines(item, file, (*path, "[]"), seen)
+            yield from _key_lines(item, file, text_keys, (*path, "[]"), seen)
     if not isinstance(node, yaml.MappingNode):
         return
     first_lines: dict[str, int] = {}
@@ -191,7 +208,7 @@ def _key_lines(node: yaml.Node, file: str, path: KeyPath, seen: set[int]) -> Ite
                 )
             first_lines[key.value] = line
             yield (*path, key.value), line
-            yield from _key_lines(value, file, (*path, key.value), seen)
+            yield from _key_lines(value, file, text_keys, (*path, key.value), seen)
 
 
 def _check_merges_are_flat(node: yaml.Node, where: str) -> None:

@@ -8,11 +8,14 @@ A *group* is a frozen model whose fields are flags. It is one section of ``--hel
         lora_r: int = argument(16, "Rank of the adapters.", ge=1)
 """
 
+import ast
 import json
 import math
 import os
 import re
+import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache
 from types import NoneType
@@ -190,7 +193,10 @@ class Flag:
         return f"{expected} or none" if self.optional and not self.is_list else expected
 
     def split(self, text: str) -> list[str]:
-        """Split a list flag's text at commas. An endpoint is not split, because its commas separate its options."""
+        """Split a list flag's text, ``a,b`` or ``["a", "b"]``. The commas of an endpoint only separate its options."""
+        items = _list_in(text)
+        if items is not None and all(isinstance(item, str) or self.kind is not str for item in items):
+            return [*map(str, items)]
         is_endpoint = text.startswith("llm:http")  # such as llm:http://host/v1,model=NAME
         splits = self.options.commas and not is_endpoint
         pieces = [piece.strip() for piece in text.split(",")] if splits else [text]
@@ -209,6 +215,8 @@ class Flag:
         if isinstance(value, str):
             value = self.split(value)
         items = value if isinstance(value, list | tuple) else [value]
+        if _is_split_list(items):
+            raise UserError(f"""{where}: got a list in brackets, expected separate values, or JSON: '["a", "b"]'.""")
         if self.choices and len(items) == 1 and (items[0] is None or self._is_none_word(items[0])):
             return []  # for a list of choices, none means the empty list
         return [self._convert_item(item, where) for item in items]
@@ -270,6 +278,24 @@ class Flag:
         if isinstance(value, str) and self.names_path:  # no shell expands ~ in a YAML file
             return _HOME.sub(lambda match: os.path.expanduser(match[0]), value)
         return value
+
+
+def _list_in(text: str) -> list[Any] | None:
+    """Parse a list in the syntax of JSON or Python; None for any other text, such as [PAD] or [a-z]."""
+    if text.lstrip().startswith("["):
+        for parse in (json.loads, ast.literal_eval):
+            with suppress(ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+                with warnings.catch_warnings(action="ignore"):  # of an escape such as \d
+                    value = parse(text.strip())
+                return value if isinstance(value, list) else None
+    return None
+
+
+def _is_split_list(items: Sequence[Any]) -> bool:
+    """Whether the items are the pieces of a list in brackets, as of ["a", "b"] once a shell has removed its quotes."""
+    if len(items) < 2 or not all(isinstance(item, str) for item in items):
+        return False
+    return bool(re.fullmatch(r"\[[^\]]+", items[0]) and re.fullmatch(r"[^\[]+\]", items[-1]))
 
 
 @cache

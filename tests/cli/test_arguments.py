@@ -126,6 +126,9 @@ def test_parsed_configs_share_no_list() -> None:
         (["--layers", "none"], "layers", None),
         (["--patterns", "#{2,}", "a,b"], "patterns", ["#{2,}", "a,b"]),
         (["--patterns=--x"], "patterns", ["--x"]),
+        (["--thresholds", "[1, -2.5]"], "thresholds", [1.0, -2.5]),
+        (["--patterns", '["a,b", "\\n"]', "['c']"], "patterns", ["a,b", "\n", "c"]),
+        (["--patterns", "[1,2]", "[a-z]", "[\"']"], "patterns", ["[1,2]", "[a-z]", "[\"']"]),
     ],
 )
 def test_flags(argv: list[str], name: str, value: Any) -> None:
@@ -209,6 +212,13 @@ def test_invalid_flags(argv: list[str], message: str) -> None:
     assert error_of(*argv) == message
 
 
+def test_a_list_in_brackets_is_read_or_refused() -> None:
+    assert run("--modules", '["a","b"]').model.modules == ["a", "b"]
+    assert run("--modules", "[PAD],[MASK]").model.modules == ["[PAD]", "[MASK]"]
+    for words in (["[a,b]"], ["[a,", "b]"], ['["a",', '"b"]']):  # as a shell passes it without quotes
+        assert error_of("--modules", *words).startswith("--modules: got a list in brackets")
+
+
 def test_several_data_sets_are_separated_by_commas() -> None:
     def given(*argv: str) -> str:
         return parse(SFTConfig, [*argv, "--seed", "1"], prog="raft sft").data.dataset_path
@@ -257,6 +267,8 @@ def test_later_yaml_files_and_then_flags_take_precedence(tmp_path: Path) -> None
         ("learning_rate: 1e-5", "learning_rate", 1e-5),
         ("num_steps: 3.0", "num_steps", 3),
         ("num_steps: '4'", "num_steps", 4),
+        ("num_steps: 010", "num_steps", 10),
+        ("training: {layers: [010, 08]}", "layers", [10, 8]),
         ("packing: yes", "packing", True),
         ("shuffle: off", "shuffle", False),
         ("max_norm: none", "max_norm", None),
@@ -292,8 +304,9 @@ def test_yaml_values(tmp_path: Path, text: str, name: str, value: Any) -> None:
         ("num_steps: true", ", line 1: num_steps: got true, expected a whole number such as 8."),
         ("num_steps: [1]", ", line 1: num_steps: got a list, expected a whole number such as 8."),
         ("packing: 2", ", line 1: packing: got 2, expected true or false."),
-        ("name: 007", ", line 1: name: got 7, expected text (in YAML, put it in quotes)."),
-        ("name: 2024-01-02", ', line 1: name: got "2024-01-02", expected text (in YAML, put it in quotes).'),
+        ("num_steps: 1:30", ', line 1: num_steps: got "1:30", expected a whole number such as 8.'),
+        ("num_steps: 0x10", ', line 1: num_steps: got "0x10", expected a whole number such as 8.'),
+        ("name: {a}", ", line 1: name: got a mapping, expected text (in YAML, put it in quotes)."),
         (
             "strategy: locl",
             ', line 1: strategy: got "locl", expected one of top, local. Did you mean "local"?',
@@ -322,12 +335,18 @@ def test_yaml_values(tmp_path: Path, text: str, name: str, value: Any) -> None:
             ", line 1: tags such as 'tag:yaml.org,2002:python/object/apply:os.system' are not allowed, "
             "only plain values",
         ),
-        ("name: 2024-13-45", ": month must be in 1..12, not 13"),
+        ("num_steps: 2024-13-45", ": month must be in 1..12, not 13"),
     ],
 )
 def test_invalid_yaml(tmp_path: Path, text: str, message: str) -> None:
     file = write(tmp_path / "run.yaml", text)
     assert error_of("--config", file) == file + message
+
+
+@pytest.mark.parametrize("text", ["007", "1:30", "no", "on", "True", "1e-5", "1.10", "42", "2024-13-45"])
+def test_a_text_in_yaml_stays_as_it_is_written(tmp_path: Path, text: str) -> None:
+    file = write(tmp_path / "a.yaml", f"model-path: {text}\nmodel:\n  modules: [a, {text}]\n  revision: null")
+    assert run("--config", file) == run("--name", text, "--modules", "a", text)
 
 
 @pytest.mark.parametrize("text", ["a: [1", "a: b: c", "a: 1\n\tb: 2", "a: 1\n---\nb: 2", "? [1]\n: 2", "a: \x00", "*x"])

@@ -8,6 +8,7 @@ import pytest
 
 from raft.cli import migration_rules as rules
 from raft.cli.arguments import parse
+from raft.cli.job_files import read_launch
 from raft.cli.main import COMMANDS, main
 from raft.cli.migrate import lines_of, translate
 from raft.cli.migration_defaults import Translation
@@ -285,3 +286,8 @@ def test_config_names_the_command_for_such_a_file(tmp_path: Path, capsys: pytest
     assert main(["sft", "--config", str(tmp_path / "my job.yaml")]) == 2
     command = f"raft migrate '{tmp_path}/my job.yaml' > run.yaml"
     assert f"has settings of LLaMA-Factory. Translate them: {command}" in capsys.readouterr().err
+
+
+def test_a_leading_zero_in_a_script_does_not_change_a_number(tmp_path: Path) -> None:
+    (tmp_path / "train.sh").write_text("llamafactory-cli train --stage sft --finetuning_type lora --seed 010")
+    assert int(read_launch(tmp_path / "train.sh").flags["seed"]) == 10
