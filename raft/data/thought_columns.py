@@ -7,6 +7,7 @@ For training, ``{"question": "2+2?", "reasoning": "Two twos.", "answer": "4"}`` 
 """
 
 import re
+from collections.abc import Collection
 from functools import lru_cache
 
 from raft.core.text_files import type_name
@@ -27,6 +28,7 @@ from raft.data.reading import ReadingConfig
 from raft.data.response_checks import with_answers
 from raft.data.rows import (
     DIALOGUE_COLUMNS,
+    REPLY_COLUMNS,
     RESPONSE_AFTER_THOUGHTS,
     RESPONSE_COLUMNS,
     THOUGHT_COLUMNS,
@@ -42,6 +44,7 @@ _BEGIN_THOUGHT, _END_THOUGHT = "<|begin_of_thought|>", "<|end_of_thought|>"
 _SOLUTION_MARKER = re.compile(r"<\|(?:begin|end)_of_solution\|>")
 _SETTING = re.compile(r"[\w/.-]*", re.ASCII)  # one word or number: Nemotron's column `reasoning` is "on" or "off"
 _GRADE = re.compile(r"(.*_)?(score|rating|grade|verdict|judge?ment|label|correct)s?")  # such as judge_score
+_ANSWER = re.compile(r"answer|response|completion|output|reply|solution|result")  # as in final_answer
 
 
 def with_teachers_response(row: Columns, in_file: Columns, reading: ReadingConfig) -> Columns:
@@ -92,13 +95,20 @@ def _thought_column(row: Columns, in_file: Columns, answer: str, reading: Readin
     for name in THOUGHT_COLUMNS:
         if name not in names or _SETTING.fullmatch(_text_of(row[names[name]]) or ""):
             continue
-        if name == "reasoning" and any(map(_GRADE.fullmatch, names)):  # a judge explains the grade
+        if name == "reasoning" and _explains_label(names, reading):
             continue
         # A teacher's thoughts do not lead to another response, such as the `solution` that a person wrote.
         own_response = in_file.get(names_in_file.get(RESPONSE_AFTER_THOUGHTS.get(name, ""), ""))
         if name in REASONING_KEYS or own_response is None or str(own_response).strip() == answer.strip():
             return names[name]
     return None
+
+
+def _explains_label(names: Collection[str], reading: ReadingConfig) -> bool:
+    """Whether ``reasoning`` explains a grade, or a response whose column is not called an answer, such as category."""
+    renames = dict(reading.renames)
+    reply = next((renames.get(name, name) for name in REPLY_COLUMNS if name in renames or name in names), "answer")
+    return any(map(_GRADE.fullmatch, names)) or not _ANSWER.search(plain_name(reply))
 
 
 def _text_of(cell: object) -> str | None:

@@ -112,6 +112,14 @@ def test_the_reasoning_for_a_grade_is_trained_only_on_request(load, grade):
     assert contents(load(LAYOUTS["API fields"] | grade)) == ["Q", THOUGHT]
 
 
+@pytest.mark.parametrize("reply", ["response", "answer"])
+@pytest.mark.parametrize(("column", "expected"), [("label", "8"), ("Department", "8"), ("Final Answer", THOUGHT)])
+def test_the_reasoning_for_a_class_is_trained_only_on_request(load, reply, column, expected):
+    row, columns = {"text": "Q", column: "8", "reasoning": HM}, ["prompt=text", f"{reply}={column}"]
+    assert contents(load(row, columns=columns)) == ["Q", expected]
+    assert contents(load(row, columns=[*columns, "thoughts=reasoning"])) == ["Q", THOUGHT]
+
+
 def test_an_excerpt_of_the_answer_is_not_repeated(load):
     answer = f'{{"reasoning": "{HM}", "sum": 8}}'
     assert contents(load({"prompt": "Q", "response": answer, "reasoning": HM})) == ["Q", answer]
