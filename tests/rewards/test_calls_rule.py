@@ -7,6 +7,7 @@ import pytest
 
 import raft
 from raft.core.errors import UserError
+from raft.data.chat.tool_calls import calls_in
 
 ARGUMENTS = {
     "port": {"type": "string"},
@@ -100,6 +101,35 @@ def test_each_kind_of_mistake_has_its_reason():
         f"<think>{tagged(AYR, RYE)} Perhaps not.</think>No.": "missing call",
     }
     assert reasons([AYR, RYE], *responses) == [*responses.values()]
+
+
+@pytest.mark.parametrize(
+    ("form", "port"),
+    [
+        ('<tool_call>{"name": "tide", "arguments": {PORT"port": "Ayr", "boat": BOAT}}</tool_call>', '"port": "Rye", '),
+        ('<|tool_call_start|>[tide(PORTport="Ayr", boat=BOAT)]<|tool_call_end|>', 'port="Rye", '),
+        ('<|tool_call>call:tide{PORTport:<|"|>Ayr<|"|>,boat:BOAT}<tool_call|>', 'port:<|"|>Rye<|"|>,'),
+        (
+            "<tool_call><function=tide>PORT<parameter=port>Ayr</parameter><parameter=boat>BOAT</parameter></function>"
+            "</tool_call>",
+            "<parameter=port>Rye</parameter>",
+        ),
+    ],
+)
+def test_a_call_with_a_key_twice_is_malformed(form, port):
+    once, twice = '{"draft": 2}', '{"draft": 1, "draft": 2}'
+    responses = [form.replace("PORT", a).replace("BOAT", b) for a, b in [("", once), (port, once), ("", twice)]]
+    assert reasons([call(port="Ayr", boat={"draft": 2})], *responses) == ["", "malformed call", "malformed call"]
+
+
+def test_a_key_may_recur_in_another_object_or_in_a_text():
+    wanted = call(boat={"port": 1}, port='{"a": 1, "a": 2}', code="port")
+    assert reasons([wanted], tagged(wanted)) == [""]
+
+
+def test_a_servers_arguments_with_a_key_twice_stay_unread():
+    cells = [[AYR | {"arguments": text}] for text in ('{"port": "Ayr"}', '{"port": "Rye", "port": "Ayr"}')]
+    assert [isinstance(calls_in(cell)[0].arguments, dict) for cell in cells] == [True, False]
 
 
 def test_where_no_call_is_right_a_response_must_still_be_whole():

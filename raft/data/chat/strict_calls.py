@@ -27,7 +27,7 @@ from raft.core.errors import brief
 from raft.data.chat.call_reading import READS_PYTHON
 from raft.data.chat.json_schema import is_only_python
 from raft.data.chat.tokenizing import any_of
-from raft.data.chat.tool_calls import CALL_OPENER, UNREADABLE, Call, Schema
+from raft.data.chat.tool_calls import CALL_OPENER, UNREADABLE, Call, Schema, repeated_key
 
 _Shape = tuple[tuple[bool, ...], ...]  # for each argument of each call, whether it is a string
 _MAX_PARTS = 1000  # a turn with more calls and arguments is a model in a loop
@@ -181,7 +181,7 @@ class CallForm:
                 cursor.skip_to_closing_quote()
                 cursor.match_markup(after)
             else:  # a value between tags, or an unescaped string
-                cursor.match_value_and_markup(before, after, needs_json=needs_json and not is_string)
+                cursor.match_value_and_markup(before, after, is_string=is_string, needs_json=needs_json)
             before = after
 
     @cached_property
@@ -253,6 +253,7 @@ class _Cursor:
         end = _end_of_value(self.text, self.position)
         if needs_json and any(part[0] == "None" for part in _VALUE_PART.finditer(self.text, self.position, end)):
             raise _Mismatch(self.position, "found None, expected null")
+        self._refuse_repeated_key(end)
         self.position = end
 
     def skip_to_closing_quote(self) -> None:
@@ -270,17 +271,19 @@ class _Cursor:
                 raise _Mismatch(self.position, f"found {excerpt}, expected {_filled(lexeme, self.calls)}")
             self.position = match.end()
 
-    def match_value_and_markup(self, before: str, after: str, *, needs_json: bool) -> None:
+    def match_value_and_markup(self, before: str, after: str, *, is_string: bool, needs_json: bool) -> None:
         """Move past a value that ends only where the markup ``after`` it starts, and past that markup."""
         markup = self._pattern(after).search(self.text, self.position)
         if not markup:
             raise _Mismatch(self.position, f"it lacks {brief(_filled(after, self.calls), 40)} after a value")
         value = self.text[self.position : markup.start()]
-        if needs_json and is_only_python(value):
+        if needs_json and not is_string and is_only_python(value):
             raise _Mismatch(self.position, f"found {brief(value.strip(), 40)}, expected JSON")
         if closing_tag := re.match(r"\s*(</[^<>]*>)", after):
             opening_tags = re.findall(_TAG, _filled(before, self.calls))[-1:]
             self._refuse_tags(value, [closing_tag[1], *opening_tags])
+        if not is_string:
+            self._refuse_repeated_key(markup.start())
         self.position = markup.end()
 
     def match_json(self, expected: Any, following_markup: str) -> None:
@@ -294,7 +297,12 @@ class _Cursor:
         if fault := _json_fault(value, expected, self.calls):
             raise _Mismatch(self.position + 1, fault)  # valid JSON is a closer match than any other text here
         self._refuse_tags(self.text[self.position : end], re.findall(_TAG, following_markup))
+        self._refuse_repeated_key(end)
         self.position = end
+
+    def _refuse_repeated_key(self, end: int) -> None:
+        if (key := repeated_key(self.text[self.position : end])) is not None:
+            raise _Mismatch(self.position + 1, f"found the key {brief(key)} twice")
 
     def _refuse_tags(self, value: str, tags: Sequence[str]) -> None:
         """Raise ``_Mismatch`` if a value contains one of the tags that a parser splits the text at."""

@@ -15,6 +15,7 @@ import json
 import re
 import reprlib
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -35,6 +36,8 @@ _MAX_DEPTH = 90  # of arguments; the toolkit reads JSON up to 100 levels deep, a
 # A call with the white space before it. Group 1 is its JSON. If the closing tag is missing, group 1 is empty and the
 # match takes the rest of the text, which keeps the search linear in time.
 _CALL = re.compile(r"(?<!\s)\s*<tool_call>\s*(?:(\{.*?\})\s*</tool_call>|\{.*)", re.DOTALL)
+# A brace, or a string of JSON or Python, which may be unclosed. A string that is followed by a colon is a key.
+_BRACE_OR_STRING = re.compile(r"""[{}]|(["'])(?P<text>(?:\\.|(?!\1)[^\\])*)\1?(?P<colon>\s*:)?""", re.DOTALL)
 
 
 @dataclass(frozen=True)
@@ -190,11 +193,27 @@ def calls_in(value: Any) -> list[Call]:
 
 def as_arguments(value: Any) -> dict[str, Any] | str:
     """Return a dict as it is, or parse the object that starts a text such as '{"x": 1} Done'; else ``str(value)``."""
-    try:
-        parsed = json.JSONDecoder().raw_decode(value.strip())[0] if isinstance(value, str) else value
-    except ValueError, RecursionError:
-        parsed = None
-    return parsed if isinstance(parsed, dict) else str(value)
+    if isinstance(value, str):
+        with suppress(ValueError, RecursionError):
+            parsed, end = json.JSONDecoder().raw_decode(text := value.strip())
+            if isinstance(parsed, dict) and repeated_key(text[:end]) is None:
+                return parsed
+    return value if isinstance(value, dict) else str(value)
+
+
+def repeated_key(text: str) -> str | None:
+    """Find a key that one object has twice, in JSON or a Python literal. Parsers silently keep only one value."""
+    open_objects = [set[str]()]  # the keys of each so far
+    for part in _BRACE_OR_STRING.finditer(text):
+        if part[0] == "{":
+            open_objects.append(set())
+        elif part[0] == "}" and len(open_objects) > 1:
+            open_objects.pop()
+        elif part["colon"]:
+            if part["text"] in open_objects[-1]:
+                return part["text"]
+            open_objects[-1].add(part["text"])
+    return None
 
 
 def decoded_schema(schema: Mapping[str, Any]) -> dict[str, Any]:
