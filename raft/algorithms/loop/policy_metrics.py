@@ -11,6 +11,7 @@ from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from io import StringIO
+from statistics import median
 from typing import Any
 
 from raft.algorithms.loop.config import OnPolicyConfig
@@ -25,6 +26,7 @@ from raft.data.tokens.batching import Batching
 from raft.data.tokens.encoding import encode_rows
 from raft.data.tokens.token_rows import TokenRow
 from raft.engine.engine import Engine
+from raft.functional.words import words_of
 from raft.models.forward import (
     RESPONSE_POSITION,
     SampledFrom,
@@ -37,6 +39,7 @@ from raft.models.forward import (
 from raft.models.sharding import layer_by_layer
 from raft.rollout.samples import Sample
 
+_MIN_TEXT_WORDS = 5  # "The answer is 42" is still a final answer
 ROWS_AT_ONCE = 8  # two models' logits over the full vocabulary are in memory for each row
 
 
@@ -156,6 +159,8 @@ def load_reference_texts(
         task = Task.of(config)
         with redirect_stderr(StringIO()):  # hide the notes about the data, which loading the prompts has printed
             rows = task.held_out({"conversation", "preference", "prompt"}, held_out)
+        if _are_final_answers(rows):
+            return []
     rows = list(_with_response(rows))[: measuring.perplexity_num_texts]
     limit = min(config.sampling.prompt_max_length + config.sampling.output_max_length, context)
     try:
@@ -167,6 +172,13 @@ def load_reference_texts(
             f"{flag} {measuring.perplexity_dataset_path}: none of the first {len(rows)} rows has a response within "
             f"{limit} tokens (--prompt_max_length and --output_max_length)."
         ) from None
+
+
+def _are_final_answers(rows: Iterable[Row]) -> bool:
+    """Whether most responses are only a number, a label or the like. Their perplexity says nothing about fluency."""
+    responses = (row.text or row.messages[-1]["content"] for row in _with_response(rows))
+    lengths = [len(words_of(response)) for response in responses]
+    return bool(lengths) and median(lengths) < _MIN_TEXT_WORDS
 
 
 def _with_response(rows: Iterable[Row]) -> Iterable[Row]:

@@ -16,7 +16,7 @@ from raft.algorithms.loop.policy_metrics import load_reference_texts, spread_eve
 from raft.cli import main as cli
 from raft.cli.arguments import parse
 from raft.data.chat.templates import ConversationTemplate
-from raft.runs.files import read_jsonl
+from raft.runs.files import read_jsonl, write_jsonl
 from tests.conftest import skip_reports
 from tests.stages.runs import run_until
 
@@ -130,6 +130,16 @@ def test_responses_of_held_out_rows_are_the_default_texts(align: Any, conversati
     assert held_out[0]["held_out/perplexity"] > 1
     _, held_out = log_of(align("without", **settings | {"perplexity_num_texts": 0}))
     assert "held_out/perplexity" not in held_out[0]
+
+
+@pytest.mark.parametrize(("answer", "count"), [("{}", 0), ("Yes, {}", 0), ("Half of 48 is 24, so {} in all.", 4)])
+def test_final_answers_are_texts_only_on_request(tiny_model: str, tmp_path: Path, answer: str, count: int) -> None:
+    template, path = ConversationTemplate(AutoTokenizer.from_pretrained(tiny_model)), tmp_path / "sums.jsonl"
+    write_jsonl(path, ({"question": f"What is {n}?", "answer": answer.format(n)} for n in range(4)))
+    flags = f"--dataset_path {path} --eval_dataset_path {path} --reward rule:math".split()
+    for further, expected in (([], count), (["--perplexity_dataset_path", str(path)], 4)):
+        config = parse(AlignConfig, flags + further, prog="raft align")
+        assert len(load_reference_texts(config, template, 500)) == expected
 
 
 def test_policy_metrics_can_be_disabled(align: Any, monkeypatch: pytest.MonkeyPatch) -> None:
