@@ -92,6 +92,10 @@ _CONTROLS = chain(
 )
 _ESCAPES = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROLS}
 _PASSWORD = re.compile(r"(?<=://)[^/\s@]*:[^/\s]*@")  # the user:password@ of a URL
+_URL_WITH_PATH = re.compile(r"""(https?://[^/\s]+)(/[^\s,'"]*)""")
+_PATH_PART = re.compile(r"[\w%+=-]+")
+# 20 letters, or 12 letters and digits, in a row. Names such as gpt-4o-mini-2024-07-18 consist of shorter pieces.
+_LIKE_A_KEY = re.compile(r"[A-Za-z]{20}|(?=[A-Za-z]*\d)[A-Za-z\d]{12}|^sk-")
 _SECRET_VARIABLE = re.compile(r"(KEY|TOKEN|SECRET|PASSWORD)$")
 _MIN_SECRET_LENGTH = 8  # a shorter value is a placeholder, such as EMPTY
 _BAR_REDRAW = ("\r", "\x1b[A")  # how a progress bar moves the cursor
@@ -99,8 +103,13 @@ _COLUMN_SEPARATOR = "  │  "
 
 
 def without_passwords(text: str) -> str:
-    """Replace ``user:password@`` in URLs by ``...@``, because screens, logs and records are shared."""
-    return _PASSWORD.sub("...@", text)
+    """Replace ``user:password`` and the keys in URLs by ``...``, because screens, logs and records are shared."""
+
+    def without_keys(url: re.Match[str]) -> str:
+        path = _without_secret_variables(url[2])
+        return url[1] + _PATH_PART.sub(lambda part: "..." if _LIKE_A_KEY.search(part[0]) else part[0], path)
+
+    return _URL_WITH_PATH.sub(without_keys, _PASSWORD.sub("...@", text))
 
 
 def visible(text: str) -> str:
@@ -186,7 +195,7 @@ class _Log:
         if text.startswith(_BAR_REDRAW) or not (text.strip("\n") or (text and self._is_line_open)):
             return
         self._is_line_open = not text.endswith("\n")
-        self._waiting.append(visible(_without_secrets(text)))
+        self._waiting.append(visible(without_passwords(_without_secret_variables(text))))
         if self.file:
             texts, self._waiting = self._waiting, []
             with suppress(OSError), self.file.open("a", encoding="utf-8", errors="backslashreplace") as file:
@@ -258,12 +267,12 @@ def start_log_file(run: Path) -> None:
         _log.write(f"--- writing to {run}\n")
 
 
-def _without_secrets(text: str) -> str:
-    """Hide passwords, and the keys in environment variables, which the user's own code may print."""
+def _without_secret_variables(text: str) -> str:
+    """Hide the keys in environment variables, which the user's own code may print, or a shell may put into a URL."""
     for name in filter(_SECRET_VARIABLE.search, os.environ):
         if len(secret := os.environ[name]) >= _MIN_SECRET_LENGTH:
             text = text.replace(secret, "...")
-    return without_passwords(text)
+    return text
 
 
 def escape_unprintable() -> None:

@@ -160,7 +160,7 @@ def _settings(run: Path) -> dict[str, _Setting]:
         for flag, value in stored.items():
             if _BOOKKEEPING.fullmatch(flag):
                 continue
-            text = identity = without_passwords(format_setting(value))
+            text = identity = format_setting(value)
             for _, path in paths_in({flag: value}):
                 if recorded := environment.get("paths", {}).get(path):
                     text = text.replace(path, parent_run(Path(os.path.normpath(path))).name or path)
@@ -171,12 +171,12 @@ def _settings(run: Path) -> dict[str, _Setting]:
 
 
 def format_setting(value: Any) -> str:
-    """Format a setting as on the command line."""
+    """Format a setting as on the command line, without the secrets in an address."""
     if isinstance(value, list):
         return ", ".join(map(format_setting, value))
     if isinstance(value, float):
         return f"{value:g}"
-    return str(value).lower() if isinstance(value, bool) or value is None else str(value)
+    return str(value).lower() if isinstance(value, bool) or value is None else without_passwords(str(value))
 
 
 def _shortened(text: str) -> str:

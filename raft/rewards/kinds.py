@@ -271,6 +271,8 @@ class JudgeKind(Kind):
         rubric = self.spec.options.get("rubric", "")
         if column in (rubric, rubric.partition(".")[0]):  # rubric=meta.criteria names the column meta
             return True
+        if column in self.spec.placeholders:
+            return False
         prompt_file = Path(self.spec.options.get("prompt", ""))
         # A custom prompt names a column by a placeholder, such as {topic}.
         return prompt_file.is_file() and f"{{{column}}}" in prompt_file.read_text("utf-8", errors="replace")

@@ -21,6 +21,7 @@ from urllib.parse import urlsplit
 
 from raft.core.errors import UserError
 from raft.core.resources import PREFIX, located
+from raft.core.terminal import without_passwords
 
 TOKEN_VARIABLE = "RAFT_REWARD_TOKEN"
 """Environment variable with the token shared by a remote scorer and its clients."""
@@ -73,7 +74,7 @@ class RewardSpec:
         name: key of its scores in all records; unique in a run.
         kind: a key of ``KINDS``.
         target: the path, function, address or rule.
-        flag: the text that identifies it in errors, such as ``--reward rule:length``.
+        flag: the text that identifies it in messages and records, such as ``--reward rule:length``. It shows no key.
     """
 
     name: str
@@ -88,6 +89,13 @@ class RewardSpec:
         return self.kind == "llm" and "compare" in self.options
 
     @property
+    def placeholders(self) -> tuple[str, ...]:
+        """The names that an LLM judge's prompt must have in braces. The judge fills them, not the columns."""
+        if self.compares:
+            return ("responses",)
+        return ("response", "criteria") if "rubric" in self.options else ("response",)
+
+    @property
     def extra_body(self) -> dict[str, Any]:
         """The user's own fields for every request to a language model."""
         return dict(json.loads(self.options.get("extra_body", "{}")))
@@ -100,9 +108,10 @@ def parse_specs(texts: Sequence[str], flag: str = "--reward") -> list[RewardSpec
         _refuse_secrets(text, flag)
         name_match = re.fullmatch(rf"({_NAME})=(.+)", text, re.DOTALL)  # "short=rule:length,max=200"
         given_name, source_text = name_match.groups() if name_match else ("", text)
+        shown = without_passwords(f"{flag} {text}")
         if given_name in RESERVED_NAMES:
-            raise UserError(f"{flag} {text}: the name {given_name} is reserved; choose another.")
-        spec = _parse_source(source_text, f"{flag} {text}")
+            raise UserError(f"{shown}: the name {given_name} is reserved; choose another.")
+        spec = _parse_source(source_text, shown)
         taken = [other.name for other in specs]
         if given_name and given_name in taken:
             raise UserError(f"{spec.flag}: the name {given_name} is taken by another source; choose another.")

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from raft.cli.main import main
 from raft.core import http_client
 from raft.core.errors import UserError
 from raft.rewards.config import RewardConfig
@@ -79,6 +80,15 @@ def test_a_prompt_template_names_columns(tmp_path: Path) -> None:
     rewards.check_prompts([Candidate([], "", extra={"question": "?", "answr": "4"})])
     with pytest.raises(UserError, match=r'--reward llm.*column answr .*judge.txt.*answer, question.*"answer"'):
         rewards.check_prompts([Candidate([], "", extra={"question": "?", "answer": "4"})])
+
+
+def test_the_placeholder_for_the_response_is_not_a_column(tmp_path, tiny_model, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("judge.txt").write_text("Is {response} right? Score: N")
+    Path("rows.jsonl").write_text('{"prompt": "Where?", "response": {"port": "Ayr"}}')
+    Path("task.yaml").write_text("dataset_path: rows.jsonl\nreward: llm:http://127.0.0.1:1/v1,model=m,prompt=judge.txt")
+    assert main(f"preview --stage sft --config task.yaml --model_name_or_path {tiny_model}".split()) == 0
+    assert '{"port": "Ayr"}' in capsys.readouterr().out
 
 
 def test_a_refused_response_has_no_score() -> None:

@@ -1,6 +1,7 @@
 """A default run prints little, in plain words. Its log and its page have the rest."""
 
 import re
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,8 @@ from raft.core.terminal import SHOWS_DETAILS
 from raft.evaluation.examples import screen_examples
 from tests.evaluation.page_runs import data_of
 from tests.recorded.inputs import write_inputs
+from tests.rewards.sources import by_length, server
+from tests.rewards.test_llm_judge import completion
 
 HALF = "--validation_split_percentage 50"
 LOOP = "--config task.yaml --num_raft_iteration 2 --raft_batch_size 4"
@@ -73,6 +76,32 @@ def test_resuming_appends_to_the_log_and_overwriting_replaces_it():
         raft.sft(output_dir="again", **flags, **further)
         counts.append(Path("again/run.log").read_text().count("learning rate:"))
     assert counts == [1, 2, 1]
+
+
+def test_an_evaluation_does_not_hide_that_there_was_nothing_to_train_on(capsys):
+    flags = "--num_raft_iteration 1 --discard_regex (?s).* --skip report --output_dir idle"
+    assert main(f"align --model_name_or_path chat {LOOP} {flags}".split()) == 0
+    assert re.search(r"iteration 1: .*nothing to train on", capsys.readouterr().out)
+
+
+def test_only_the_config_has_a_key_in_the_path_of_an_address(monkeypatch, capsys):
+    def answer(number, path, body):
+        path = path.partition("/v1")[2]
+        return completion(f"Score: {1 + number % 9}") if "chat" in path else by_length(number, path, body)
+
+    keys = ("sk-madeup", "Zq7made4up9Key", "made-up-word")
+    monkeypatch.setenv("GATEWAY_KEY", keys[2])
+    with server(answer) as (address, seen):
+        url = f"{address}/{'/'.join(keys)}/gpt-4o-mini-2024-07-18/v1"
+        flags = f"--reward {url} --judge llm:{url},model=m,key_variable=none --num_raft_iteration 1 --output_dir keys"
+        monkeypatch.setattr(sys, "argv", f"raft align --model_name_or_path chat {LOOP} {flags}".split())
+        assert main(sys.argv[1:]) == 0
+    assert all(keys[1] in path for path, *_ in seen)
+    assert main([*sys.argv[1:], "--output_dir", "away"]) == 2  # the error names the address
+    texts = {file.name: file.read_text(errors="replace") for file in Path("keys").rglob("*") if file.is_file()}
+    texts |= {"page": str(data_of(texts["report.html"])), "screen": str(capsys.readouterr())}
+    assert [name for name, text in texts.items() if any(key in text for key in keys)] == ["config.yaml"]
+    assert all("/.../.../.../gpt-4o-mini-2024-07-18/v1" in texts[name] for name in ("run.log", "page", "screen"))
 
 
 def test_an_example_keeps_the_middle_of_its_json():

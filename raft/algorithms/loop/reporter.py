@@ -59,7 +59,8 @@ def report_iteration(
         progress: gives the iteration's number, and records how long the reporting takes.
         run_metrics: the metrics that the run has already computed.
         result: receives all metrics, because a job in the write queue cannot return a value.
-        is_evaluated: an evaluation follows, and its result is the iteration's line on the terminal.
+        is_evaluated: an evaluation follows, and its result is the iteration's line on the terminal. An iteration
+            with nothing to train on still prints its own line, which says so.
     """
     with progress.timed("metrics"):
         policy_samples = [sample for sample in samples if sample.source == POLICY]
@@ -74,7 +75,8 @@ def report_iteration(
     if record := unsolved_record(progress.iteration, samples):
         directory.write_json(f"{directory.iteration(progress.iteration)}/{UNSOLVED_FILE}", record)
     line, *warnings = text.split("\n")
-    if is_evaluated:
+    has_trained = metrics.get("train/loss", 0.0) is not None
+    if is_evaluated and has_trained:
         detail(line, otherwise=tqdm.write)
     else:
         tqdm.write(line)

@@ -25,7 +25,7 @@ from typing import Any
 
 from raft import __version__
 from raft.core.progress import tqdm
-from raft.core.terminal import LOG_FILE
+from raft.core.terminal import LOG_FILE, without_passwords
 from raft.evaluation.charts import charts
 from raft.evaluation.examples import cost_cards, examples_of, shortened
 from raft.evaluation.page.measurements import find_measurements
@@ -191,7 +191,7 @@ def describe(run: Records) -> dict[str, Any]:
         "risen": read_risen(run),  # features that have spread without raising an alarm
         "iterations": _series(run, "iterations"),
         "steps": _series(run, "steps"),
-        "config": config.read_text(encoding="utf-8", errors="replace") if config.is_file() else "",
+        "config": without_passwords(config.read_text(encoding="utf-8", errors="replace")) if config.is_file() else "",
         "log": _log_text(run),
         "environment": json.dumps(run.environment, indent=2, ensure_ascii=False) if run.environment else "",
     }

@@ -91,7 +91,7 @@ class GroupJudge(Judge):
     compares = True
 
     def __init__(self, spec: RewardSpec, settings: RemoteSettings, seed: int = 0) -> None:
-        super().__init__(spec, settings, PROMPT, ["responses"])
+        super().__init__(spec, settings, PROMPT)
         self.seed = seed
         self.is_independent = False
         self.doubt = ""

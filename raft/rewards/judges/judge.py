@@ -63,11 +63,11 @@ class Judge(RewardSource, ABC):
     """A reward source that queries a language model over HTTP. Each subclass has its own prompt and reply format.
 
     Args:
-        prompt: the template, unless the option ``prompt`` names a file.
-        placeholders: the names that the template must have in braces. It may also use ``{prompt}`` and prompt columns.
+        prompt: the template, unless the option ``prompt`` names a file. It must have ``spec.placeholders``, and may
+            also use ``{prompt}`` and prompt columns.
     """
 
-    def __init__(self, spec: RewardSpec, settings: RemoteSettings, prompt: str, placeholders: Sequence[str]) -> None:
+    def __init__(self, spec: RewardSpec, settings: RemoteSettings, prompt: str) -> None:
         self.settings, self.flag = settings, spec.flag
         self.is_paid = self.is_independent = True
         self.early_scoring = EarlyScoring(batch_size=1, num_threads=settings.requests)
@@ -79,7 +79,7 @@ class Judge(RewardSource, ABC):
         self._wants_json = spec.options.get("format", "json") == "json"
         self._is_checking = False  # true during check(), whose requests are neither cached nor repeated
 
-        file = spec.options.get("prompt")
+        file, placeholders = spec.options.get("prompt"), spec.placeholders
         self.prompt = read_text(file, self.flag) if file else prompt
         for name in placeholders:
             if f"{{{name}}}" not in self.prompt:

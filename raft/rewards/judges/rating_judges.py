@@ -96,7 +96,7 @@ class LlmJudge(Judge):
     """
 
     def __init__(self, spec: RewardSpec, settings: RemoteSettings) -> None:
-        super().__init__(spec, settings, PROMPT, ["response"])
+        super().__init__(spec, settings, PROMPT)
         has_custom_prompt = "prompt" in spec.options
         scale = spec.options.get("scale", "" if has_custom_prompt else "1-10")
         self.scale = [int(end) for end in re.findall(r"\d+", scale)]
@@ -265,7 +265,7 @@ class YesNoJudge(Judge):
     """A judge that answers the user's question about a response. Without probabilities, yes is 1 and no is 0."""
 
     def __init__(self, spec: RewardSpec, settings: RemoteSettings) -> None:
-        super().__init__(spec, settings, "", ["response"])
+        super().__init__(spec, settings, "")
         self._spec = spec
         self._request_fields["max_tokens"] = int(spec.options.get("max_tokens", YES_NO_MAX_TOKENS))
         self._logprob_fields: dict[str, object] = {}  # the fields of a request that ask for probabilities

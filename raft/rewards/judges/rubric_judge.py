@@ -93,7 +93,7 @@ class RubricJudge(Judge):
     """
 
     def __init__(self, spec: RewardSpec, settings: RemoteSettings) -> None:
-        super().__init__(spec, settings, PROMPT, ["response", "criteria"])
+        super().__init__(spec, settings, PROMPT)
         self.column = spec.options["rubric"]  # the name of a column, or the path of a file
         self.criteria: list[Criterion] = []
         if not _LOOKS_LIKE_FILE.search(self.column):
