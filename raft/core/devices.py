@@ -285,6 +285,13 @@ def has_native_bf16() -> bool:
 
     if torch.cuda.is_available():
         return torch.cuda.get_device_capability() >= (8, 0)
+    return cpu_has_native_bf16()
+
+
+def cpu_has_native_bf16() -> bool:
+    """Whether the CPU has instructions for bf16 matmul."""
+    import torch
+
     if platform.machine().lower() in ("x86_64", "amd64"):
         tests = (getattr(torch.cpu, name, None) for name in ("_is_avx512_bf16_supported", "_is_amx_tile_supported"))
         return any(test() for test in tests if test is not None)

@@ -9,6 +9,7 @@ import torch
 from peft import LoraConfig, get_peft_model
 from transformers import AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
+from raft.core.devices import cpu_has_native_bf16
 from raft.core.internals import of_torch
 from raft.core.memory import resident_memory
 from raft.functional.sampling import draw_tokens
@@ -131,3 +132,24 @@ def test_a_search_in_sections_finds_the_token_of_the_exact_distribution(size):
     assert logits.gather(1, tokens).isfinite().all()
     logits[0, 7], logits[1, 7] = torch.nan, torch.inf
     assert draw_tokens(logits, uniforms)[:3].tolist() == [size, size, tokens[2, 0]]
+
+
+@pytest.mark.skipif(not (cpu_has_native_bf16() and of_torch.can_pack()), reason="needs oneDNN and bf16 instructions")
+def test_a_small_update_survives_sampling_in_bf16(model, tiny_model, products):
+    policy = get_peft_model(model.bfloat16(), LoraConfig(target_modules=["up_proj"])).eval()
+    layer, inputs = model.model.layers[0].mlp.up_proj, torch.randn(4, 500, 256).bfloat16()
+    down, up = layer.lora_A["default"].weight, layer.lora_B["default"].weight
+    backend = NativeBackend(AutoTokenizer.from_pretrained(tiny_model), merges=True)
+
+    def outputs():
+        with backend.sampling_from(nullcontext(policy)):
+            policy(inputs_embeds=inputs[:1, :8])
+            return layer(inputs).float()
+
+    with torch.no_grad():
+        before = outputs()
+        torch.testing.assert_close(before, layer.base_layer(inputs).float(), atol=1e-2, rtol=1e-2)
+        up.normal_(std=1e-4)  # the update is far below a rounding step of most outputs
+        update, change = inputs.float() @ down.T @ up.T, outputs() - before
+    assert (change * update).sum() / update.square().sum() == pytest.approx(1, abs=0.05)
+    assert products, "the other layers are packed too"

@@ -29,7 +29,7 @@ import torch
 from torch import nn
 
 from raft.core.internals.of_deepspeed import full_shape, is_partitioned
-from raft.core.internals.of_torch import Fp16Cache, Product, gains_from_packing, linear_with
+from raft.core.internals.of_torch import Fp16Cache, Product, is_packable, linear_with, pack, packed_linear
 from raft.core.internals.of_transformers import wants_hub_kernels
 from raft.core.internals.patching import hidden_package, patched
 from raft.functional.rounding import frozen_linear, narrow
@@ -122,9 +122,9 @@ def matrix_of(base: Any) -> Any:
 def merged_copies(model: nn.Module, *, fp16_cache: Fp16Cache | None = None) -> Iterator[None]:
     """Run each plain LoRA layer as one product with a merged copy of its weights. The model's weights do not change.
 
-    On a CPU, the merged copy is stored in oneDNN's faster layout. If ``fp16_cache`` can provide an fp16 copy of a large
-    base layer, that layer is not merged: the adapter's output is added to the output of the copy. This is faster,
-    because merged weights need 32 bits.
+    On a CPU, the merged copy is stored in oneDNN's faster layout. A large base layer that fits in 16 bits is not merged
+    there: the adapter's output is added to that of a 16-bit copy. This is faster, because merged weights need either
+    32 bits or stochastic rounding.
     """
     from peft.tuners.lora import Linear
 
@@ -134,8 +134,10 @@ def merged_copies(model: nn.Module, *, fp16_cache: Fp16Cache | None = None) -> I
             is_plain = type(layer) is Linear and type(base).__name__ in _PLAIN_LAYERS and not layer.lora_variant
             if not is_plain or any(up.bias is not None for up in layer.lora_B.values()):
                 continue
-            is_large = type(base) is nn.Linear and gains_from_packing(base.weight)
-            if fp16_cache and is_large and (fp16_linear := fp16_cache.product(base)):
+            is_large = type(base) is nn.Linear and is_packable(base.weight)
+            if is_large and base.weight.dtype == torch.bfloat16:
+                forward = _with_adapters_in_bf16(base, layer)
+            elif fp16_cache and is_large and (fp16_linear := fp16_cache.product(base)):
                 forward = _with_adapters(fp16_linear, layer)
             else:
                 forward = linear_with(_merged_weight(layer), base.bias)
@@ -145,10 +147,7 @@ def merged_copies(model: nn.Module, *, fp16_cache: Fp16Cache | None = None) -> I
 
 def _with_adapters(base: Product, layer: Any) -> Product:
     """Return a layer that adds the outputs of the active adapters to those of ``base``, with two products each."""
-    matrices = [
-        (layer.lora_A[name].weight.float().T.contiguous(), layer.scaling[name] * layer.lora_B[name].weight.float().T)
-        for name in _active_adapters(layer)
-    ]
+    matrices = _adapter_matrices(layer)
 
     def forward(inputs: torch.Tensor) -> torch.Tensor:
         rows = inputs.reshape(-1, inputs.shape[-1])
@@ -158,6 +157,26 @@ def _with_adapters(base: Product, layer: Any) -> Product:
         return outputs.view(*inputs.shape[:-1], outputs.shape[-1])
 
     return forward
+
+
+def _with_adapters_in_bf16(base: nn.Linear, layer: Any) -> Product:
+    """Return a layer that adds the outputs of the active adapters inside a product with a packed copy of ``base``."""
+    packed = pack(base.weight)
+    matrices = [(down.bfloat16(), up.bfloat16()) for down, up in _adapter_matrices(layer)]
+
+    def forward(inputs: torch.Tensor) -> torch.Tensor:
+        updates = [inputs @ down @ up for down, up in matrices]
+        return packed_linear(inputs, packed, base.bias, sum(updates[1:], updates[0]) if updates else None)
+
+    return forward
+
+
+def _adapter_matrices(layer: Any) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """List the two factors of each active adapter in fp32: (in_features, rank), and (rank, out_features) scaled."""
+    return [
+        (layer.lora_A[name].weight.float().T.contiguous(), layer.scaling[name] * layer.lora_B[name].weight.float().T)
+        for name in _active_adapters(layer)
+    ]
 
 
 def _merged_weight(layer: Any) -> torch.Tensor:

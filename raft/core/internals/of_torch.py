@@ -28,6 +28,7 @@ from torch.distributed.elastic.multiprocessing.subprocess_handler import Subproc
 from torch.utils._pytree import tree_map_only
 
 from raft.core import distributed
+from raft.core.devices import cpu_has_native_bf16
 from raft.core.internals.patching import patched
 from raft.core.memory import device_memory, release_free_memory
 
@@ -76,17 +77,28 @@ def pack(weight: torch.Tensor) -> Any:
     return torch.ops.mkldnn._reorder_linear_weight(weight.detach(), USUAL_ROWS)
 
 
-def packed_linear(inputs: torch.Tensor, packed: Any, bias: torch.Tensor | None = None) -> torch.Tensor:
-    """Compute ``linear`` with the result of :func:`pack`, without gradients."""
-    # The last three arguments ask for no activation function after the product.
-    outputs: torch.Tensor = torch.ops.mkldnn._linear_pointwise(inputs, packed, bias, "none", [], "")
+def packed_linear(
+    inputs: torch.Tensor, packed: Any, bias: torch.Tensor | None = None, addend: torch.Tensor | None = None
+) -> torch.Tensor:
+    """Compute ``linear`` with the result of :func:`pack`, without gradients. Add ``addend`` before the rounding."""
+    multiply = torch.ops.mkldnn._linear_pointwise
+    outputs: torch.Tensor
+    if addend is None:
+        outputs = multiply(inputs, packed, bias, "none", [], "")  # no activation function follows the product
+    else:
+        outputs = multiply.binary(inputs, addend, packed, bias, "add")
     return outputs
 
 
 @cache
 def can_pack() -> bool:
     """Test whether this torch has oneDNN's operators, and whether they compute what ``linear`` does."""
-    return _matches_linear(lambda weight, bias: partial(packed_linear, packed=pack(weight), bias=bias), atol=1e-4)
+
+    def product(weight: torch.Tensor, bias: torch.Tensor) -> Product:
+        half = pack(weight / 2)  # one half of the product goes through each operator
+        return lambda inputs: packed_linear(inputs, half, bias, addend=packed_linear(inputs, half))
+
+    return _matches_linear(product, atol=1e-4)
 
 
 def _matches_linear(make_product: Callable[[torch.Tensor, torch.Tensor], Product], *, atol: float) -> bool:
@@ -102,13 +114,20 @@ def _matches_linear(make_product: Callable[[torch.Tensor, torch.Tensor], Product
 
 def linear_with(weight: torch.Tensor, bias: torch.Tensor | None) -> Callable[[torch.Tensor], torch.Tensor]:
     """Return a linear function for inference. If the weights can be packed, only the packed copy is kept."""
-    if weight.device.type == "cpu" and gains_from_packing(weight) and can_pack():
+    if is_packable(weight):
         return partial(packed_linear, packed=pack(weight), bias=bias)
     return partial(nn.functional.linear, weight=weight, bias=bias)
 
 
 def gains_from_packing(weight: torch.Tensor) -> bool:
-    return weight.dtype == torch.float32 and weight.numel() >= MIN_WEIGHTS
+    """Whether a CPU would multiply faster by a packed copy of a matrix, which may be on the meta device."""
+    is_fast_bf16 = weight.dtype == torch.bfloat16 and cpu_has_native_bf16()
+    return (weight.dtype == torch.float32 or is_fast_bf16) and weight.numel() >= MIN_WEIGHTS
+
+
+def is_packable(weight: torch.Tensor) -> bool:
+    """Whether :func:`pack` works on a matrix, and is worth it."""
+    return weight.device.type == "cpu" and gains_from_packing(weight) and can_pack()
 
 
 class _PackedForward:
@@ -132,7 +151,7 @@ class _PackedForward:
         return pack(self.weight)
 
     def __call__(self, inputs: torch.Tensor) -> torch.Tensor:
-        if inputs.dtype == torch.float32 and inputs.dim() > 1 and not torch.is_grad_enabled():
+        if inputs.dtype == self.weight.dtype and inputs.dim() > 1 and not torch.is_grad_enabled():
             if self.fp16_linear:  # the 16-bit copy is faster even for a single row
                 return self.fp16_linear(inputs)
             if inputs.numel() >= self.min_input_size:
@@ -142,12 +161,8 @@ class _PackedForward:
 
 def layers_to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
     """List the layers to pack in a process that has ``memory`` bytes. The list is empty if the copies do not fit."""
-    layers = []
-    for layer in model.modules():
-        if type(layer) is not nn.Linear or "forward" in vars(layer):  # a subclass or a patch may compute something else
-            continue
-        if gains_from_packing(layer.weight):
-            layers.append(layer)
+    # A subclass of Linear may compute something else.
+    layers = [layer for layer in model.modules() if type(layer) is nn.Linear and gains_from_packing(layer.weight)]
     num_bytes = sum(layer.weight.nbytes for layer in layers)
     if MEMORY_DIVISOR * num_bytes > memory:
         return []
@@ -158,7 +173,7 @@ def layers_to_pack(model: nn.Module, memory: int) -> list[nn.Linear]:
 def packed_weights(
     model: nn.Module, num_tokens: int | None = None, *, fp16_cache: Fp16Cache | None = None
 ) -> Iterator[None]:
-    """Run the fp32 linear layers of a model on a CPU with packed copies of their weights, if these fit in memory.
+    """Run the linear layers of a model on a CPU with packed copies of their weights, if these fit in memory.
 
     The weights must not change inside the ``with`` block.
 
@@ -174,7 +189,8 @@ def packed_weights(
         if layers and can_pack():
             stack.callback(release_free_memory)
             for layer in layers:
-                stack.enter_context(patched(layer, {"forward": _PackedForward(layer, fp16_cache)}))
+                if "forward" not in vars(layer):  # a patched layer may compute something else
+                    stack.enter_context(patched(layer, {"forward": _PackedForward(layer, fp16_cache)}))
         yield
 
 
@@ -199,7 +215,7 @@ class Fp16Cache:
 
     def product(self, layer: nn.Linear) -> Product | None:
         """Return :func:`fp16_product` of a layer. The sum of its weights shows whether a cached copy is stale."""
-        if any(parameter.requires_grad for parameter in layer.parameters()):
+        if layer.weight.dtype != torch.float32 or any(parameter.requires_grad for parameter in layer.parameters()):
             return fp16_product(layer.weight, layer.bias)
         checksum = sum(float(parameter.sum()) for parameter in layer.parameters())
         if layer not in self._by_layer or self._by_layer[layer][0] != checksum:

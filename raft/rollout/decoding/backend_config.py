@@ -85,7 +85,7 @@ class BackendConfig(Group):
         "auto",
         "Let the built-in sampler use a merged copy of a LoRA policy, which is faster. experts: merge LoRA only into "
         "MoE expert weights. auto: if memory allows, merge the experts, and also the other layers for algorithms "
-        "without probability ratios (on a CPU only in fp32).",
+        "without probability ratios.",
         resolved_at_start=True,
         on_resume="free",
     )

@@ -219,7 +219,8 @@ def lasting_copy_bytes(config: OnPolicyConfig, policy: Model, machine: Machine) 
         return 0
     merging = config.backend.merge_for_sampling
     merges = not config.uses_ratios if merging == "auto" else merging == "true"
-    return _linear_copy_bytes(config, policy, machine) // 2 if merges else 0  # half of the bytes in fp32
+    is_fp32 = policy.module.dtype == torch.float32  # a base in bf16 is copied again for each rollout
+    return _linear_copy_bytes(config, policy, machine) // 2 if merges and is_fp32 else 0
 
 
 def _batch_size_on_cpu(config: OnPolicyConfig, policy: Model, num_samples: int, machine: Machine) -> int:
