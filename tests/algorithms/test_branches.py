@@ -111,6 +111,15 @@ def test_a_branch_ends_at_a_stop_string(command):  # noqa: F811
     assert not any("e" in row["response"] for row in branches("run"))
 
 
+def test_long_solutions_get_no_branches(command, monkeypatch):  # noqa: F811
+    with_few_hard_prompts()
+    assert cli.main(command("short", f"{ONE} {PER_PROMPT}", "never")) == 0
+    monkeypatch.setattr("raft.algorithms.loop.second_try.LONG_SOLUTION", 0)
+    assert cli.main(command("long", f"{ONE} {PER_PROMPT}", "never")) == 0
+    assert branches("short")
+    assert not branches("long")
+
+
 def test_tokens_bound_the_search(command):  # noqa: F811
     write_jsonl(Path("rows.jsonl"), [{"prompt": f"{i} fox", "kind": "easy" if i == 0 else "hard"} for i in range(24)])
     assert cli.main(command("hard", f"{ONE} {PER_PROMPT}", "never")) == 0

@@ -170,7 +170,7 @@ def test_it_pauses_where_it_does_not_pay_and_continues_where_it_does(command, ca
     assert counts("useful") == counts("forced") == [12] * 3
 
 
-def test_long_solutions_are_examples_only_on_request(command, monkeypatch):
+def test_long_solutions_have_a_second_try_only_on_request(command, monkeypatch):
     monkeypatch.setattr("raft.algorithms.loop.second_try.LONG_SOLUTION", 0)
     flags = f"--num_raft_iteration 1 {SMALL}"
     assert cli.main(command("long", flags, "with_help")) == 0

@@ -156,6 +156,8 @@ class Collector:
 
     def _second_tries(self, phase: Phase, second_try: SecondTry, samples: Sequence[Sample]) -> list[Sample]:
         """Sample and score branches for the unsolved prompts, and then responses with examples for the rest."""
+        if second_try.is_skipped(samples):
+            return []
         config, template = phase.config, self.sampler.template
         params = config.sampling.for_training()
         special = SpecialTokens.from_tokenizer(template.tokenizer, params.stop) if template else SpecialTokens()

@@ -7,8 +7,9 @@ RAFT learns nothing from a prompt whose responses are all wrong. The second try 
    the run's own *solutions*, its correct responses to similar prompts. Training uses the prompt without the examples.
 
 Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses the examples
-if the same tokens, spent on new prompts, would give far more to learn from: see :class:`_CostBenefit`. It does not
-try them at all if the solutions are long: another problem's reasoning rarely helps, and finding that out is expensive.
+if the same tokens, spent on new prompts, would give far more to learn from: see :class:`_CostBenefit`. It skips
+both steps if the solutions are long: a branch then costs as much as a new response, and another problem's reasoning
+rarely helps.
 
 *Correct* means ``Sample.solved`` here. *Thoughts* are a response's text in ``<think>`` tags.
 
@@ -58,7 +59,7 @@ _NUM_NEAREST = 64  # the most similar solutions, among which examples with diffe
 _DUPLICATE_RESEMBLANCE = 0.7  # two answers that share at least this fraction of their words count as duplicates
 
 # The pause.
-LONG_SOLUTION = 128  # tokens; see benchmarks/decisions.md for a task with longer ones
+LONG_SOLUTION = 96  # tokens; no task on which the second try has helped allows more
 _ENOUGH_TRIES = 16  # prompts to retry before judging whether the examples pay off
 _SOLVED_PROMPT_WEIGHT = 2  # a prompt solved only with examples teaches more than one solved now and then
 _PAUSE_FACTOR = 4  # a pause that starts after iteration N lasts through iteration _PAUSE_FACTOR * N
@@ -199,6 +200,11 @@ class SecondTry:
         were_too_long = self._progress.memory.get(_TOO_LONG_KEY, initial_length > LONG_RESPONSE)
         return not were_too_long
 
+    def is_skipped(self, samples: Sequence[Sample]) -> bool:
+        """Whether an iteration with these scored samples has no second try, because its solutions are long."""
+        lengths = [len(sample.response_tokens) for sample in filter(is_solution, samples) if not sample.is_second_try]
+        return self._config.pool.second_try != "true" and median_low(lengths or [0]) > LONG_SOLUTION
+
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
         self._why_no_examples = ""
@@ -209,10 +215,6 @@ class SecondTry:
         if self._progress.iteration <= paused_until:
             pause = self._describe_pause(paused_until)
             self._why_no_examples = f"they solved too few prompts for their work, and are {pause}"
-            return {}
-        lengths = [len(sample.response_tokens) for sample in samples if is_solution(sample)]
-        if self._config.pool.second_try != "true" and lengths and median_low(lengths) > LONG_SOLUTION:
-            self._why_no_examples = "they rarely help with responses as long as these. --second_try true forces them"
             return {}
 
         solutions = [solution for solution in self._solutions(samples) if solution.key not in self._held_out_keys]
@@ -237,11 +239,14 @@ class SecondTry:
     def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
         """Store the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
         self._progress.memory[_SOLUTIONS_KEY] = [vars(solution) for solution in self._solutions(samples)]
-        self._progress.memory[_TOO_LONG_KEY] = are_too_long(samples)
+        is_skipped = self.is_skipped(samples)
+        self._progress.memory[_TOO_LONG_KEY] = is_skipped or are_too_long(samples)
         cost_benefit = self._measure_cost_benefit(samples)
         line = ""
         if cost_benefit.num_tried and self._config.pool.second_try != "true":
             line = self._decide_on_pause(cost_benefit)
+        elif is_skipped and not self._has_explained:
+            line = f"second try: none while solutions have over {LONG_SOLUTION} tokens. --second_try true forces it"
         elif self._why_no_examples and not self._has_explained:
             line = f"second try: no examples in iteration {self._progress.iteration}, because {self._why_no_examples}"
         if line:
