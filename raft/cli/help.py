@@ -27,7 +27,7 @@ _METAVARS = {int: "N", float: "X", str: "TEXT"}
 _FLAG_AND_VALUE = re.compile(r"--(\w+)(?: (?!--)(\S+))?")  # in an example; a switch has no value
 _USUAL_DEFAULT = "usual default"
 _LEGEND = {  # term -> the explanation that a page adds if it uses the term
-    _USUAL_DEFAULT: "A usual default applies to runs like the first example. For other runs, see docs/defaults.md.",
+    _USUAL_DEFAULT: "A usual default applies to runs like the first example. For other runs, see --help_all.",
     "a checker": "A checker is a reward that knows whether a response is correct, such as rule:math.",
 }
 

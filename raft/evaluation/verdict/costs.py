@@ -1,7 +1,7 @@
 """List the costs of training: the regressions that are measurable, large enough to notice, and not what the task wants.
 
 :class:`Balance` finds them in a comparison of scored responses, and ``writing.Writing`` in the checks after SFT or DPO.
-"The verdict" in docs/run_directory.md lists the thresholds, which rest on only a few runs.
+"Costs" in docs/run_directory.md lists the main thresholds, which rest on only a few runs.
 
 - A *severe* cost overrules a higher reward, so that the model counts as worse.
 - A *row* is a ``Change`` in the comparison table. It ``rose`` or ``fell`` if its 95% interval excludes zero.
