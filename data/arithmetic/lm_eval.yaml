@@ -1,4 +1,4 @@
-# A task for lm-eval: the sums of held_out.jsonl, correct if the last number of the answer is. See docs/using.md.
+# A task for lm-eval: the sums of held_out.jsonl, correct if the last number of the answer is. See docs/evaluate.md.
 task: raft_arithmetic
 dataset_path: json
 dataset_kwargs: {data_files: {test: data/arithmetic/held_out.jsonl}}

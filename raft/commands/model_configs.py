@@ -203,7 +203,7 @@ class CompareOptions(Group):
 
     models: list[str] = argument(
         [],
-        f"Models, LoRA adapters, runs (their final/), {HELP}. Differences are relative to the first.",
+        f"Models, LoRA adapters, runs (their best/ or final/), {HELP}. Differences are relative to the first.",
         metavar="MODEL",
         positional=True,
         required=True,

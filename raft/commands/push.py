@@ -166,7 +166,7 @@ def check_base_is_published(directory: Path) -> None:
     base = _base_of(directory)
     # ``recorded_base`` returns the local model that the adapter was trained on, if it has a record of one.
     if base is not None and (adapter_settings.recorded_base(directory, base) or not _is_on_hub(base, directory)):
-        merge = f"raft merge --adapter {shlex.quote(str(directory))} --output_dir merged"
+        merge = f"raft merge --adapter {shlex.quote(str(directory))} --dtype bf16 --output_dir merged"
         raise UserError(f"{directory} is an adapter for {base}, which is not on the hub. Merge it first: {merge}")
 
 

@@ -222,7 +222,7 @@ class EvaluateOptions(Group):
 
     models: list[str] = argument(
         [],
-        f"Models, LoRA adapters, runs (their final/), {HELP}. Differences are relative to the first. Default: "
+        f"Models, LoRA adapters, runs (their best/ or final/), {HELP}. Differences are relative to the first. Default: "
         "--model_name_or_path. Without --config, the first run among them gives the settings.",
         metavar="MODEL",
         positional=True,

@@ -76,7 +76,7 @@ class Default:
     """The default of a flag if all conditions in ``when`` hold. Later rules override earlier ones.
 
     Attributes:
-        why: the reason for the default, shown in the manual.
+        why: the reason for the default. The manual shows it only for the main flags.
         message: formats the line that the run prints, from the flags and the new value.
     """
 

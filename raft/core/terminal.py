@@ -92,7 +92,7 @@ _CONTROLS = chain(
 )
 _ESCAPES = {code: chr(code).encode("unicode_escape").decode() for code in _CONTROLS}
 _PASSWORD = re.compile(r"(?<=://)[^/\s@]*:[^/\s]*@")  # the user:password@ of a URL
-_URL_WITH_PATH = re.compile(r"""(https?://[^/\s]+)(/[^\s,'"]*)""")
+_URL_WITH_PATH = re.compile(r"""(https?://[^/\s,]+)(/[^\s,'"]*)""")
 _PATH_PART = re.compile(r"[\w%+=-]+")
 # 20 letters, or 12 letters and digits, in a row. Names such as gpt-4o-mini-2024-07-18 consist of shorter pieces.
 _LIKE_A_KEY = re.compile(r"[A-Za-z]{20}|(?=[A-Za-z]*\d)[A-Za-z\d]{12}|^sk-")

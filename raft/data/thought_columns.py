@@ -44,7 +44,9 @@ _BEGIN_THOUGHT, _END_THOUGHT = "<|begin_of_thought|>", "<|end_of_thought|>"
 _SOLUTION_MARKER = re.compile(r"<\|(?:begin|end)_of_solution\|>")
 _SETTING = re.compile(r"[\w/.-]*", re.ASCII)  # one word or number: Nemotron's column `reasoning` is "on" or "off"
 _GRADE = re.compile(r"(.*_)?(score|rating|grade|verdict|judge?ment|label|correct)s?")  # such as judge_score
-_ANSWER = re.compile(r"answer|response|completion|output|reply|solution|result")  # as in final_answer
+_ANSWER = re.compile(  # as in final_answer and gold_sql, but not in query_type or icd_code
+    r"answer|response|completion|output|reply|solution|result|(assistant|sql|query|summary|translation|^code)$"
+)
 
 
 def with_teachers_response(row: Columns, in_file: Columns, reading: ReadingConfig) -> Columns:

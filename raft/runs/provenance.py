@@ -92,7 +92,7 @@ def recorded_digests(run: Path) -> dict[str, str]:
     inputs = text_files.read_json_object(path, "--resume").get("inputs", {}) if path.exists() else {}
     if not isinstance(inputs, dict):
         raise UserError(f"--resume: {path} is corrupt: 'inputs' must map flags to digests.")
-    return inputs
+    return {without_passwords(flag): value for flag, value in inputs.items()}  # earlier versions recorded API keys
 
 
 def recorded_time(run: Path) -> str | None:

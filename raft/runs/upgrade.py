@@ -29,6 +29,7 @@ from raft.core import text_files
 from raft.core.config_files import flattened, load_yaml
 from raft.core.errors import UserError
 from raft.core.resources import FILES, PREFIX, ROOT, located
+from raft.core.terminal import without_passwords
 from raft.core.text_files import entries
 from raft.runs.card_file import has_checksum, without_reward_names
 from raft.runs.config_file import ORIGINS_KEY, is_written_by_run, recorded_names, with_updated_checksums
@@ -336,7 +337,7 @@ def stale_digests(run: Path) -> list[str]:
         return []
     default_model = str(flattened(_config_of(run)).get("reward_model_or_path"))
     stale = []
-    for flag in _environment_section(run, "inputs"):
+    for flag in map(without_passwords, _environment_section(run, "inputs")):
         as_source = f"--reward {default_model}" if flag == "--reward_model_or_path" else flag
         if source := _SOURCE_FLAG.fullmatch(as_source):  # "--judge llm:..." or "--reward models/rm"
             if version <= 10 and not Path(located(source[1]), "reward_model.json").is_file():

@@ -162,7 +162,7 @@ def test_refusals(hub: Hub, tmp_path: Path, capsys: pytest.CaptureFixture[str]) 
     hub.rejects, hub.status = "", 401
     assert "(status 401). Log in with `hf auth login`, or set HF_TOKEN." in error(run, "me/aligned")
     (run / "best/adapter_config.json").write_text('{"base_model_name_or_path": "output_models/sft/final"}')
-    assert "not on the hub. Merge it first: raft merge --adapter" in error(run, "me/aligned")
+    assert f"Merge it first: raft merge --adapter {run}/best --dtype bf16" in error(run, "me/aligned")
     assert hub.files == {}
 
 

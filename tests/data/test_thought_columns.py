@@ -113,7 +113,11 @@ def test_the_reasoning_for_a_grade_is_trained_only_on_request(load, grade):
 
 
 @pytest.mark.parametrize("reply", ["response", "answer"])
-@pytest.mark.parametrize(("column", "expected"), [("label", "8"), ("Department", "8"), ("Final Answer", THOUGHT)])
+@pytest.mark.parametrize(
+    ("column", "expected"),
+    [(name, "8") for name in ("label", "Department", "query_type", "icd_code")]
+    + [(name, THOUGHT) for name in ("Final Answer", "assistant", "gold_sql", "code")],
+)
 def test_the_reasoning_for_a_class_is_trained_only_on_request(load, reply, column, expected):
     row, columns = {"text": "Q", column: "8", "reasoning": HM}, ["prompt=text", f"{reply}={column}"]
     assert contents(load(row, columns=columns)) == ["Q", expected]

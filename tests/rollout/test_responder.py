@@ -170,3 +170,12 @@ def test_reward_models_and_directories_without_an_adapter_are_refused(
 def test_an_endpoint_is_named_after_its_model(options):
     texts = [f"llm:http://127.0.0.1:8000/v1,model=owner/x{options}", "column:answer"]
     assert sampler_names(texts, []) == ["x", "answer"]
+
+
+def test_endpoints_of_one_model_have_distinct_names_without_keys():
+    places = (":1/Zq7made4up9Key/v1", ":1/Ab3made4up9Key/v1", ":2")
+    assert sampler_names([f"llm:http://127.0.0.1{place},model=me/checkpoint1000" for place in places], []) == [
+        "llm:http://127.0.0.1:1/.../v1,model=me/checkpoint1000 (1)",
+        "llm:http://127.0.0.1:1/.../v1,model=me/checkpoint1000 (2)",
+        "llm:http://127.0.0.1:2,model=me/checkpoint1000",
+    ]

@@ -233,6 +233,19 @@ def test_identity_of_a_remote_scorer() -> None:
     assert says(b"fine") is None
 
 
+def test_a_change_is_noticed_if_the_record_has_a_key_in_an_address(
+    again: dict[str, Any], capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Earlier versions recorded the whole address."""
+    config, record = Path("run/config.yaml"), Path("run/environment.json")
+    with server(lambda number, path, body: (200, b'{"status": "ok", "identity": "new"}')) as (address, _):
+        scorer = f"own={address}/Zq7made4up9Key"
+        config.write_text(config.read_text().replace("own=reward.py:reward", scorer))
+        record.write_text(record.read_text().replace("own=reward.py:reward", scorer))
+        assert start("align", again | {"reward": ["classifier", scorer]}) == 2
+    assert f"--reward own={address}/...: contents differ" in capsys.readouterr().err
+
+
 def test_a_builtin_function_has_no_identity() -> None:
     assert identity_of("math:sqrt") is None
 

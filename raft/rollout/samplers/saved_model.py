@@ -20,7 +20,7 @@ from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.devices import resolve_dtype
 from raft.core.errors import UserError
-from raft.core.terminal import warn_once
+from raft.core.terminal import warn_once, without_passwords
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.templates import ConversationTemplate
 from raft.models.adapter_loading import load_merged_config
@@ -116,17 +116,17 @@ def sampler_names(texts: Sequence[str], sources: Sequence[Source]) -> list[str]:
     """Give samplers of any kind unique names. ``sources`` has one entry for each text that names a model.
 
     A model keeps the name of its source. Any other sampler gets its short name, such as ``Bot`` for ``my.py:Bot``, or
-    its whole text if that name is ambiguous.
+    its whole text if that name is ambiguous. Endpoints that differ only in a hidden key also get a number.
     """
     model_names = (source.name for source in sources)
     names = [next(model_names) if names_model(text) else short_name(text) for text in texts]
-    unique_names = []
+    shown = []
     for i, (name, text) in enumerate(zip(names, texts, strict=True)):
         if text in texts[:i] and not names_model(text):
             raise UserError(f"{text} is named twice. Name different models.")
         is_unique = names_model(text) or names.count(name) == 1
-        unique_names.append(name if is_unique else text)
-    return unique_names
+        shown.append(name if is_unique else without_passwords(text))
+    return [name if shown.count(name) == 1 else f"{name} ({number})" for number, name in enumerate(shown, 1)]
 
 
 def _named_by_run(parts: tuple[str, ...]) -> tuple[str, ...]:
