@@ -1,6 +1,6 @@
 """Measure the cells that a record lacks. Every choice is made on the validation rows."""
 
-from collections.abc import Iterable
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from pathlib import Path
 from statistics import fmean
@@ -85,7 +85,7 @@ class Board:
             return space.aligned(cell)
         rows = [{"messages": space.messages(row), "columns": space.task.shown(row)} for row in space.rows["train"]]
         minutes = space.task.minutes or self._minutes_of_raft(cell.task)
-        return grpo.train(cell, space.task.model, rows, space.config, minutes, space.folder_of(cell))
+        return grpo.train(cell, space.task, rows, space.config, minutes, space.folder_of(cell))
 
     def _minutes_of_raft(self, task: str) -> float:
         if not self._recorded_minutes(task):
@@ -112,5 +112,7 @@ class Board:
         self.record.put(cell, self.record.get(best) | {"cell": cell.name, "chosen": best.name})
         return figures
 
-    def _best(self, cells: Iterable[Cell]) -> Cell:
+    def _best(self, cells: Collection[Cell]) -> Cell:
+        if len(cells) == 1:
+            return next(iter(cells))
         return max(cells, key=lambda cell: self.measure(cell, VALIDATION)["score"])

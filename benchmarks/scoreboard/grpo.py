@@ -10,9 +10,11 @@ from statistics import fmean
 from typing import Any
 from unittest.mock import patch
 
-from benchmarks.common import Work, silence
+from benchmarks.common import Precision, Work, silence
 from benchmarks.scoreboard.record import GRPO, Cell
+from benchmarks.scoreboard.tasks import Task
 from benchmarks.tasks.trial import Result, Rows
+from raft.core.devices import resolve_dtype
 
 GROUP_SIZES = (8, 4)  # TRL's default is first
 NUM_RESPONSES = 16  # of a step; a run of minutes has too few steps for more
@@ -24,12 +26,13 @@ def cell_with(task: str, rate: float, group_size: int) -> Cell:
     return Cell(task, GRPO, (f"--learning_rate={rate:g}", f"--num_generations={group_size}"))
 
 
-def train(cell: Cell, model: str, rows: Rows, config: dict[str, Any], minutes: float, output: Path) -> Result:
+def train(cell: Cell, task: Task, rows: Rows, config: dict[str, Any], minutes: float, output: Path) -> Result:
     """Train on one thread in a new process, whose imports count as RAFT's do. Each row has its ``messages``."""
     rate, group_size = float(cell.settings["learning_rate"]), int(cell.settings["num_generations"])
     one_thread = patch.dict(os.environ, OMP_NUM_THREADS="1", THP_MEM_ALLOC_ENABLE="1")
     with one_thread, ProcessPoolExecutor(1, get_context("spawn")) as pool:
-        return pool.submit(_train_here, model, rows, config, rate, group_size, minutes, output).result()
+        model, precision = task.model, resolve_dtype(task.dtype)
+        return pool.submit(_train_here, model, precision, rows, config, rate, group_size, minutes, output).result()
 
 
 def _minutes_so_far() -> float:
@@ -39,15 +42,21 @@ def _minutes_so_far() -> float:
 
 
 def _train_here(
-    model: str, rows: Rows, config: dict[str, Any], rate: float, group_size: int, minutes: float, output: Path
+    model: str,
+    precision: Precision,
+    rows: Rows,
+    config: dict[str, Any],
+    rate: float,
+    group_size: int,
+    minutes: float,
+    output: Path,
 ) -> Result:
     """Lower the rate to 0 by the time limit, as TRL's linear schedule does by its last step."""
     import trl
     from datasets import Dataset
-    from peft import LoraConfig
     from transformers import TrainerCallback
 
-    from benchmarks.speed.peers import grpo_config
+    from benchmarks.speed.peers import grpo_config, lora_config
 
     class Timed(TrainerCallback):
         def on_step_begin(self, args: Any, state: Any, control: Any, **options: Any) -> None:
@@ -60,11 +69,10 @@ def _train_here(
 
     num_prompts, length = NUM_RESPONSES // group_size, config["output_max_length"]
     work = Work(num_prompts=num_prompts, num_samples_per_prompt=group_size, output_max_length=length)
-    arguments = grpo_config(work, "fp32", str(output))
+    arguments = grpo_config(work, precision, str(output))
     vars(arguments).update(learning_rate=rate, lr_scheduler_type="constant", max_steps=10**6, shuffle_dataset=True)
     data = Dataset.from_list([{"prompt": row["messages"], "row": number} for number, row in enumerate(rows)])
-    adapter = LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM")
-    options = {"args": arguments, "train_dataset": data, "peft_config": adapter, "callbacks": [Timed()]}
+    options = {"args": arguments, "train_dataset": data, "peft_config": lora_config(), "callbacks": [Timed()]}
     with open(os.dup(2), "w", buffering=1) as screen, silence():
         trainer = trl.GRPOTrainer(model=model, reward_funcs=_checker(config["reward"], rows), **options)
         trainer.train()

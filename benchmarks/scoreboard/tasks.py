@@ -10,6 +10,7 @@ from typing import Any
 
 from benchmarks.tasks.fluency import as_sentence
 from benchmarks.tasks.trial import CONFIGS, GRANITE, ROOT, SMOL_135M, Rows, rows_of
+from raft.core.devices import Dtype
 
 Row = dict[str, Any]
 NUM_VALIDATION, NUM_TEST, NUM_POOLED = 120, 200, 2000
@@ -76,7 +77,7 @@ class Task:
         return self.num_test_rows or NUM_TEST
 
     @property
-    def dtype(self) -> str:
+    def dtype(self) -> Dtype:
         """The precision of the runs. With fp32, every CPU measures the same run, which a time limit rules out."""
         return "auto" if self.minutes else "fp32"
 
@@ -149,7 +150,7 @@ _GSM8K = Task(
     num_prompts=7353,  # all but the validation rows
     reference=lambda row: _answer(row["solution"]),
     advice="Solve the problem step by step, with one calculation in each step. End with the final number.",
-    grpo_rates=(3e-5, 1e-4),
+    grpo_rates=(3e-5,),  # the best for this model on WikiSQL; each further rate would take an hour
     prepare=_split_solution,
     minutes=60,
     num_test_rows=400,  # the interval of a paired difference is then under five points

@@ -140,6 +140,13 @@ def grpo_config(work: Work, precision: Precision, folder: str) -> Any:
     )
 
 
+def lora_config() -> Any:
+    """The adapter of ``--use_lora``."""
+    from peft import LoraConfig
+
+    return LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM")
+
+
 def _lap_callback(watch: Stopwatch) -> Any:
     from transformers import TrainerCallback
 
