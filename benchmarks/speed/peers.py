@@ -26,6 +26,7 @@ from benchmarks.phases import ITERATION, announce_phases
 
 MICRO_BATCH = 8  # sequences per micro-batch in training, for this toolkit and the plain loop
 TRL_MICRO_BATCH = 16  # the same for TRL, which trains on all k responses
+LONG_RESPONSE, TRL_LONG_MICRO_BATCH = 128, 4  # with 16 responses of up to 384 tokens, TRL takes over 14 GB
 
 # ---------------------------------------------------------------- this toolkit
 
@@ -112,7 +113,8 @@ def grpo_config(work: Work, precision: Precision, folder: str) -> Any:
     from trl import GRPOConfig
 
     num_responses = work.num_prompts * work.num_samples_per_prompt
-    micro_batch = gcd(num_responses, TRL_MICRO_BATCH)
+    is_long = work.output_max_length > LONG_RESPONSE
+    micro_batch = gcd(num_responses, TRL_LONG_MICRO_BATCH if is_long else TRL_MICRO_BATCH)
     return GRPOConfig(
         output_dir=folder,
         use_cpu=True,
