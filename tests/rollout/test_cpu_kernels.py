@@ -15,6 +15,7 @@ from raft.core.memory import resident_memory
 from raft.functional.sampling import draw_tokens
 from raft.rollout.decoding import prefill, shared_prompts
 from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.decoding.slots import Slots
 from raft.rollout.generation import SamplingParams
 
 
@@ -153,3 +154,11 @@ def test_a_small_update_survives_sampling_in_bf16(model, tiny_model, products):
         update, change = inputs.float() @ down.T @ up.T, outputs() - before
     assert (change * update).sum() / update.square().sum() == pytest.approx(1, abs=0.05)
     assert products, "the other layers are packed too"
+
+
+def test_a_step_in_slots_does_not_copy_the_kv_cache_in_bf16(model):
+    slots = Slots(model.bfloat16())
+    slots.allocate(16, 2048)
+    with torch.no_grad(), torch.profiler.profile(profile_memory=True) as profile:
+        slots.advance([5] * 16, [2047] * 16)
+    assert 0 < max(event.self_cpu_memory_usage for event in profile.events()) < slots.layers[0].keys.nbytes / 2

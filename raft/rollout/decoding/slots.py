@@ -62,13 +62,15 @@ class _SlotLayer(StaticLayer):
     def __init__(self, layer: StaticLayer, position: torch.Tensor, width: int) -> None:
         self.__dict__.update(vars(layer))  # shares the layer's buffers; StaticLayer.__init__ would allocate new ones
         self.keys, self.values = (part[: len(position), :, :width] for part in (layer.keys, layer.values))
-        self._column = position[:, None, :, None]
+        self._slots, self._column = torch.arange(len(position), device=position.device), position[:, 0]
 
     def update(
         self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
     ) -> tuple[torch.Tensor, torch.Tensor]:
-        index = self._column.expand_as(key_states)
-        return self.keys.scatter_(2, index, key_states), self.values.scatter_(2, index, value_states)
+        # In bf16 on a CPU, scatter_ would convert the whole buffer to fp32 and back.
+        self.keys[self._slots, :, self._column] = key_states[:, :, 0]
+        self.values[self._slots, :, self._column] = value_states[:, :, 0]
+        return self.keys, self.values
 
 
 class _ExtendedLayer(StaticLayer):
