@@ -19,7 +19,7 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks import phases
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
-from benchmarks.speed import gpu, iteration
+from benchmarks.speed import gpu, iteration, sampling
 from raft.cli.arguments import from_dict
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
@@ -81,6 +81,12 @@ def test_without_trl_it_is_skipped_with_a_hint_how_to_install_it(
     assert result["work"]["model_name_or_path"] == "SmolLM2-135M-Instruct"
 
 
+def test_every_timed_response_has_the_same_length(tiny_model: str) -> None:
+    prompts = [[{"role": "user", "content": text}] for text in ("a fox", "the dog")]
+    _, num_tokens = sampling.time_raft(sampling.Job(tiny_model, prompts, length=5))
+    assert num_tokens == 2 * 4 * 5
+
+
 def test_the_bound_of_sampling_by_hand() -> None:
     """A model of one layer: a step reads 2 bytes per weight, and 2 x 3 columns of 4 values per row."""
     config = LlamaConfig(
@@ -106,6 +112,7 @@ RUN_ELSEWHERE = {
     "__main__.py": "test_scoreboard.py",
     "wikisql_data.py": "test_wikisql_data.py",
     "e2e.py": "test_e2e.py",
+    "sampling.py": "test_benchmarks.py",
     "false_gains.py": "../evaluation/test_offline_verdict.py",
 }
 NOT_RUN = {
