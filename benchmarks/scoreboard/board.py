@@ -48,7 +48,7 @@ class Board:
         if result.get("task") != TASKS[cell.task].digest:
             return True
         if cell.method == GRPO:
-            of_raft = self._recorded_minutes(cell.task)
+            of_raft = TASKS[cell.task].minutes or self._recorded_minutes(cell.task)
             return bool(of_raft) and abs(result.get("minutes", of_raft) / of_raft - 1) > _SAME_TIME
         is_trained = cell.method in (SFT, RAFT) or TASKS[cell.task].pipeline is not None
         return is_trained and result.get("code") != code_digest(Path(ROOT))

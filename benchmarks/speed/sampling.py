@@ -1,9 +1,9 @@
 """Time the sampling of long responses in bf16 on a CPU: the built-in sampler, TRL's GRPOTrainer, or vLLM.
 
-    python -m benchmarks.speed.sampling raft --questions gsm8k/train.jsonl --num_prompts 16 --length 150
+    OMP_NUM_THREADS=1 python -m benchmarks.speed.sampling raft --questions gsm8k/train.jsonl --length 150
 
-Every response has the same length, so that all tools do the same work. This toolkit and TRL sample from a LoRA policy,
-as in training. vLLM gets the plain model, which spares it the adapter and the transfer of weights.
+Every response has the same length, so that all tools sample the same number of tokens. This toolkit and TRL sample from
+a LoRA policy, as in training. vLLM gets the plain model, which spares it the adapter and the transfer of weights.
 """
 
 import argparse
@@ -84,7 +84,7 @@ def time_trl(job: Job) -> Timing:
 
 
 def time_vllm(job: Job) -> Timing:
-    """Time vLLM with its defaults, after its start and a warm-up. It runs in this process, whose time is measured."""
+    """Time vLLM after its start, its compilation and a warm-up. It runs in this process, whose time is measured."""
     os.environ.update(VLLM_ENABLE_V1_MULTIPROCESSING="0", VLLM_NO_USAGE_STATS="1", VLLM_CPU_KVCACHE_SPACE="2")
     os.environ.update(VLLM_CPU_OMP_THREADS_BIND="nobind", MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     os.environ.update(RANK="0", LOCAL_RANK="0", WORLD_SIZE="1")
