@@ -46,7 +46,7 @@ def _trial(name: str) -> Cell:
 
 
 def _table_cells(tasks: Sequence[str], methods: Sequence[str], seeds: Sequence[int] = SEEDS) -> list[Cell]:
-    entries = ((task, method) for task in tasks for method in methods if method != GRPO or TASKS[task].grpo_rates)
+    entries = ((task, method) for task in tasks for method in methods if method in TASKS[task].methods)
     return [cell for entry in entries for cell in cells_of(*entry, seeds)]
 
 

@@ -73,10 +73,8 @@ def _label(task: str) -> str:
 def _table(entries: Entries) -> str:
     lines = [["task and model", *TITLES.values()]]
     for task, methods in entries.items():
-        shown = {method: _figures(results, TEST) or "not yet run" for method, results in methods.items()}
-        if not TASKS[task].grpo_rates:
-            shown[GRPO] = ""
-        lines.append([_label(task), *shown.values()])
+        shown = {method: _figures(methods[method], TEST) or "not yet run" for method in TASKS[task].methods}
+        lines.append([_label(task), *(shown.get(method, "") for method in TITLES)])
     return _markdown(lines)
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+from benchmarks.scoreboard.record import GRPO, METHODS, RAFT, UNTRAINED
 from benchmarks.tasks.fluency import as_sentence
 from benchmarks.tasks.trial import CONFIGS, GRANITE, ROOT, SMOL_135M, Rows, rows_of
 from raft.core.devices import Dtype
@@ -80,6 +81,13 @@ class Task:
     def dtype(self) -> Dtype:
         """The precision of the runs. With fp32, every CPU measures the same run, which a time limit rules out."""
         return "auto" if self.minutes else "fp32"
+
+    @property
+    def methods(self) -> tuple[str, ...]:
+        """The methods in the task's row of the table. A task for brevity leaves the race to its plain form."""
+        if self.wants_brevity:
+            return UNTRAINED, RAFT
+        return tuple(method for method in METHODS if method != GRPO or self.grpo_rates)
 
     @property
     def has_verdict(self) -> bool:
@@ -218,7 +226,6 @@ TASKS = {
         title="GSM8K in fewer tokens",
         config=f"{CONFIGS}/gsm8k_short.yaml",
         advice="Solve the problem in as few words as you can. End with the final number.",
-        grpo_rates=(),
         wants_brevity=True,
     ),
     "e2e": Task(

@@ -157,6 +157,7 @@ def test_gsm8k_gives_each_method_its_time_and_only_sft_the_solutions(commands, r
         rows = [{"question": f"{part} {i}", "answer": "2+5 = <<2+5=7>>7\n#### 7"} for i in range(6)]
         write_jsonl(Path(f"data/gsm8k/{part}.jsonl"), rows)
     monkeypatch.setitem(TINY, "align", [*SHORT, "--num_raft_iteration=1"])
+    main([*FOLDERS, "--trials", "gsm8k-short sft"])
     main([*FOLDERS, "--tasks=gsm8k-short", "--methods", "sft", "raft", "--seeds=0"])
     assert [words[0] for words in commands if "--max_minutes=60" in words] == ["sft", "align"]
     train, validation = (read_jsonl(Path(f"runs/gsm8k-short/{part}.jsonl")) for part in ("train", "validation"))
@@ -164,7 +165,7 @@ def test_gsm8k_gives_each_method_its_time_and_only_sft_the_solutions(commands, r
     assert {row["answer"] for row in train} == {"7"}
     assert read_jsonl(Path("runs/gsm8k-short/references.jsonl"))[0]["messages"][-1]["content"] == "2+5 = 7\n#### 7"
     assert record.get(Cell.named("gsm8k-short raft --seed=0"))["verdict"] == "unknown"
-    assert "| not yet run | not yet run | 0%<br><sub>tokens 2</sub> |" in Path("pages/scoreboard.md").read_text()
+    assert "| not yet run |  |  |  | 0%<br><sub>tokens 2</sub> |" in Path("pages/scoreboard.md").read_text()
 
 
 def test_a_pipeline_runs_its_first_stages_once(commands, record, talkative_model, tiny_reward_model, monkeypatch):
