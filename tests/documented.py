@@ -50,6 +50,7 @@ EXCLUDED = {
     "benchmarks/checks/bfcl_agreement.py": "it reads files of two public repositories",
     "benchmarks/checks/parser_agreement.py": "it needs vLLM and llama-server",
     "-m benchmarks.speed.sampling": "it needs TRL or vLLM, a real model and public questions",
+    "one_easy_question.jsonl": "it times a real model on public questions",
     "benchmarks/speed/stages.py": "it needs TRL, a real model and public dialogues",
     "raft sft --config raft:sql --eval": "an experiment with real models; docs/tasks.md has such commands",
     "raft sft --dataset_path helpful-base": "the same, with public data",
