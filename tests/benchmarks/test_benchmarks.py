@@ -19,7 +19,8 @@ from transformers import LlamaConfig, LlamaForCausalLM
 
 from benchmarks import phases
 from benchmarks.common import Measurement, Work, load_tokenizer, prompt_batches
-from benchmarks.speed import gpu, iteration, sampling
+from benchmarks.speed import gpu, iteration
+from benchmarks.speed.sampling import Job, time_raft
 from raft.cli.arguments import from_dict
 from tests import documented
 from tests.documented import BENCHMARKS, Printed, benchmark_of
@@ -83,7 +84,7 @@ def test_without_trl_it_is_skipped_with_a_hint_how_to_install_it(
 
 def test_every_timed_response_has_the_same_length(tiny_model: str) -> None:
     prompts = [[{"role": "user", "content": text}] for text in ("a fox", "the dog")]
-    _, num_tokens = sampling.time_raft(sampling.Job(tiny_model, prompts, length=5))
+    _, num_tokens = time_raft(Job(tiny_model, prompts, length=5))
     assert num_tokens == 2 * 4 * 5
 
 
