@@ -23,13 +23,14 @@ from raft.core.errors import UserError
 from raft.evaluation.verdict.comparison import Sources
 from raft.runs.files import read_jsonl, write_jsonl
 from raft.runs.stored_run import settings_of
+from raft.runs.upgrade import FORMAT
 from tests.processes import ROOT, Forked
 from tests.releases.layouts import make
 
 RELEASES = ROOT / "tests/releases"
 FORMATS = {
     1: "e3029c6", 2: "d79b153", 3: "4e0ae99", 4: "839e3d97", 5: "13bec043", 6: "896c640c", 7: "1642f5d5",
-    8: "44c89816", 9: "7c48bc65", 10: "d378c353", 11: "74bf0028",
+    8: "44c89816", 9: "7c48bc65", 10: "d378c353", 11: "74bf0028", 12: "2144c53c",
 }  # fmt: skip
 STOPPED = [(n, path.name) for n, commit in FORMATS.items() for path in sorted(RELEASES.glob(f"{commit}/*_stopped"))]
 NF4 = {"quant_type": "nf4", "blocksize": 64, "compress_statistics": True}
@@ -118,9 +119,9 @@ def weights_of(model):
 def test_a_stopped_run_continues_and_loses_nothing(continued, no_curves, version, run):
     stored, (copy, printed) = RELEASES / FORMATS[version] / run, continued(version, run)
     assert weights_of(copy / "final")
-    assert printed.count("upgrading this run from raft ") == 1
+    assert printed.count("upgrading this run from raft ") == (version < FORMAT)
     assert "was edited" not in printed
-    assert json.loads((copy / "environment.json").read_text())["format"] == 12
+    assert json.loads((copy / "environment.json").read_text())["format"] == FORMAT
     assert "data_rules" not in settings(copy)
 
     before = losses(stored)
@@ -128,7 +129,7 @@ def test_a_stopped_run_continues_and_loses_nothing(continued, no_curves, version
     assert len(losses(copy)) > len(before)
     for file in stored.glob("iterations/*/metrics.json"):  # of the complete iterations
         assert contents(copy / file.parent.relative_to(stored)).items() >= contents(file.parent).items()
-    for file in stored.glob("iterations/*/samples.jsonl") if version <= 3 or version == 11 else ():
+    for file in stored.glob("iterations/*/samples.jsonl") if version <= 3 or version >= 11 else ():
         assert responses(copy / file.relative_to(stored)) == responses(file)
     for file in stored.glob("held_out/*.jsonl"):
         assert (copy / "held_out" / file.name).read_bytes() == file.read_bytes()
@@ -164,6 +165,7 @@ def test_a_stopped_run_keeps_its_settings(continued, no_curves, version, run):
         (10, "dpo_stopped"),
         (11, "sft_stopped"),
         (11, "align_checker_stopped"),
+        *((version, run) for version, run in STOPPED if version == 12),
     ],
 )
 def test_a_run_that_no_correction_concerns_takes_the_steps_of_its_own_version(continued, no_curves, version, run):
