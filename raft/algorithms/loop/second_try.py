@@ -9,7 +9,8 @@ RAFT learns nothing from a prompt whose responses are all wrong. The second try 
 Examples make prompts long, and do not help on every task. So with ``--second_try auto``, the run pauses the examples
 if the same tokens, spent on new prompts, would give far more to learn from: see :class:`_CostBenefit`. It skips
 both steps if the solutions are long: a branch then costs as much as a new response, and another problem's reasoning
-rarely helps.
+rarely helps. With grades, it also waits for the run's first solution: partly right responses teach the model until
+then, and a branch would have to mend all their faults at once.
 
 *Correct* means ``Sample.solved`` here. *Thoughts* are a response's text in ``<think>`` tags.
 
@@ -201,9 +202,16 @@ class SecondTry:
         return not were_too_long
 
     def is_skipped(self, samples: Sequence[Sample]) -> bool:
-        """Whether an iteration with these scored samples has no second try, because its solutions are long."""
+        """Whether an iteration with these scored samples has no second try."""
+        return self._has_long_solutions(samples) or self._awaits_first_solution(samples)
+
+    def _has_long_solutions(self, samples: Sequence[Sample]) -> bool:
         lengths = [len(sample.response_tokens) for sample in filter(is_solution, samples) if not sample.is_second_try]
         return self._config.pool.second_try != "true" and median_low(lengths or [0]) > LONG_SOLUTION
+
+    def _awaits_first_solution(self, samples: Sequence[Sample]) -> bool:
+        has_partial_credit = any(sample.is_partly_right and not sample.discarded for sample in samples)
+        return self._config.pool.second_try != "true" and has_partial_credit and not self._solutions(samples)
 
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
@@ -239,14 +247,16 @@ class SecondTry:
     def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
         """Store the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
         self._progress.memory[_SOLUTIONS_KEY] = [vars(solution) for solution in self._solutions(samples)]
-        is_skipped = self.is_skipped(samples)
-        self._progress.memory[_TOO_LONG_KEY] = is_skipped or are_too_long(samples)
+        has_long_solutions = self._has_long_solutions(samples)
+        self._progress.memory[_TOO_LONG_KEY] = has_long_solutions or are_too_long(samples)
         cost_benefit = self._measure_cost_benefit(samples)
         line = ""
         if cost_benefit.num_tried and self._config.pool.second_try != "true":
             line = self._decide_on_pause(cost_benefit)
-        elif is_skipped and not self._has_explained:
+        elif has_long_solutions and not self._has_explained:
             line = f"second try: none while solutions have over {LONG_SOLUTION} tokens. --second_try true forces it"
+        elif self._awaits_first_solution(samples) and not self._has_explained:
+            line = "second try: none until a response is as good as its reference. --second_try true forces it"
         elif self._why_no_examples and not self._has_explained:
             line = f"second try: no examples in iteration {self._progress.iteration}, because {self._why_no_examples}"
         if line:

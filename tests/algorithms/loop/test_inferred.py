@@ -140,6 +140,24 @@ def test_a_graded_function_is_solved_at_the_score_of_its_reference():
     assert "accuracy" not in json.loads(Path("run/summary.json").read_text())
 
 
+@pytest.mark.parametrize(
+    ("numbers", "mode", "has_second_try"),
+    [
+        (range(3, 7), "auto", False),  # three are partly right, and none is solved
+        (range(3, 7), "true", True),
+        (range(2, 6), "auto", True),  # one is solved
+        ([6, 8, 9, 10], "auto", True),  # without partial credit, only the second try can find something to train on
+    ],
+)
+def test_with_grades_the_second_try_waits_for_a_first_solution(numbers, mode, has_second_try):
+    write_jsonl(Path("train.jsonl"), map(row, numbers))
+    flags = "--reward own.py:matched --candidates column:known --output_max_length 48 --num_samples_per_prompt 2"
+    assert align(f"{flags} --raft_batch_size 4 --second_try {mode}") == 0
+    assert any("branched_at" in sample for sample in samples()) == has_second_try
+    is_explained = "none until a response is as good as its reference" in Path("run/run.log").read_text()
+    assert is_explained != has_second_try
+
+
 def kept_rewards(functions, responses):
     """Score responses to prompts with the answers 10, 20 and so on, and list the rewards that low ties leave."""
     config = RewardConfig(reward=[f"own.py:{name}" for name in functions.split()])
