@@ -476,7 +476,7 @@ def test_released_models_are_recognised_outside_their_runs(card):
     if release == "layouts":
         is_before_1_0_0 = int(run.split("_")[1]) <= 5  # the name has the format
     else:
-        is_before_1_0_0 = release not in ("896c640c", "1642f5d5", "44c89816", "7c48bc65", "d378c353", "74bf0028")
+        is_before_1_0_0 = release in ("e3029c6", "d79b153", "4e0ae99", "839e3d97", "13bec043")
     is_earlier = is_before_1_0_0 and not (card.parent / "reward_model.json").is_file()
     assert (
         seen_prompts.seen_by("copy").tolist() == [seen_prompts.UNRECORDED, seen_prompts.FIVE_PERCENT][: 1 + is_earlier]

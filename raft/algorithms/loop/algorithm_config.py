@@ -498,8 +498,8 @@ class PoolConfig(Group):
     second_try: Literal["auto", "true", "false"] = argument(
         "auto",
         "With a checker, try a prompt without a correct response again: first with variants of its wrong responses, "
-        "then after the run's own solutions to similar prompts. auto: not with a paid reward or long solutions, and "
-        "examples only while they help. true: always.",
+        "then after the run's own solutions to similar prompts. auto: not with a paid reward or long solutions, or "
+        "while the best responses are only partly right, and examples only while they help. true: always.",
         resolved_at_start=True,
     )
 

@@ -189,6 +189,7 @@ class SecondTry:
         self._held_out_keys = {_prompt_key(prompt) for prompt in held_out}
         self._why_no_examples = ""  # set if the current iteration has unsolved prompts, and none gets examples
         self._has_explained = False  # the run gives such a reason only once
+        self._has_explained_wait = False  # apart from those, because the wait ends and another reason may follow
 
     @property
     def notes_exits(self) -> bool:
@@ -210,8 +211,10 @@ class SecondTry:
         return self._config.pool.second_try != "true" and median_low(lengths or [0]) > LONG_SOLUTION
 
     def _awaits_first_solution(self, samples: Sequence[Sample]) -> bool:
-        has_partial_credit = any(sample.is_partly_right and not sample.discarded for sample in samples)
-        return self._config.pool.second_try != "true" and has_partial_credit and not self._solutions(samples)
+        responses = [sample for sample in samples if not sample.is_second_try]
+        has_partial_credit = any(sample.is_partly_right and not sample.discarded for sample in responses)
+        has_solution = self._progress.memory.get(_SOLUTIONS_KEY) or solved_prompts(responses)
+        return self._config.pool.second_try != "true" and has_partial_credit and not has_solution
 
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
         """Choose the prompts to sample again, by their number in the iteration, given its scored samples so far."""
@@ -255,12 +258,13 @@ class SecondTry:
             line = self._decide_on_pause(cost_benefit)
         elif has_long_solutions and not self._has_explained:
             line = f"second try: none while solutions have over {LONG_SOLUTION} tokens. --second_try true forces it"
-        elif self._awaits_first_solution(samples) and not self._has_explained:
-            line = "second try: none until a response is as good as its reference. --second_try true forces it"
         elif self._why_no_examples and not self._has_explained:
             line = f"second try: no examples in iteration {self._progress.iteration}, because {self._why_no_examples}"
         if line:
             self._has_explained = True
+        elif self._awaits_first_solution(samples) and not self._has_explained_wait:
+            line = "second try: none while the best responses are only partly right. --second_try true forces it"
+            self._has_explained_wait = True
 
         tries = [sample for sample in samples if sample.is_second_try]
         if not tries:

@@ -154,8 +154,15 @@ def test_with_grades_the_second_try_waits_for_a_first_solution(numbers, mode, ha
     flags = "--reward own.py:matched --candidates column:known --output_max_length 48 --num_samples_per_prompt 2"
     assert align(f"{flags} --raft_batch_size 4 --second_try {mode}") == 0
     assert any("branched_at" in sample for sample in samples()) == has_second_try
-    is_explained = "none until a response is as good as its reference" in Path("run/run.log").read_text()
+    is_explained = "none while the best responses are only partly right" in Path("run/run.log").read_text()
     assert is_explained != has_second_try
+
+
+def test_a_solution_that_is_too_long_for_an_example_ends_the_wait(monkeypatch):
+    monkeypatch.setattr("raft.algorithms.loop.second_try._MAX_CHARACTERS", 1)
+    assert align("--reward own.py:matched --candidates column:known --output_max_length 48") == 0
+    assert any("branched_at" in sample for sample in samples())
+    assert not any(sample.get("example_ids") for sample in samples())
 
 
 def kept_rewards(functions, responses):
