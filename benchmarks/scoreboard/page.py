@@ -98,7 +98,8 @@ def _notes(entries: Entries) -> list[str]:
     """Give the differences, the minutes and the choices of each task, and the code that was measured."""
     lines = [f"- **{_label(task)}.** {' '.join(_facts(methods))}" for task, methods in entries.items()]
     results = [result for methods in entries.values() for method in (SFT, RAFT) for result in methods[method]]
-    commits, processors = (", ".join(sorted({one[key] for one in results})) for key in ("commit", "processor"))
+    commits = ", ".join(sorted({one["commit"] for one in results}))
+    processors = " or ".join(sorted({one["processor"] for one in results}))
     origin = [f"SFT and RAFT were trained on one thread of {processors}. Their commits: {commits}."] if results else []
     return ["\n".join(lines), *origin]
 

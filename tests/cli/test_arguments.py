@@ -326,7 +326,7 @@ def test_yaml_values(tmp_path: Path, text: str, name: str, value: Any) -> None:
         ("training: {shuffle: 1, shuffle: 1}", ', line 1: key "shuffle" is already set on line 1'),
         ("training: {num_steps: 1}\nnum_steps: 2", ', line 2: "num_steps" sets num_steps a second time'),
         ("name: a\nmodel_path: b", ', line 2: "model_path" sets name a second time'),
-        *((text, ": found no settings, expected `key: value` lines") for text in ("", "training: {}", "# a: 1\n")),
+        *((text, ": found no settings, expected `key: value` lines") for text in ("", "{}", "training: # a")),
         ("- 1", ": expected `key: value` lines at the top level, found a list"),
         ("gpt2", ": expected `key: value` lines at the top level, found a single value"),
         (

@@ -67,6 +67,7 @@ _PAUSE_FACTOR = 4  # a pause that starts after iteration N lasts through iterati
 
 # The keys in ``Progress.memory``.
 _SOLUTIONS_KEY, _COST_BENEFIT_KEY, _TOO_LONG_KEY = "solutions", "second_try", "too_long_for_branches"
+_HAS_SOLVED_KEY = "has_solved"  # the stored solutions do not show that, as they omit those that cannot be examples
 
 
 def may_have_second_try(config: OnPolicyConfig) -> bool:
@@ -213,7 +214,7 @@ class SecondTry:
     def _awaits_first_solution(self, samples: Sequence[Sample]) -> bool:
         responses = [sample for sample in samples if not sample.is_second_try]
         has_partial_credit = any(sample.is_partly_right and not sample.discarded for sample in responses)
-        has_solution = self._progress.memory.get(_SOLUTIONS_KEY) or solved_prompts(responses)
+        has_solution = self._progress.memory.get(_HAS_SOLVED_KEY) or solved_prompts(responses)
         return self._config.pool.second_try != "true" and has_partial_credit and not has_solution
 
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
@@ -250,6 +251,8 @@ class SecondTry:
     def advance(self, samples: Sequence[Sample]) -> tuple[dict[str, int], str]:
         """Store the solutions of a finished iteration. Return its metrics, and a line to print or ""."""
         self._progress.memory[_SOLUTIONS_KEY] = [vars(solution) for solution in self._solutions(samples)]
+        if solved_prompts(samples):
+            self._progress.memory[_HAS_SOLVED_KEY] = True
         has_long_solutions = self._has_long_solutions(samples)
         self._progress.memory[_TOO_LONG_KEY] = has_long_solutions or are_too_long(samples)
         cost_benefit = self._measure_cost_benefit(samples)

@@ -158,11 +158,16 @@ def test_with_grades_the_second_try_waits_for_a_first_solution(numbers, mode, ha
     assert is_explained != has_second_try
 
 
-def test_a_solution_that_is_too_long_for_an_example_ends_the_wait(monkeypatch):
+def test_a_solution_that_is_too_long_for_an_example_ends_the_wait_for_good(monkeypatch):
     monkeypatch.setattr("raft.algorithms.loop.second_try._MAX_CHARACTERS", 1)
-    assert align("--reward own.py:matched --candidates column:known --output_max_length 48") == 0
-    assert any("branched_at" in sample for sample in samples())
-    assert not any(sample.get("example_ids") for sample in samples())
+    write_jsonl(Path("train.jsonl"), map(row, range(2, 6)))  # only the first row gets a solution
+    flags = "--reward own.py:matched --candidates column:known --output_max_length 48 --raft_batch_size 2"
+    assert align(flags, iterations=2) == 0
+    first, second = samples(), samples(iteration=2)
+    assert any(sample["prompt"][0]["content"] == "Q2" for sample in first)
+    assert any("branched_at" in sample for sample in first)
+    assert any("branched_at" in sample for sample in second)
+    assert not any(sample.get("example_ids") for sample in first + second)
 
 
 def kept_rewards(functions, responses):
