@@ -67,7 +67,7 @@ _PAUSE_FACTOR = 4  # a pause that starts after iteration N lasts through iterati
 
 # The keys in ``Progress.memory``.
 _SOLUTIONS_KEY, _COST_BENEFIT_KEY, _TOO_LONG_KEY = "solutions", "second_try", "too_long_for_branches"
-_HAS_SOLVED_KEY = "has_solved"  # the stored solutions do not show that, as they omit those that cannot be examples
+_HAS_SOLVED_KEY = "has_solved"  # the stored solutions may not show that: they omit those that cannot be examples
 
 
 def may_have_second_try(config: OnPolicyConfig) -> bool:
@@ -214,7 +214,8 @@ class SecondTry:
     def _awaits_first_solution(self, samples: Sequence[Sample]) -> bool:
         responses = [sample for sample in samples if not sample.is_second_try]
         has_partial_credit = any(sample.is_partly_right and not sample.discarded for sample in responses)
-        has_solution = self._progress.memory.get(_HAS_SOLVED_KEY) or solved_prompts(responses)
+        memory = self._progress.memory
+        has_solution = memory.get(_SOLUTIONS_KEY) or memory.get(_HAS_SOLVED_KEY) or solved_prompts(responses)
         return self._config.pool.second_try != "true" and has_partial_credit and not has_solution
 
     def few_shot_prompts(self, samples: Sequence[Sample]) -> dict[int, FewShotPrompt]:
