@@ -210,11 +210,7 @@ def _merge_files_and_flags(schema: Schema, files: Sequence[str], flags: Given) -
 def _read_file(schema: Schema, path: str) -> _ConfigFile:
     text_flags = {name: flag for name, flag in schema.flags.items() if flag.kind is str}
     text_keys = frozenset(key for name, flag in text_flags.items() for key in ((name,), (flag.group, name)))
-    contents, lines = load_yaml_with_lines(located(path, "--config"), text_keys)
-    # A failed `raft migrate > run.yaml` leaves an empty file, with which the default example would run.
-    headings = schema.groups.keys() - schema.flags.keys()
-    if all(value is None and name in headings for name, value in flattened(contents).items()):
-        raise UserError(f"{path}: found no settings, expected `key: value` lines")
+    contents, lines = load_yaml_with_lines(located(path, "--config"), text_keys, may_be_blank=False)
     contents = upgrade.settings(contents)
     used = schema.config_class.used_in_file(contents)
     if tool := tool_of(used.keys() - schema.flags.keys() - schema.groups.keys()):

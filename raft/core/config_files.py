@@ -103,12 +103,13 @@ def load_yaml(path: str | Path) -> dict[Any, Any]:
 
 
 def load_yaml_with_lines(
-    path: str | Path, text_keys: frozenset[KeyPath] = frozenset()
+    path: str | Path, text_keys: frozenset[KeyPath] = frozenset(), *, may_be_blank: bool = True
 ) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
     """As ``load_yaml``, plus the line (from 1) of every key by its path, such as ``("training", "seed")``.
 
     Args:
         text_keys: the keys whose values stay as they are written, such as no or 1.10. Only null is not a text.
+        may_be_blank: whether a file may have only comments, or nothing, as after a failed ``raft migrate > run.yaml``.
     """
     import yaml
 
@@ -117,7 +118,10 @@ def load_yaml_with_lines(
             data = file.read(MAX_BYTES + 1)
         if len(data) > MAX_BYTES:
             raise UserError(f"{path}: found more than {MAX_BYTES:,} bytes, expected a file of settings")
-        return deepcopy(_parse(decode(data), str(path), text_keys))  # the caller must not change the cached result
+        parsed = _parse(decode(data), str(path), text_keys)
+        if parsed is None and not may_be_blank:
+            raise UserError(f"{path}: found no settings, expected `key: value` lines")
+        return deepcopy(parsed or ({}, {}))  # the caller must not change the cached result
     except OSError as error:
         raise UserError(f"{path}: cannot be read ({error.strerror or error})") from None
     except UnicodeEncodeError:
@@ -135,7 +139,7 @@ def load_yaml_with_lines(
 
 
 @lru_cache(maxsize=8)  # the model cards and the page of a run all read its settings
-def _parse(text: str, path: str, text_keys: frozenset[KeyPath]) -> tuple[dict[Any, Any], dict[KeyPath, int]]:
+def _parse(text: str, path: str, text_keys: frozenset[KeyPath]) -> tuple[dict[Any, Any], dict[KeyPath, int]] | None:
     """Parse YAML in the two steps of ``yaml.safe_load``, and check the keys and record their lines in between."""
     import yaml
 
@@ -145,7 +149,7 @@ def _parse(text: str, path: str, text_keys: frozenset[KeyPath]) -> tuple[dict[An
     loader = yaml.SafeLoader(text)
     root = loader.get_single_node()
     if root is None:
-        return {}, {}
+        return None
     if not isinstance(root, yaml.MappingNode):
         kind = "list" if isinstance(root, yaml.SequenceNode) else "single value"
         raise UserError(f"{path}: expected `key: value` lines at the top level, found a {kind}")

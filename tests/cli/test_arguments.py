@@ -278,6 +278,7 @@ def test_later_yaml_files_and_then_flags_take_precedence(tmp_path: Path) -> None
         ("layers: 3, 4", "layers", [3, 4]),
         ("patterns: ['a,b', c]", "patterns", ["a,b", "c"]),
         ("base: &b {num_steps: 7}\n", "num_steps", None),
+        ("{}", "num_steps", 10),  # as raft probe writes it if every flag has its default
         ("\ufeffnum_steps: 2", "num_steps", 2),
         ('{"training": {"num_steps": 5}}', "num_steps", 5),
     ],
@@ -326,7 +327,7 @@ def test_yaml_values(tmp_path: Path, text: str, name: str, value: Any) -> None:
         ("training: {shuffle: 1, shuffle: 1}", ', line 1: key "shuffle" is already set on line 1'),
         ("training: {num_steps: 1}\nnum_steps: 2", ', line 2: "num_steps" sets num_steps a second time'),
         ("name: a\nmodel_path: b", ', line 2: "model_path" sets name a second time'),
-        *((text, ": found no settings, expected `key: value` lines") for text in ("", "{}", "training: # a")),
+        *((text, ": found no settings, expected `key: value` lines") for text in ("", "# num_steps: 1\n")),
         ("- 1", ": expected `key: value` lines at the top level, found a list"),
         ("gpt2", ": expected `key: value` lines at the top level, found a single value"),
         (

@@ -97,7 +97,7 @@ def reward(completions, log_extra, log_metric=None, **kwargs):
     flags = ["--model_name_or_path", tiny_model, "--dataset_path", prompts, "--reward", f"{tmp_path}/mine.py:reward"]
     flags += ["--num_raft_iteration", 2, "--raft_batch_size", 2, "--output_max_length", 4, "--reward_batch_size", 2]
     flags += ["--num_samples_per_prompt", 4, "--learning_rate", 1e-4, "--kl_num_responses", 0]
-    flags += ["--skip", "best", "report"]
+    flags += ["--skip", "best", "report", "--dtype", "fp32"]  # so that every CPU samples the same responses
     raft("align", *flags, "--output_dir", tmp_path / "run", num_processes=2)
     for row in read_jsonl(tmp_path / "run/iterations/0002/samples.jsonl"):
         assert row["logged"]["size"] == row["reward"] >= len(row["response"])  # with the white space at its ends

@@ -361,6 +361,7 @@ def test_the_advice_for_unlearned_labels_teaches_them(train, capsys):
 
 def test_two_ranks_under_zero_3_find_the_same(train, tiny_model):
     line = "sft --learning_rate 1e-2 --num_train_epochs 2 --validation_split_percentage 25 --max_minutes 99"
+    line += " --dtype fp32"  # in bf16, rounding can change a greedy response
     alone = train(line, data="labels")
     flags = f"--model_name_or_path {tiny_model} --deepspeed raft:zero3 --per_device_train_batch_size 4"
     files = [f"--dataset_path={Path('labels.jsonl').resolve()}", f"--output_dir={Path('two').resolve()}"]
