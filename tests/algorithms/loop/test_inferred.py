@@ -170,6 +170,18 @@ def test_a_solution_that_is_too_long_for_an_example_ends_the_wait_for_good(monke
     assert not any(sample.get("example_ids") for sample in first + second)
 
 
+def test_the_solutions_of_an_older_checkpoint_end_the_wait(monkeypatch):
+    monkeypatch.setattr("raft.algorithms.loop.second_try._HAS_SOLVED_KEY", "unknown_to_the_resumed_run")
+    write_jsonl(Path("train.jsonl"), map(row, range(2, 6)))  # only the first row gets a solution
+    flags = "--reward own.py:matched --candidates column:known --output_max_length 48 --raft_batch_size 2"
+    assert align(f"{flags} --save_every_n_iterations 1") == 0
+    monkeypatch.setattr("raft.algorithms.loop.second_try._HAS_SOLVED_KEY", "has_solved")
+    assert align(f"{flags} --save_every_n_iterations 1 --resume", iterations=2) == 0
+    second = samples(iteration=2)
+    assert max(sample["reward"] or 0 for sample in second) == 1  # only partly right
+    assert any("branched_at" in sample for sample in second)
+
+
 def kept_rewards(functions, responses):
     """Score responses to prompts with the answers 10, 20 and so on, and list the rewards that low ties leave."""
     config = RewardConfig(reward=[f"own.py:{name}" for name in functions.split()])
