@@ -177,6 +177,7 @@ def test_the_solutions_of_an_older_checkpoint_end_the_wait(monkeypatch):
     assert align(f"{flags} --save_every_n_iterations 1") == 0
     monkeypatch.setattr("raft.algorithms.loop.second_try._HAS_SOLVED_KEY", "has_solved")
     assert align(f"{flags} --save_every_n_iterations 1 --resume", iterations=2) == 0
+    assert "resumed after iteration 1" in Path("run/run.log").read_text()
     second = samples(iteration=2)
     assert max(sample["reward"] or 0 for sample in second) == 1  # only partly right
     assert any("branched_at" in sample for sample in second)
