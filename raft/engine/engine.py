@@ -35,6 +35,7 @@ from raft.core.internals.of_deepspeed import (
     reduced_norm,
     reset_adam_step,
     set_master_weights,
+    step_all_weights_together,
     without_timer_hooks,
     without_zero3_hooks,
 )
@@ -160,6 +161,7 @@ class Engine:
         if self.zero_stage == 0:
             reduce_in_small_buckets(self.deepspeed)
         enable_overflow_check(self.optimizer)
+        step_all_weights_together(self.optimizer)
 
     @property
     def module(self) -> nn.Module:

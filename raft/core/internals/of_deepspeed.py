@@ -124,6 +124,35 @@ def enable_overflow_check(optimizer: Any) -> None:
         optimizer.check_grad_overflow = True
 
 
+def step_all_weights_together(optimizer: Any) -> None:
+    """Make the bf16 optimizer without ZeRO check, clip and copy all gradients in a few kernels, with one host sync.
+
+    DeepSpeed loops over the parameters five times, and waits for the GPU at each of them. The arithmetic is the same.
+    """
+    if not hasattr(optimizer, "overflow_checker"):
+        return
+
+    @torch.no_grad()
+    def step() -> None:
+        (weights,), (masters,) = optimizer.fp16_groups, optimizer.fp32_groups
+        gradients = [torch.empty_like(master) for master in masters]
+        torch._foreach_copy_(gradients, [torch.zeros_like(w) if w.grad is None else w.grad for w in weights])
+        norm = float(torch.nn.utils.get_total_norm(gradients))  # the same on all ranks, which have averaged them
+        if not math.isfinite(norm):
+            optimizer._skip_invalid_grad_norm()
+            return
+        optimizer.overflow, optimizer._global_grad_norm = False, norm
+        if 0 < optimizer.clip_grad < norm + 1e-6:
+            torch._foreach_mul_(gradients, optimizer.clip_grad / (norm + 1e-6))
+        for master, gradient in zip(masters, gradients, strict=True):
+            master.grad = gradient
+        optimizer.optimizer.step()
+        optimizer.optimizer.zero_grad()
+        torch._foreach_copy_(weights, masters)
+
+    optimizer.step = step
+
+
 def has_finite_gradient(optimizer: Any) -> bool:
     """Whether the accumulated gradient is finite on all ranks.
 
@@ -153,7 +182,7 @@ def force_overflow(optimizer: Any) -> Iterator[None]:
     overflow has no other effect here, because fp32 and bf16 have no loss scale.
     """
     if hasattr(optimizer, "overflow_checker"):  # bf16 without ZeRO
-        patch = patched(optimizer.overflow_checker, {"check": lambda *args, **options: True})
+        patch = patched(optimizer, {"step": optimizer._skip_invalid_grad_norm})
     elif hasattr(optimizer, "_get_norm_groups"):  # ZeRO 3 detects an overflow by the norm
         patch = patched(optimizer, {"_get_norm_groups": lambda: [math.inf]})
     else:  # ZeRO 1 and 2
