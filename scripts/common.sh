@@ -7,7 +7,7 @@
 # Environment variables:
 #     RAFT_PYTHON      interpreter: used directly if it has all requirements, else as the base of .venv
 #     RAFT_VENV        directory of the managed environment (default: .venv in the repository)
-#     RAFT_TORCH       cpu or gpu: the build of torch in that environment (default: by this machine)
+#     RAFT_TORCH       cpu, gpu or cu126: the build of torch in that environment (default: by this machine)
 #     NUM_PROCESSES    number of processes on this machine; the flag --nproc N overrides it
 #     RAFT_DRY_RUN=1   only print the command
 # For several machines, run torchrun on each of them:
@@ -110,18 +110,26 @@ has_torch() {
 
 has_cpu_torch() { has_torch +cpu; }
 
-lacks_gpu_torch() { [ "${RAFT_TORCH:-}" = gpu ] && has_cpu_torch; }
+lacks_gpu_torch() {
+    case "${RAFT_TORCH:-}" in
+        gpu) has_cpu_torch ;;
+        cu126) has_torch && ! has_torch +cu126 ;;
+        *) false ;;
+    esac
+}
 
 # A login node without a GPU installs torch for CPUs. Other jobs may be using that folder, so only the user changes it.
 check_torch_build() {
     case "${RAFT_TORCH:-}" in
-        '' | cpu | gpu) ;;
-        *) die "RAFT_TORCH: got $RAFT_TORCH, expected cpu or gpu" ;;
+        '' | cpu | gpu | cu126) ;;
+        *) die "RAFT_TORCH: got $RAFT_TORCH, expected cpu, gpu or cu126" ;;
     esac
-    if [ -n "${RAFT_REPLACES_TORCH:-}" ] || [ "${RAFT_TORCH:-}" = cpu ] || ! has_cpu_torch; then return 0; fi
-    if lacks_gpu_torch || { has_accelerator && [ "${DS_ACCELERATOR:-}" != cpu ]; }; then
-        say "$RAFT_VENV has torch for CPUs, which cannot use a GPU. When no job uses that folder, run:"
-        say "    $(print_command env "RAFT_VENV=$RAFT_VENV" bash "$RAFT_ROOT/scripts/set_up.sh" gpu)"
+    if [ -n "${RAFT_REPLACES_TORCH:-}" ] || [ "${RAFT_TORCH:-}" = cpu ]; then return 0; fi
+    if lacks_gpu_torch || { has_cpu_torch && has_accelerator && [ "${DS_ACCELERATOR:-}" != cpu ]; }; then
+        local found="torch for CPUs, which cannot use a GPU"
+        has_cpu_torch || found="another build of torch than $RAFT_TORCH"
+        say "$RAFT_VENV has $found. When no job uses that folder, run:"
+        say "    $(print_command env "RAFT_VENV=$RAFT_VENV" bash "$RAFT_ROOT/scripts/set_up.sh" "${RAFT_TORCH:-gpu}")"
         die "nothing was installed; to train on the CPU instead, set RAFT_TORCH=cpu"
     fi
 }
@@ -194,7 +202,9 @@ set_up_environment() {
     elif [ "${RAFT_TORCH:-$ACCELERATOR}" = cpu ] && { has_cpu_torch || ! has_torch; }; then # keep one for GPUs
         install_cpu_torch
     fi
-    if [ "${RAFT_TORCH:-$ACCELERATOR}" != cpu ] && ! has_torch && has_accelerator; then install_gpu_torch; fi
+    if [ "${RAFT_TORCH:-$ACCELERATOR}" != cpu ] && ! has_torch; then
+        if [ "${RAFT_TORCH:-}" = cu126 ] || has_accelerator; then install_gpu_torch; fi
+    fi
     say "installing the toolkit and its dependencies"
     extras="$(printf '%s\n' "$extras" | sed '/^$/d' | sort -u)"
     pip_install -c "$(constraints_file)" -e "$RAFT_ROOT${extras:+[$(printf '%s' "$extras" | tr '\n' ,)]}" || die_with_log
@@ -277,7 +287,7 @@ install_cpu_torch() {
 # The torch of PyPI needs a recent driver and card: see raft/core/devices.py.
 install_gpu_torch() {
     local build
-    if ! build="$("$PYTHON" -m raft.core.devices)"; then
+    if ! build="$(RAFT_TORCH="${RAFT_TORCH:-}" "$PYTHON" -m raft.core.devices)"; then
         rm -f "$RAFT_VENV.unfinished"
         die "torch cannot use this GPU (see above); to train on the CPU instead, set RAFT_TORCH=cpu"
     fi

@@ -20,6 +20,20 @@ from typing import Any, NoReturn
 _interrupted: ContextVar[threading.Event | None] = ContextVar("interrupted", default=None)
 
 
+def on_this_gpu[**P, T](function: Callable[P, T]) -> Callable[P, T]:
+    """Wrap a function for another thread, so that "cuda" means this rank's GPU there. A new thread starts on GPU 0."""
+    torch: Any = sys.modules.get("torch")
+    if not (hasattr(torch, "cuda") and torch.cuda.is_initialized()):
+        return function
+    index = torch.cuda.current_device()
+
+    def run(*arguments: P.args, **options: P.kwargs) -> T:
+        torch.cuda.set_device(index)
+        return function(*arguments, **options)
+
+    return run
+
+
 class SharedIterator:
     """An iterator from which several threads take numbers. Any thread can close it for all threads."""
 
@@ -67,7 +81,7 @@ def run_in_threads(work: Callable[[int], None], numbers: SharedIterator, num_thr
     context.run(_interrupted.set, interrupted)  # each thread gets a copy of this context, for is_interrupted()
     with ThreadPoolExecutor(num_threads) as pool:
         try:
-            futures = [pool.submit(context.copy().run, run) for _ in range(num_threads)]
+            futures = [pool.submit(context.copy().run, on_this_gpu(run)) for _ in range(num_threads)]
             for future in futures:
                 future.result()
         except KeyboardInterrupt:
@@ -173,7 +187,7 @@ def needs_main_thread(outcome: object) -> str | None:
 def _event_loop(pid: int) -> asyncio.AbstractEventLoop:
     """Start the event loop of this process. ``pid`` is only the cache key, so that a fork gets its own loop."""
     loop = asyncio.new_event_loop()
-    threading.Thread(target=loop.run_forever, name="raft-tools", daemon=True).start()
+    threading.Thread(target=on_this_gpu(loop.run_forever), name="raft-tools", daemon=True).start()
     return loop
 
 
@@ -244,7 +258,7 @@ class Worker:
             self.has_moved = True
         if self._jobs is None:
             self._jobs = SimpleQueue()
-            threading.Thread(target=self._serve, args=(self._jobs,), daemon=True).start()
+            threading.Thread(target=on_this_gpu(self._serve), args=(self._jobs,), daemon=True).start()
         future: Future[Any] = Future()
         self._last_job, context = future, copy_context()
         self._jobs.put(lambda: context.run(run_into_future, future, job))

@@ -46,6 +46,11 @@ class Build:
     driver: int
     kernels: dict[str, tuple[int, ...]]
 
+    @property
+    def cuda(self) -> str:
+        """The version of CUDA, such as "13.2" for cu132."""
+        return f"{self.name[2:4]}.{self.name[4:]}"
+
 
 # From PYTORCH_RELEASES_CODE_CC in torch.cuda, and NVIDIA's table of minor version compatibility.
 # The first build is the newest, and the one on PyPI.
@@ -54,7 +59,7 @@ BUILDS = (
     Build("cu132", "2.16.0", 580, {"x86_64": (75, 80, 86, 90, 100, 120), "aarch64": (80, 90, 100, 110, 120)}),
     Build("cu126", "2.14.1", 525, {"x86_64": (50, 60, 70, 75, 80, 86, 90), "aarch64": (80, 90)}),
 )
-INTEGRATED_CAPABILITIES = (53, 62, 72, 87)  # Jetson and DRIVE, which need kernels for their exact capability
+INTEGRATED_CAPABILITIES = (53, 62, 72, 87)  # Jetson and DRIVE, which need kernels of their own before CUDA 13.2
 THOR = {101, 110}  # the capabilities of Jetson Thor, which CUDA 13 has renumbered
 
 
@@ -76,7 +81,9 @@ class Gpus:
         """List the builds that have kernels for all cards, newest first, even if the driver is too old for them."""
         machine = "aarch64" if platform.machine() == "aarch64" else "x86_64"
         return [
-            build for build in BUILDS if all(has_kernels(build.kernels[machine], card) for card in self.capabilities)
+            build
+            for build in BUILDS
+            if all(has_kernels(build.kernels[machine], card, build.cuda) for card in self.capabilities)
         ]
 
     def build(self) -> Build | None:
@@ -85,7 +92,12 @@ class Gpus:
 
     def remedy(self) -> str:
         """Tell the user how to make these GPUs usable."""
-        if build := self.build():
+        if (build := self.build()) and build != BUILDS[0] and _torch_of_vllm():
+            return (
+                f"The installed vLLM needs driver {BUILDS[0].driver} and a card that CUDA 13 supports, and breaks "
+                "other builds of torch. Use an environment without vLLM."
+            )
+        if build:
             return f"Run: {installer(for_torch=True)} {shlex.join(pip_arguments(build))}"
         if builds := self.builds():
             gpu_note = "" if self.capabilities else " The GPU needs compute capability 5.0 or higher."
@@ -97,14 +109,14 @@ class Gpus:
         )
 
 
-def has_kernels(kernels: Sequence[int], capability: int) -> bool:
+def has_kernels(kernels: Sequence[int], capability: int, cuda: str) -> bool:
     """Whether a GPU can run any of these kernels: those of its major version, up to its own minor version.
 
     For example, a GPU of capability 86 runs the kernels for 80 and 86, but not those for 75, 89 or 90.
     """
     if capability in THOR:
         return not THOR.isdisjoint(kernels)
-    if capability in INTEGRATED_CAPABILITIES:
+    if capability in INTEGRATED_CAPABILITIES and [*map(int, cuda.split("."))] < [13, 2]:
         return capability in kernels
     return any(kernel // 10 == capability // 10 and kernel <= capability for kernel in kernels)
 
@@ -170,7 +182,7 @@ def problem() -> str | None:
         warnings.filterwarnings("ignore", module=r"torch\.cuda")  # torch's own notes on driver and card
         is_available, cuda = torch.cuda.is_available(), torch.version.cuda
         if is_available:  # ``cuda`` is a version such as "13.2", or None for a build without CUDA
-            return (_missing_kernels() if cuda else None) or _access_problem()
+            return (_missing_kernels(cuda) if cuda else None) or _access_problem()
 
     # torch sees no GPU. That is a problem only if the machine has one that the user has not hidden.
     if not is_present() or os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
@@ -180,8 +192,7 @@ def problem() -> str | None:
         return f'nvidia-smi fails with "{gpus.fault}". If there is a GPU, restart the machine or repair its driver.'
     if cuda is None:
         return f"torch {torch.__version__} is built without CUDA. {gpus.remedy()}"
-    # In a name such as "cu130", [2:4] is CUDA's major version.
-    min_driver = next((build.driver for build in BUILDS if build.name[2:4] == cuda.partition(".")[0]), 0)
+    min_driver = next((build.driver for build in BUILDS if build.cuda[:2] == cuda[:2]), 0)
     if gpus.driver is not None and gpus.driver < min_driver:
         return f"torch is built for CUDA {cuda}, which needs driver {min_driver}, found {gpus.driver}. {gpus.remedy()}"
     return (
@@ -190,7 +201,7 @@ def problem() -> str | None:
     )
 
 
-def _missing_kernels() -> str | None:
+def _missing_kernels(cuda: str) -> str | None:
     """Return a message if the installed torch has no kernels for one of the GPUs in use, or None."""
     import torch
 
@@ -200,7 +211,7 @@ def _missing_kernels() -> str | None:
     ptx = [int(number) for kind, number in archs if kind == "compute"]
     capabilities = [10 * major + minor for major, minor in map(torch.cuda.get_device_capability, _local_gpu_indices())]
     for i, capability in zip(_local_gpu_indices(), capabilities, strict=True):
-        if archs and not has_kernels(kernels, capability) and not any(number <= capability for number in ptx):
+        if archs and not has_kernels(kernels, capability, cuda) and not any(number <= capability for number in ptx):
             remedy = Gpus(find_gpus().driver, tuple(capabilities)).remedy()
             return f"torch {torch.__version__} has no kernels for the {torch.cuda.get_device_name(i)}. {remedy}"
     return None
@@ -214,9 +225,10 @@ def _access_problem() -> str | None:
     import torch
 
     index = int(os.environ.get("LOCAL_RANK", "0"))
+    if index >= (num_gpus := torch.cuda.device_count()):
+        return f"local rank {index} needs its own GPU, but torch sees only {num_gpus}. Start one process for each GPU."
     try:
-        if index in range(torch.cuda.device_count()):
-            torch.cuda.mem_get_info(torch.device("cuda", index))
+        torch.cuda.mem_get_info(torch.device("cuda", index))
     except RuntimeError as error:
         return describe_refusal(index, error)
     return None
@@ -239,15 +251,19 @@ def _local_gpu_indices() -> range:
 
 
 def check_usable() -> None:
-    """Warn if a GPU stays idle; raise UserError if torch would use a GPU and fail in its first kernel."""
+    """Raise UserError if this machine has a GPU that torch cannot use, unless the user has chosen the CPU."""
     import torch
 
     fault = problem()
-    wants_cpu = "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH"))
     if fault and torch.cuda.is_available():
         raise UserError(fault)
-    if fault and not wants_cpu:
-        warn_once(f"the GPU is not used: {fault}")
+    if not fault or "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH")):
+        return
+    # A cluster's image may have nvidia-smi on nodes without a GPU, and a job may have been given none of a node's GPUs.
+    if (gpus := find_gpus()).driver is None or "No devices" in gpus.fault:
+        warn_once(f"no GPU is used: {fault}")
+    else:
+        raise UserError(f"the GPU cannot be used (RAFT_TORCH=cpu chooses the CPU): {fault}")
 
 
 def describe(num_processes: int) -> str:
@@ -261,9 +277,12 @@ def describe(num_processes: int) -> str:
 
 
 def main() -> None:
-    """Print pip's arguments for the build that fits, or nothing for PyPI's build. If none fits, exit with an error."""
-    gpus = find_gpus()
-    if (build := gpus.build()) is None:
+    """Print pip's arguments for the build that fits, or nothing for PyPI's build. If none fits, exit with an error.
+
+    ``RAFT_TORCH`` may name the build instead, such as cu126 on a login node whose compute nodes have an old driver.
+    """
+    gpus, named = find_gpus(), (build for build in BUILDS if build.name == os.environ.get("RAFT_TORCH"))
+    if (build := next(named, gpus.build())) is None:
         raise SystemExit(gpus.remedy())
     is_on_pypi = build == BUILDS[0]
     print("" if is_on_pypi else " ".join(pip_arguments(build)))

@@ -30,7 +30,7 @@ from typing import Any
 import xxhash
 
 from raft.core import distributed, signals
-from raft.core.concurrency import SharedIterator, run_in_threads
+from raft.core.concurrency import SharedIterator, on_this_gpu, run_in_threads
 from raft.core.errors import UserError
 from raft.core.progress import tqdm
 from raft.core.terminal import warn_once
@@ -376,7 +376,7 @@ class Prefetcher:
         num_batches = 0 if self._is_closed else len(self._queue) // self._min_batch_size
         for _ in range(min(num_batches, self._num_threads - self._num_running)):
             self._num_running += 1
-            threading.Thread(target=copy_context().run, args=(self._process_batches,), daemon=True).start()
+            threading.Thread(target=copy_context().run, args=(on_this_gpu(self._process_batches),), daemon=True).start()
 
     def _process_batches(self) -> None:
         while batch := self._next_batch():

@@ -1,8 +1,10 @@
 # The toolkit with its tested versions, for one machine with or without GPUs. docs/install.md says how to use it.
 FROM python:3.14-slim-bookworm
 
-# CPU: https://download.pytorch.org/whl/cpu. The default, PyPI, has CUDA libraries and needs 6 GB more.
+# The default, PyPI, has CUDA libraries that need driver 580 and 6 GB. CPU: https://download.pytorch.org/whl/cpu.
+# Drivers from 525 on: https://download.pytorch.org/whl/cu126, with TORCH_VERSION=2.14.1+cu126.
 ARG TORCH_INDEX=https://pypi.org/simple
+ARG TORCH_VERSION=
 
 # DeepSpeed compiles its operators on first use.
 RUN apt-get update \
@@ -12,7 +14,8 @@ RUN apt-get update \
 WORKDIR /opt/raft
 ENV PIP_NO_CACHE_DIR=1 DS_BUILD_OPS=0
 COPY constraints.txt ./
-RUN version="$(sed -n 's/^torch==\([^ ;]*\).*/\1/p' constraints.txt)" \
+RUN version="${TORCH_VERSION:-$(sed -n 's/^torch==\([^ ;]*\).*/\1/p' constraints.txt)}" \
+    && sed -i "s/^torch==.*/torch==$version/" constraints.txt \
     && pip install --index-url "$TORCH_INDEX" --extra-index-url https://pypi.org/simple "torch==$version"
 COPY setup.py pyproject.toml README.md LICENSE ./
 COPY data ./data

@@ -4,6 +4,7 @@ import itertools
 import os
 import subprocess
 import sys
+import threading
 
 import pytest
 import torch
@@ -12,7 +13,7 @@ from torch.nn import functional
 
 from raft.cli.main import main
 from raft.commands import doctor
-from raft.core import devices, distributed, environment
+from raft.core import concurrency, devices, distributed, environment
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import import_deepspeed
 from raft.rollout.decoding.cuda_graphs import HostSyncs
@@ -41,16 +42,16 @@ def machine(tmp_path, monkeypatch):
 
 
 @pytest.mark.skipif(not torch.__version__.startswith(devices.BUILDS[0].torch), reason="another torch has other builds")
-def test_the_table_of_builds_is_that_of_the_pinned_torch():
+def test_the_table_of_builds_is_that_of_the_pinned_torch(monkeypatch):
     assert f"\ntorch=={devices.BUILDS[0].torch}" in (ROOT / "constraints.txt").read_text()
     for build in devices.BUILDS:
-        own = torch.cuda.PYTORCH_RELEASES_CODE_CC[f"{build.name[2:4]}.{build.name[4]}"]
+        own = torch.cuda.PYTORCH_RELEASES_CODE_CC[build.cuda]
         assert {machine: set(kernels) for machine, kernels in build.kernels.items()} == own
+        monkeypatch.setattr("torch.version.cuda", build.cuda)
         for kernel, card in itertools.product({*itertools.chain(*own.values())}, torch.cuda.DEVICE_REQUIREMENT):
-            assert devices.has_kernels([kernel], card) == (card in torch.cuda.DEVICE_REQUIREMENT[kernel]), (
-                kernel,
-                card,
-            )
+            if card >= min(own["x86_64"]):
+                expected = torch.cuda._code_compatible_with_device(card, kernel)
+                assert devices.has_kernels([kernel], card, build.cuda) == expected, (kernel, card)
 
 
 @pytest.mark.parametrize(
@@ -68,7 +69,8 @@ def test_the_table_of_builds_is_that_of_the_pinned_torch():
             "Update the NVIDIA driver from 470 to 525 or later. The GPU needs compute capability 5.0 or higher.",
         ),
         ("580.65.06", ["7.0", "12.0"], 1, "No build of torch supports compute capability 7.0 and 12.0"),
-        ("540.4.0", ["8.7"], 1, "No build of torch supports compute capability 8.7"),
+        ("540.4.0", ["8.7"], 1, "Update the NVIDIA driver from 540 to 580 or later."),
+        ("580.65.06", ["8.7"], 0, ""),
     ],
 )
 def test_the_scripts_learn_the_build_that_fits_without_any_package(machine, driver, cards, code, expected):
@@ -86,14 +88,47 @@ def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch,
     assert next(doctor._device()) == doctor.Finding("device", "warn", text)
     monkeypatch.setattr("torch.distributed.is_initialized", lambda: False)
     monkeypatch.setattr("torch.distributed.init_process_group", lambda *_, **__: None)
-    assert main(["sft", "--dataset_path", "raft:reviews", "--model_name_or_path", "tests", "--dtype", "fp32"]) == 2
+    command = ["sft", "--dataset_path", "raft:reviews", "--model_name_or_path", "tests", "--dtype", "fp32"]
+    assert main(command) == 2
     printed = capsys.readouterr()
-    assert f"warning: the GPU is not used: {text}" in printed.err
-    assert "device: CPU, 1 thread; dtype: fp32" in printed.out
+    assert f"error: the GPU cannot be used (RAFT_TORCH=cpu chooses the CPU): {text}" in printed.err
+    assert "device: CPU" not in printed.out
+    monkeypatch.setenv("RAFT_TORCH", "cpu")
+    assert main(command) == 2  # tests is not a model
+    assert "device: CPU, 1 thread; dtype: fp32" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("reply", ["No devices were found", "NVIDIA-SMI has failed"])
+def test_a_node_that_has_only_nvidia_smi_runs_on_its_cpu(machine, tmp_path, reply, capsys):
+    machine("550.54.15")
+    (tmp_path / "nvidia-smi").write_text(f"#!/bin/sh\necho {reply}; exit 6\n")
+    devices.check_usable()
+    assert f'no GPU is used: nvidia-smi fails with "{reply}"' in capsys.readouterr().err
+
+
+def test_a_login_node_installs_the_build_that_the_user_names():
+    command, variables = [sys.executable, "-S", "-m", "raft.core.devices"], os.environ | {"RAFT_TORCH": "cu126"}
+    assert subprocess.check_output(command, cwd=ROOT, env=variables, text=True) == f"{CU126}\n"
+
+
+def test_more_ranks_than_gpus_are_refused(monkeypatch):
+    with_card(monkeypatch, "L4", (8, 9))
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    with pytest.raises(UserError, match="local rank 1 needs its own GPU, but torch sees only 1"):
+        devices.check_usable()
+
+
+def test_the_threads_of_rewards_and_tools_use_the_gpu_of_their_rank(monkeypatch):
+    state = threading.local()
+    state.index = 3
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "current_device", lambda: getattr(state, "index", 0))
+    monkeypatch.setattr(torch.cuda, "set_device", lambda index: setattr(state, "index", index))
+    assert concurrency.Worker().submit(torch.cuda.current_device).result() == 3
 
 
 def test_the_advice_fits_an_environment_of_uv_with_vllm(machine, tmp_path, monkeypatch):
-    machine("550.54.15", "8.0")
+    machine("580.65.06", "8.0")
     monkeypatch.setattr("torch.version.cuda", None)
     (tmp_path / "vllm-0.36.0.dist-info").mkdir()
     (tmp_path / "vllm-0.36.0.dist-info/METADATA").write_text("Name: vllm\nRequires-Dist: torch==2.14.0\n")
@@ -101,7 +136,9 @@ def test_the_advice_fits_an_environment_of_uv_with_vllm(machine, tmp_path, monke
     monkeypatch.syspath_prepend(tmp_path)
     monkeypatch.setattr("raft.core.requirements._version", lambda package: None)  # no pip
     assert f"Run: uv pip install --python {sys.executable} " in devices.problem()
-    assert " torch==2.14.0+cu126 " in devices.problem()
+    assert " torch==2.14.0+cu132 " in devices.problem()
+    machine("550.54.15", "8.0")
+    assert devices.problem().endswith("Use an environment without vLLM.")
 
 
 def test_the_error_of_nvidia_smi_is_quoted(machine, tmp_path):
@@ -220,6 +257,6 @@ def test_nodes_with_and_without_a_gpu_do_not_wait_for_each_other(machine, monkey
         with_card(first, "A100", (8, 0))
         first.setattr("torch.cuda.set_device", lambda _: None)
         distributed.initialize()
-    os.environ["RANK"] = "1"
+    os.environ.update(RANK="1", RAFT_TORCH="cpu")
     with pytest.raises(UserError, match=r"has no usable GPU, but the first node has one\. torch is built for CUDA 13"):
         distributed.initialize()

@@ -24,6 +24,7 @@ from copy import deepcopy
 from functools import cached_property
 from typing import Any
 
+from raft.core.concurrency import on_this_gpu
 from raft.core.errors import UserError, brief
 from raft.core.terminal import is_trial, note, warn_once
 from raft.data.files import in_memory
@@ -295,7 +296,7 @@ class FunctionSource(RewardSource):
         except RuntimeError:
             return self._loop.run_until_complete(wait())
         with ThreadPoolExecutor(1) as thread:  # a notebook already runs an event loop in this thread
-            return thread.submit(self._loop.run_until_complete, wait()).result()
+            return thread.submit(on_this_gpu(self._loop.run_until_complete), wait()).result()
 
     def _arguments(self, batch: Sequence[Candidate], logs: Sequence[Logs]) -> dict[str, Any]:
         """Return the keyword arguments that the function accepts; raise UserError if it requires an unknown one."""

@@ -26,7 +26,15 @@ from itertools import takewhile
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from raft.core.concurrency import CallTimedOut, Worker, await_if_coroutine, needs_main_thread, run_here, run_into_future
+from raft.core.concurrency import (
+    CallTimedOut,
+    Worker,
+    await_if_coroutine,
+    needs_main_thread,
+    on_this_gpu,
+    run_here,
+    run_into_future,
+)
 from raft.core.errors import UserError
 from raft.core.terminal import visible, warn_once
 from raft.data.chat.sampled_responses import NOT_AN_OBJECT
@@ -259,7 +267,7 @@ class Sessions:
                 return run_here(job)
             if num_threads < CALLS_AT_ONCE:
                 num_threads += 1
-                threading.Thread(target=serve, daemon=True).start()
+                threading.Thread(target=on_this_gpu(serve), daemon=True).start()
             future: Future[Any] = Future()
             jobs.put(partial(copy_context().run, run_into_future, future, job))
             return future
