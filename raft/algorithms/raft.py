@@ -318,7 +318,7 @@ def _with_reference_sketches(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list
     num_workers = sum(ranks_have_copy) or len(ranks_have_copy)
     rank = distributed.rank()
     is_worker = rank < num_workers
-    batches = measuring_groups(rows, batching, run.config.training.per_device_train_batch_size)  # indices of rows
+    batches = measuring_groups(rows, batching)  # indices of rows
 
     sketched_rows = [*rows]
     with (

@@ -25,7 +25,7 @@ from raft.core.internals.of_deepspeed import full_shape, is_partitioned
 from raft.core.internals.of_peft import has_patched_tokens
 from raft.core.internals.patching import patched
 from raft.core.memory import halve_on_oom
-from raft.data.tokens.batching import Batch, Batching, shard_rows
+from raft.data.tokens.batching import Batch, Batching, measuring_limit, shard_rows
 from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, PreferencePair, TokenRow
 from raft.engine.engine import Engine
 from raft.engine.sums import LossFn, LossSums, Sums
@@ -325,7 +325,12 @@ def micro_batches(
 def evaluation_batches(
     rows: Sequence[Any], batching: Batching, *, micro_batch_size: int, max_tokens: int | None = None
 ) -> list[Any]:
-    """Collate this rank's micro-batches of a data set, grouping similar rows."""
+    """Collate this rank's micro-batches of a data set, grouping similar rows.
+
+    The limits are those of training. A GPU exceeds them for short rows, unless memory has required a limit of tokens.
+    """
+    if distributed.device().type == "cuda" and not max_tokens:
+        micro_batch_size, max_tokens = len(rows), measuring_limit()
     return micro_batches(rows, range(len(rows)), batching, micro_batch_size=micro_batch_size, max_tokens=max_tokens)
 
 

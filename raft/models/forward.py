@@ -437,7 +437,7 @@ def rounding_kl(record: Predictions, model: Any, rows: Sequence[TokenRow], batch
 def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Iterator[torch.Tensor]:
     """Yield the logits (tokens, vocabulary) that predict the response tokens, in slices and always in one order."""
     device = next(model.parameters()).device
-    for group in measuring_groups(rows, batching, len(rows)):
+    for group in measuring_groups(rows, batching):
         batch = batching.collate([rows[i] for i in group]).to(device)
         yield from _target_slices(*target_logits(model, batch))
 

@@ -119,7 +119,7 @@ def test_no_batch_of_several_rows_exceeds_a_limit(are_pairs):
 
 
 def test_a_measurement_counts_a_shared_beginning_once():
-    assert measuring_groups(ROWS, PACKED, 8) == [[*range(8)]]
+    assert measuring_groups(ROWS, PACKED) == [[*range(8)]]
 
 
 @pytest.fixture

@@ -21,6 +21,8 @@ from typing import Any
 import numpy as np
 import torch
 
+from raft.core import distributed
+from raft.core.memory import device_memory
 from raft.data.tokens.prefix_tree import MIN_SHARED, Segment, common_prefix_length, prefix_tree
 from raft.data.tokens.token_rows import PreferencePair, TokenRow, unpack
 
@@ -37,7 +39,8 @@ class SoftLimit(int):
     """
 
 
-MEASURING_LIMIT = SoftLimit(1024)  # tokens per batch of a forward pass without gradients
+MEASURING_TOKENS = 1024  # per batch of a forward pass without gradients on a CPU, and for each 8 GiB of a GPU
+MAX_MEASURING_TOKENS = 8192  # enough to fill any GPU
 
 
 @dataclass(frozen=True)
@@ -582,7 +585,14 @@ def _fill_to_limits(
     return [order[start:stop] for start, stop in pairwise([*starts, len(order)])]
 
 
-def measuring_groups(rows: Sequence[Any], batching: Batching, max_rows: int) -> list[list[int]]:
-    """Group row indices into batches for forward passes without gradients, under ``MEASURING_LIMIT``."""
-    parts = batching.split_long_from_short(rows, range(len(rows)))
-    return [batch for part in parts for batch in _fill_to_limits(rows, part, batching, max_rows, MEASURING_LIMIT)]
+def measuring_limit() -> SoftLimit:
+    """Return the tokens per batch of a forward pass without gradients. The limit changes only speed and rounding."""
+    device = distributed.device()
+    multiple = max(1, device_memory(device, 1) >> 33) if device.type == "cuda" else 1
+    return SoftLimit(min(multiple * MEASURING_TOKENS, MAX_MEASURING_TOKENS))
+
+
+def measuring_groups(rows: Sequence[Any], batching: Batching) -> list[list[int]]:
+    """Group row indices into batches for forward passes without gradients, under :func:`measuring_limit`."""
+    parts, limit = batching.split_long_from_short(rows, range(len(rows))), measuring_limit()
+    return [batch for part in parts for batch in _fill_to_limits(rows, part, batching, len(rows), limit)]
