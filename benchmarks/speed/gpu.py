@@ -37,7 +37,7 @@ from raft.runs.files import write_json  # noqa: E402
 from raft.runs.provenance import environment  # noqa: E402
 
 Part = Literal["sampling", "scoring", "sft", "backends"]
-Way = Literal["graph", "growing", "generate"]
+Way = Literal["raft", "generate"]
 
 # hidden, layers, heads, key heads, MLP, vocabulary, tied
 SHAPES = {"1b": (2048, 16, 32, 8, 8192, 128256, True), "7b": (4096, 32, 32, 32, 11008, 32000, False)}
@@ -52,9 +52,7 @@ class Measuring(Group):
         ["HuggingFaceTB/SmolLM2-135M-Instruct", "1b", "7b"], "Directories of models, or 1b and 7b: Llama shapes."
     )
     rows: list[int] = argument([64, 256, 1024], "Responses per batch.")
-    ways: list[Way] = argument(
-        ["graph", "growing", "generate"], "With CUDA graphs, without them, or with transformers' generate."
-    )
+    ways: list[Way] = argument(["raft", "generate"], "The built-in sampler, or transformers' generate.")
     prompt_tokens: int = argument(64, "Tokens per prompt.")
     output_max_length: int = argument(128, "Tokens per response; EOS is masked until then.")
     num_samples_per_prompt: int = argument(8, "k: responses that share a prefill.")
@@ -218,8 +216,6 @@ def sampling_rows(name: str, measuring: Measuring, limit: dict[str, float]) -> I
     for num_rows in measuring.rows:
         bound = sampling_bound(model, num_rows, measuring, limit)
         for backend in measuring.ways:
-            if backend == "graph" and not torch.cuda.is_available():
-                continue
             seconds = sampling_seconds(model, num_rows, measuring, backend)
             rate = num_rows * measuring.output_max_length / seconds
             yield {
@@ -243,7 +239,6 @@ def sampling_bound(model: Any, num_rows: int, measuring: Measuring, limit: dict[
 def sampling_seconds(model: Any, num_rows: int, measuring: Measuring, backend: Way) -> float:
     """Seconds of a batch of responses, prefill included, after a warm-up."""
     from raft.rollout.decoding import native_backend as sampler
-    from raft.rollout.decoding.cuda_graphs import CudaGraphs
 
     k, length = measuring.num_samples_per_prompt, measuring.output_max_length
     generator = torch.Generator().manual_seed(0)
@@ -251,7 +246,7 @@ def sampling_seconds(model: Any, num_rows: int, measuring: Measuring, backend: W
     rows = [i for i in range(num_rows // k) for _ in range(k)]
     uniforms = torch.rand(num_rows, length, generator=generator)
     settings = sampler.SamplingParams(max_tokens=length, min_tokens=length)
-    graphs, device = CudaGraphs(model), distributed.device()
+    device = distributed.device()
 
     def generate() -> None:
         model.generate(
@@ -260,16 +255,10 @@ def sampling_seconds(model: Any, num_rows: int, measuring: Measuring, backend: W
         )  # fmt: skip
 
     def ours() -> None:
-        sampler.generate(model, prompts.tolist(), rows, uniforms, settings, Ids(), graphs=graphs)
+        sampler.generate(model, prompts.tolist(), rows, uniforms, settings, Ids())
 
-    can_graph = sampler.can_graph
-    if backend == "growing":
-        sampler.can_graph = never
-    try:
-        reset_peak()
-        return seconds_of(generate if backend == "generate" else ours, repeats=1 if backend != "graph" else 2)
-    finally:
-        sampler.can_graph = can_graph
+    reset_peak()
+    return seconds_of(generate if backend == "generate" else ours, repeats=1)
 
 
 def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
@@ -317,11 +306,6 @@ def backend_rows(name: str, measuring: Measuring) -> Iterator[dict[str, Any]]:
                 responses = rollout(backend, prompts, seed=0, iteration=iteration, **options)
             seconds = time.perf_counter() - begin
         yield row | {"seconds": seconds, "tokens_per_second": sum(len(one.tokens) for one in responses) / seconds}
-
-
-def never(model: Any, cache: Any) -> bool:
-    """Replaces ``sampler.can_graph`` to disable CUDA graphs."""
-    return False
 
 
 # ---------------------------------------------------------------- scoring and training

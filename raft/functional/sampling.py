@@ -52,7 +52,7 @@ def draw_tokens(
         options: dict[str, Any] = {"temperature": temperature, "top_p": top_p, "top_k": top_k}
         return torch.cat([draw_tokens(*block, **options) for block in blocks])
     probabilities = torch.softmax(restricted(logits, temperature, top_p, top_k), -1)
-    if logits.is_cuda or logits.shape[-1] < _MIN_SECTIONS * SECTION:
+    if logits.shape[-1] < _MIN_SECTIONS * SECTION:
         cumulative = probabilities.cumsum(-1)
         return _search(cumulative, uniforms[:, None] * cumulative[:, -1:]).squeeze(-1)
     return _search_in_sections(probabilities, uniforms)
@@ -64,9 +64,25 @@ def likeliest_tokens(logits: torch.Tensor, drawn: torch.Tensor, count: int) -> t
     rows = len(logits) if logits.is_cuda else max(1, CPU_BLOCK_LOGITS // size)
     tokens, logprobs = [], []
     for block, sampled in zip(torch.split(logits, rows), torch.split(drawn.clamp(max=size - 1), rows), strict=True):
-        tokens.append(torch.cat([sampled[:, None], block.topk(min(count, size)).indices], 1))
+        tokens.append(torch.cat([sampled[:, None], _top_tokens(block, count)], 1))
         logprobs.append(torch.log_softmax(block, -1, dtype=torch.float32).gather(1, tokens[-1]))
     return torch.cat(tokens), torch.cat(logprobs)
+
+
+def _sections(values: torch.Tensor, padding: float) -> torch.Tensor:
+    """Divide the vocabulary into sections: (B, V) -> (B, sections, ``SECTION``)."""
+    num_missing = -values.shape[-1] % SECTION
+    return (pad(values, (0, num_missing), value=padding) if num_missing else values).reshape(len(values), -1, SECTION)
+
+
+def _top_tokens(logits: torch.Tensor, count: int) -> torch.Tensor:
+    """Find the ``count`` top tokens (B, count). They lie in the sections with the highest maxima."""
+    if logits.shape[-1] < max(count, _MIN_SECTIONS) * SECTION:
+        return logits.topk(min(count, logits.shape[-1])).indices
+    sections = _sections(logits, -torch.inf)
+    best = sections.amax(-1).topk(count).indices
+    places = sections.gather(1, best[..., None].expand(-1, -1, SECTION)).flatten(1).topk(count).indices
+    return (best.gather(1, places // SECTION) * SECTION + places % SECTION).clamp(max=logits.shape[-1] - 1)
 
 
 def _search(cumulative: torch.Tensor, points: torch.Tensor) -> torch.Tensor:
@@ -77,14 +93,12 @@ def _search(cumulative: torch.Tensor, points: torch.Tensor) -> torch.Tensor:
 
 
 def _search_in_sections(probabilities: torch.Tensor, uniforms: torch.Tensor) -> torch.Tensor:
-    """Find the section of the vocabulary first, and then the token: on a CPU, ``sum`` is faster than ``cumsum``."""
-    vocab_size = probabilities.shape[-1]
-    padded = pad(probabilities, (0, -vocab_size % SECTION)) if vocab_size % SECTION else probabilities
-    sections = padded.view(len(padded), -1, SECTION)
+    """Find the section of the vocabulary first, and then the token: ``sum`` is faster than ``cumsum``."""
+    vocab_size, sections = probabilities.shape[-1], _sections(probabilities, 0.0)
     ends = sections.sum(-1).double().cumsum(-1)  # the cumulative probability at the end of each section
     points = uniforms[:, None] * ends[:, -1:]
     section = _search(ends, points).clamp_(max=ends.shape[1] - 1)
-    within_section = sections[torch.arange(len(sections)), section[:, 0]].double().cumsum(-1)
+    within_section = sections[torch.arange(len(sections), device=sections.device), section[:, 0]].double().cumsum(-1)
     # Continue the search from the section's start, which is the end of the previous section.
     tokens = SECTION * section + _search(within_section, points - pad(ends, (1, 0)).gather(1, section))
     return tokens[:, 0].where(ends[:, -1].isfinite(), vocab_size)

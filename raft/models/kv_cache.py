@@ -4,7 +4,6 @@ A *row* is one sequence of a batch. *Width* is a row's total number of positions
 positions that are reserved for new tokens.
 """
 
-from copy import copy
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -76,46 +75,6 @@ class PreallocatedLayer(DynamicLayer):
         keys, values = (buffer[: self._num_rows, :, : self.length] for buffer in self._buffers)
         self.keys, self.values = keys, values
         return keys, values
-
-
-class StaticLayer(DynamicLayer):
-    """One layer's KV cache in buffers that never move, as CUDA graphs need; the write position is on the device.
-
-    Args:
-        shape: (rows, heads, width, head size).
-        column: (1,), the next position to write; all layers share it and their owner advances it.
-    """
-
-    def __init__(self, shape: tuple[int, int, int, int], dtype: torch.dtype, column: torch.Tensor) -> None:
-        super().__init__()
-        # Zeros: masked positions are multiplied by zero and must not be NaN.
-        self.keys: torch.Tensor = torch.zeros(shape, dtype=dtype, device=column.device)
-        self.values: torch.Tensor = torch.zeros(shape, dtype=dtype, device=column.device)
-        self._column = column
-        self.dtype, self.device, self.is_initialized = dtype, column.device, True
-
-    def update(
-        self, key_states: torch.Tensor, value_states: torch.Tensor, *args: Any, **kwargs: Any
-    ) -> tuple[torch.Tensor, torch.Tensor]:
-        """Write one position and return the full buffers; the caller masks positions not written yet."""
-        self.keys.index_copy_(2, self._column, key_states)
-        self.values.index_copy_(2, self._column, value_states)
-        return self.keys, self.values
-
-    def get_seq_length(self) -> int:
-        """Return 0: the host does not know the length, so the caller supplies positions and masks."""
-        return 0
-
-    def fill(self, keys: torch.Tensor, values: torch.Tensor, rows: torch.Tensor) -> None:
-        """Copy ``rows`` of another (or this) KV cache to the first rows."""
-        for buffer, tensor in ((self.keys, keys), (self.values, values)):
-            buffer[: len(rows), :, : tensor.shape[2]] = tensor[rows]
-
-    def first(self, num_rows: int, width: int) -> StaticLayer:
-        """Return a view of the first rows and positions."""
-        part = copy(self)
-        part.keys, part.values = self.keys[:num_rows, :, :width], self.values[:num_rows, :, :width]
-        return part
 
 
 def is_plain_kv(cache: Cache) -> bool:
@@ -206,9 +165,14 @@ def expand_with_capacity(cache: Cache, rows: torch.Tensor, capacity: int) -> Cac
     return preallocated
 
 
-def cache_bytes(config: Any, width: int, dtype: torch.dtype) -> int:
-    """Compute the KV cache bytes for a row of ``width`` tokens from a config, assuming full attention throughout."""
+def kv_heads(config: Any) -> tuple[int, int]:
+    """Return the number of key-value heads and their size."""
     text = config.get_text_config()
     heads = getattr(text, "num_key_value_heads", None) or text.num_attention_heads
-    head_size = getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
-    return 2 * text.num_hidden_layers * heads * head_size * width * dtype.itemsize  # 2: keys and values
+    return heads, getattr(text, "head_dim", None) or text.hidden_size // text.num_attention_heads
+
+
+def cache_bytes(config: Any, width: int, dtype: torch.dtype) -> int:
+    """Compute the KV cache bytes for a row of ``width`` tokens from a config, assuming full attention throughout."""
+    heads, head_size = kv_heads(config)
+    return 2 * config.get_text_config().num_hidden_layers * heads * head_size * width * dtype.itemsize  # keys, values

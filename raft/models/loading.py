@@ -33,6 +33,7 @@ from raft.core import hub
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
 from raft.core.internals.of_deepspeed import shard_of
+from raft.core.internals.of_torch import avoid_cudnn_attention
 from raft.core.internals.of_transformers import (
     attention_name,
     avoid_quadratic_attention,
@@ -183,6 +184,7 @@ def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     freeze_other_modalities(model)  # such as a vision tower
     # Work around problems in transformers and bitsandbytes.
     drop_unused_conversions(model)
+    avoid_cudnn_attention()
     avoid_quadratic_attention()
     keep_grouped_experts(model)
     keep_4bit_layout(model)

@@ -6,10 +6,9 @@ This module does not import torch.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, replace
-from heapq import nlargest
 from random import Random
 from typing import Any, Literal, NamedTuple
 
@@ -19,8 +18,6 @@ from raft.data.chat.markup import stop_strings
 from raft.data.chat.sampled_responses import sampled_texts
 
 FinishReason = Literal["eos", "stop", "length"]
-Step = Mapping[int, float]
-"""The log-probabilities of the likeliest tokens at one position of a response, and of the token that was drawn."""
 
 NUM_ALTERNATIVES = 8  # top tokens that a backend records per decode step
 MAX_EXITS = 16  # per response
@@ -105,20 +102,20 @@ class Exit(NamedTuple):
     logprob: float
 
 
-def likeliest_exits(tokens: Sequence[int], steps: Iterable[Step]) -> list[Exit]:
-    """Find a response's exits with the likeliest beginnings. ``steps`` has one entry per token."""
-    exits, prefix_logprob = list[Exit](), 0.0
-    for position, (drawn, step) in enumerate(zip(tokens[:LONG_RESPONSE], steps, strict=False)):
-        alternatives = (
-            Exit(position, token, prefix_logprob + logprob) for token, logprob in step.items() if token != drawn
-        )
-        possible = (item for item in alternatives if item.logprob > float("-inf"))
-        exits = nlargest(MAX_EXITS, [*exits, *possible], key=lambda item: item.logprob)
-        prefix_logprob += step[drawn]
-        # No later exit is likelier than the tokens so far, so none could replace the least likely one that is kept.
-        if len(exits) == MAX_EXITS and prefix_logprob <= exits[-1].logprob:
-            break
-    return exits
+def likeliest_exits(tokens: np.ndarray, logprobs: np.ndarray) -> list[Exit]:
+    """Find a response's exits with the likeliest beginnings. Of equally likely ones, the earlier comes first.
+
+    Args:
+        tokens, logprobs: (positions, 1 + alternatives). Column 0 has the sampled token, and the other columns have the
+            likeliest tokens, which may include it. A log-probability of -inf marks an unused entry.
+    """
+    before = np.concatenate([[0.0], logprobs[:-1, 0].cumsum(dtype=np.float64)])
+    beginnings = np.where(tokens == tokens[:, :1], -np.inf, before[:, None] + logprobs).ravel()
+    count = min(MAX_EXITS, len(beginnings))
+    likely = np.flatnonzero((beginnings >= np.partition(beginnings, -count)[-count]) & (beginnings > -np.inf))
+    best = likely[np.argsort(-beginnings[likely], kind="stable")[:count]]
+    columns = (best // tokens.shape[1], tokens.ravel()[best], beginnings[best])
+    return [*map(Exit, *(column.tolist() for column in columns), strict=True)]
 
 
 class Backend:
@@ -130,7 +127,7 @@ class Backend:
         identity: JSON values that distinguish this backend's samples from others in the journal, the on-disk record
             from which a run resumes.
         max_rows: maximum responses per batch. Lowered after an OOM.
-        on_step: optional callback with the tokens of every decode step, to stream a response. A backend may ignore it.
+        on_token: optional callback with each token of a batch's first response, to show it. A backend may ignore it.
         on_ended: optional callback with the random key and the response of each row that ends before the rest of its
             batch. A backend may ignore it.
         notes_exits: whether to record likely alternative tokens (see :class:`Exit`). A backend may ignore it.
@@ -138,7 +135,7 @@ class Backend:
 
     identity: list[Any]
     max_rows: int = sys.maxsize
-    on_step: Callable[[Any], object] | None = None
+    on_token: Callable[[int], object] | None = None
     on_ended: Callable[[Sequence[int], GeneratedResponse], None] | None = None
     notes_exits: bool = False
 
@@ -181,8 +178,8 @@ class Backend:
         """Return the token IDs that end a response. Needed only for exits, and called within :meth:`sampling_from`."""
         raise NotImplementedError
 
-    def streams(self, length: int | None = None) -> bool:
-        """Whether :meth:`stream` works for the current policy. ``length`` limits the tokens of prompt and response."""
+    def streams(self) -> bool:
+        """Whether :meth:`stream` works for the current policy."""
         return False
 
     def stream(
@@ -243,18 +240,20 @@ class StopStrings:
         self.window = max((len(string.encode()) for string in stop), default=0) + 8
         self._may_complete_stop: dict[int, bool] = {}
 
-    def is_reached(self, tokens: Sequence[int]) -> bool:
-        """Whether the last token completes a stop string; few tokens can, and only these need decoding."""
-        if not self._stop:
-            return False
-        # A token may complete a stop string if it is blank, is part of a character (which decodes as U+FFFD), or
-        # contains the last character of a stop string, such as ">" for "</answer>". The answer is cached per token.
-        if (last := tokens[-1]) not in self._may_complete_stop:
-            text = self._tokenizer.decode([last, last], skip_special_tokens=True)  # twice: the first may lose its space
-            self._may_complete_stop[last] = (
+    def may_complete(self, token: int) -> bool:
+        """Whether a token can complete a stop string. Few tokens can, and only these need decoding."""
+        # Such a token is blank, is part of a character (which decodes as U+FFFD), or contains the last character of a
+        # stop string, such as ">" for "</answer>".
+        if token not in self._may_complete_stop:
+            text = self._tokenizer.decode([token, token], skip_special_tokens=True)  # the first may lose its space
+            self._may_complete_stop[token] = (
                 not text.strip() or "\ufffd" in text or any(stop[-1:] in text for stop in self._stop)
             )
-        if not self._may_complete_stop[last]:
+        return self._may_complete_stop[token]
+
+    def is_reached(self, tokens: Sequence[int]) -> bool:
+        """Whether the last token completes a stop string."""
+        if not (self._stop and self.may_complete(tokens[-1])):
             return False
         text = self._tokenizer.decode([*tokens[-self.window :]], skip_special_tokens=True)
         return any(stop in text for stop in self._stop)

@@ -294,7 +294,7 @@ def installed(package: str) -> set[str]:
 def test_gpu_measures_every_part_even_without_a_gpu(session: Session) -> None:
     written = session.written("gpu.json")
     found = [(row["part"], row.get("backend")) for row in written["rows"]]
-    assert found == [("sampling", "growing"), ("sampling", "generate"), ("scoring", None), ("sft", None)]
+    assert found == [("sampling", "raft"), ("sampling", "generate"), ("scoring", None), ("sft", None)]
     assert min(written["limits"].values()) > 0
     for row in written["rows"]:
         assert row["seconds"] > 0

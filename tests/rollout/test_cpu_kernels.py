@@ -157,8 +157,8 @@ def test_a_small_update_survives_sampling_in_bf16(model, tiny_model, products):
 
 
 def test_a_step_in_slots_does_not_copy_the_kv_cache_in_bf16(model):
-    slots = Slots(model.bfloat16())
-    slots.allocate(16, 2048)
+    slots = Slots(model.bfloat16(), 16, 2048)
+    assert slots.layers
     with torch.no_grad(), torch.profiler.profile(profile_memory=True) as profile:
-        slots.advance([5] * 16, [2047] * 16)
+        slots.step(torch.full((16,), 5), torch.full((16,), 2047), torch.ones(16, dtype=torch.bool))
     assert 0 < max(event.self_cpu_memory_usage for event in profile.events()) < slots.layers[0].keys.nbytes / 2

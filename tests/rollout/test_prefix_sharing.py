@@ -10,6 +10,7 @@ from raft.models.auto import load_causal_lm
 from raft.models.tokenizer import load_tokenizer
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
+from raft.rollout.decoding.slots import takes_slots
 from raft.rollout.generation import SamplingParams
 from tests import families
 
@@ -64,14 +65,16 @@ def test_a_window_that_no_text_reaches_is_full_attention(family, window, tmp_pat
     assert_greedy(model, responses)
     assert sampled(model, backend, batch_size=8)[0] == responses
     with backend.sampling_from(nullcontext(model)):
-        has_slots = backend.streams(203 + 5)
-        assert not backend.streams()
-    assert has_slots == (window == 208 and family != "Gemma 4 (text)")  # its layers have heads of two sizes
+        assert backend.streams() == (family != "Gemma 4 (text)")  # its layers have heads of two sizes
 
 
-def test_responses_that_outgrow_the_window_keep_it(tmp_path):
-    model, backend = load("Mistral", tmp_path, sliding_window=204)
+@pytest.mark.parametrize("family", ["Mistral", "Gemma 3 (text)"])
+@pytest.mark.parametrize("window", [7, 204])  # shorter than the prompts, and outgrown by the responses
+def test_slots_keep_a_window(family, window, tmp_path, capsys):
+    model, backend = load(family, tmp_path, sliding_window=window)
     assert_greedy(model, sampled(model, backend, batch_size=8, num_tokens=20)[0])
+    assert takes_slots(model)
+    assert model.config.sliding_window == window, "the self-test has restored it"
 
 
 @pytest.mark.parametrize("switch", [200, 202, 205])

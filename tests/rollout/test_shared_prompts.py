@@ -16,7 +16,7 @@ PROMPTS = [[5, 6, 7, 8, 9, 10, 11], [5, 6, 20], [30], [40, 41, 42, 43]]
 @pytest.mark.parametrize("rows", [[0, 0, 0, 1, 1, 2, 3, 3], [3, 0, 1, 0, 2, 3, 0, 1]])
 @pytest.mark.parametrize("padding", [0, 3, 512])
 def test_tokens_are_those_of_plain_passes_while_rows_and_prompts_end(tiny_model, rows, padding, monkeypatch):
-    monkeypatch.setattr(shared_prompts, "_MAX_PADDING", padding)
+    monkeypatch.setattr(shared_prompts, "MAX_PADDING", padding)
     model, tokenizer = AutoModelForCausalLM.from_pretrained(tiny_model), AutoTokenizer.from_pretrained(tiny_model)
     assert can_share_prompts(model)
     sizes, step = [], SharedPromptDecoder.step

@@ -12,8 +12,9 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.core import signals
 from raft.core.config import ModelConfig
-from raft.rollout.decoding import shared_prompts, slots
+from raft.rollout.decoding import shared_prompts, slot_attention, slots
 from raft.rollout.decoding.backend_config import BackendConfig
+from raft.rollout.decoding.drawing import STEPS_PER_LOOK, Drawing
 from raft.rollout.decoding.native_backend import NativeBackend, load_backend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.decoding.vllm_process import VLLM
@@ -44,14 +45,14 @@ def backend(tiny_model):
 def each_layout(request, monkeypatch):
     monkeypatch.setattr(slots, "_MIN_SAVED", 0)
     if request.param == "many bands":
-        monkeypatch.setattr(shared_prompts, "_MAX_PADDING", 0)
+        monkeypatch.setattr(shared_prompts, "MAX_PADDING", 0)
     if request.param == "copied prompts":  # as on a GPU
         monkeypatch.setattr(slots, "can_share_prompts", lambda *_: False)
 
 
-def sample(backend, model, sampling=SAMPLING, may_stream=True, prompts=PROMPTS):
+def sample(backend, model, sampling=SAMPLING, may_stream=True, prompts=PROMPTS, notes_exits=False):
     with backend.sampling_from(nullcontext(model)):
-        options = {"num_samples": 3, "rollout_batch_size": 8, "seed": 0, "iteration": 1}
+        options = {"num_samples": 3, "rollout_batch_size": 8, "seed": 0, "iteration": 1, "notes_exits": notes_exits}
         return rollout(backend, prompts, sampling=sampling, may_stream=may_stream, **options)
 
 
@@ -95,18 +96,44 @@ def test_tokens_are_those_of_plain_passes_also_if_prompts_come_back(backend, mod
 
 def test_slots_read_each_prompt_once_and_only_while_it_has_responses(backend, model, monkeypatch):
     assert slots.can_share_prompts(model)
-    prompts, shapes = [[5] * 200] * 4 + [[6] * 10] * 4 + [[7] * 20] * 4, []
+    prompts, shapes = [[5] * 300] * 4 + [[6] * 10] * 4 + [[7] * 20] * 4, []
     attend = shared_prompts.attention_with_mass
-    monkeypatch.setattr(
-        shared_prompts, "attention_with_mass", lambda q, k, *rest: shapes.append(k.shape[::2]) or attend(q, k, *rest)
-    )
+    for module in (shared_prompts, slot_attention):
+        monkeypatch.setattr(
+            module, "attention_with_mass", lambda q, k, *rest: shapes.append(k.shape[::2]) or attend(q, k, *rest)
+        )
     with backend.sampling_from(nullcontext(model)):
         list(backend.stream(prompts, [[i] for i in range(12)], SamplingParams(max_tokens=2, min_tokens=2), {}, 8))
     num_layers = model.config.num_hidden_layers
-    assert shapes == [(8, 1), (1, 200), (1, 10)] * num_layers + [(4, 1), (1, 20)] * num_layers  # rows, tokens
+    assert shapes == [(8, 1), (1, 300), (1, 10)] * num_layers + [(4, 1), (1, 20)] * num_layers  # rows, tokens
     shapes.clear()
     sample(backend, model, SHORT)
-    assert not shapes, "short prompts are faster to copy"
+    assert (8, 1 + len(PROMPTS[-1])) in shapes, "short prompts are faster to copy"
+
+
+@pytest.mark.parametrize("settings", [{}, {"stop": ("e", "t ")}, {"min_tokens": 5, "stop": ("a",)}])
+@pytest.mark.parametrize("may_stream", [False, True])
+def test_looking_every_few_steps_changes_no_response(backend, model, settings, may_stream, monkeypatch):
+    sampling = replace(SAMPLING, **settings)
+    expected = sample(backend, model, sampling, may_stream=False, notes_exits=True)
+    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", 5)
+    responses = sample(backend, model, sampling, may_stream, notes_exits=True)
+    assert [replace(one, exits=[]) for one in responses] == [replace(one, exits=[]) for one in expected]
+    for one, other in zip(responses, expected, strict=True):
+        assert [item.logprob for item in one.exits] == pytest.approx([item.logprob for item in other.exits], abs=1e-4)
+        assert 0 <= max(item.position for item in one.exits) < len(one.tokens)
+
+
+def test_a_short_row_does_not_read_the_width_of_a_long_one(backend, model, monkeypatch):
+    assert slots.takes_slots(model)
+    monkeypatch.setattr(slots, "can_share_prompts", lambda *_: False)
+    prompts, shapes, attend = [[5] * 400, [6] * 9, [7] * 10, [8] * 390], [], slot_attention.attention_with_mass
+    monkeypatch.setattr(
+        slot_attention, "attention_with_mass", lambda q, k, *rest: shapes.append(k.shape[::2]) or attend(q, k, *rest)
+    )
+    with backend.sampling_from(nullcontext(model)):
+        list(backend.stream(prompts, [[i] for i in range(4)], SamplingParams(max_tokens=2, min_tokens=2), {}, 4))
+    assert shapes == [(1, 401), (2, 11), (1, 391)] * model.config.num_hidden_layers  # rows, tokens
 
 
 def test_vllm_gets_enough_requests_to_stay_full(tiny_model, model):
@@ -132,26 +159,33 @@ def test_vllm_needs_no_compiler_and_leaves_the_trainer_its_threads(tiny_model, m
 
 
 @pytest.mark.parametrize(
-    ("each_layout", "dtype"),
-    [("shared prompts", torch.bfloat16), ("many bands", torch.float32), ("copied prompts", torch.float32)],
+    ("each_layout", "dtype", "steps_per_look"),
+    [
+        ("shared prompts", torch.bfloat16, 1),
+        ("many bands", torch.float32, 1),
+        ("copied prompts", torch.float32, 1),
+        ("copied prompts", torch.bfloat16, 3),
+    ],
     indirect=["each_layout"],
 )
 def test_a_restart_skips_finished_responses_and_gets_the_same_bits(
-    backend, model, each_layout, dtype, tmp_path, monkeypatch
+    backend, model, each_layout, dtype, steps_per_look, tmp_path, monkeypatch
 ):
-    steps, draw = [], slots.Stream._draw
+    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", steps_per_look)
+    steps, draw = [], Drawing.draw
 
-    def recording(stream):
-        live = [(i, one) for i, one in enumerate(stream.running) if one and not one.known]
-        steps.append({(one.number, len(one.tokens), hash(tuple(stream.logits[i].tolist()))) for i, one in live})
-        return draw(stream)
+    def recording(drawing, rows, logits):
+        requests = enumerate(drawing.requests[row] for row in rows.tolist())
+        live = [(i, one, int(drawing.positions(8)[rows[i]])) for i, one in requests if one and not one.known]
+        steps.append({(one.number, position, hash(tuple(logits[i].tolist()))) for i, one, position in live})
+        return draw(drawing, rows, logits)
 
-    monkeypatch.setattr(slots.Stream, "_draw", recording)
+    monkeypatch.setattr(Drawing, "draw", recording)
     whole, seen = sample(backend, model.to(dtype)), set().union(*steps)
     with use_journal(Journal(tmp_path)):
         steps.clear()
         with monkeypatch.context() as patch:
-            patch.setattr(signals, "requested", lambda: 15 * (len(steps) >= 32))
+            patch.setattr(signals, "requested", lambda: 15 * (len(steps) >= 48))
             with pytest.raises(signals.Stopped):
                 sample(backend, model)
         steps.clear()

@@ -8,8 +8,8 @@ import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, Phi3Config, Phi3ForCausalLM
 
 from raft.rollout.decoding import native_backend
-from raft.rollout.decoding.cuda_graphs import CudaGraphs
 from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.decoding.slots import Slots
 from raft.rollout.generation import SamplingParams
 
 
@@ -24,7 +24,7 @@ def sample(model, tokenizer, prompts, sampling, num_slots=None):
 
 @pytest.mark.parametrize("num_slots", [None, 64], ids=["chunk", "slots"])
 def test_a_retry_has_the_memory_of_the_batch_that_failed(num_slots, tiny_model, monkeypatch, capsys):
-    held, allocate = weakref.WeakKeyDictionary(), CudaGraphs.allocate
+    held, allocate = weakref.WeakKeyDictionary(), Slots.__init__
 
     def allocating(self, *sizes):
         allocate(self, *sizes)
@@ -34,8 +34,8 @@ def test_a_retry_has_the_memory_of_the_batch_that_failed(num_slots, tiny_model, 
         if sum(held.values()) > 60:
             raise torch.OutOfMemoryError
 
-    monkeypatch.setattr(CudaGraphs, "allocate", allocating)
-    monkeypatch.setattr(native_backend, "can_graph", lambda *_: True)  # the buffers of a GPU
+    monkeypatch.setattr(Slots, "__init__", allocating)
+    monkeypatch.setattr(native_backend, "prefers_slots", lambda *_: True)  # the buffers of a GPU
     model = AutoModelForCausalLM.from_pretrained(tiny_model).eval()
     model.register_forward_pre_hook(forward)
     prompts = [[5, 6, 7 + i] for i in range(64)]

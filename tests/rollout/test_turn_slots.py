@@ -63,12 +63,17 @@ def in_rounds(policy):
         return counted(policy, 16)
 
 
+def record_positions(monkeypatch):
+    steps, step = [], Slots.step
+    monkeypatch.setattr(Slots, "step", lambda slots, *inputs: steps.append(inputs[1].tolist()) or step(slots, *inputs))
+    return steps
+
+
 @pytest.fixture(scope="module")
 def undisturbed(policy):
     """The rows of short episodes in four slots, and the positions of each step."""
-    steps, advance = [], Slots.advance
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Slots, "advance", lambda one, *both: steps.append(both[1]) or advance(one, *both))
+        steps = record_positions(patch)
         return rows(play(policy, 4)), steps
 
 
@@ -102,8 +107,7 @@ def test_a_reply_that_sleeps_delays_only_its_own_episode(policy, undisturbed):
 def test_after_a_restart_the_others_get_the_same_batches_and_no_reply_is_repeated(
     policy, undisturbed, num_ended, tmp_path, monkeypatch
 ):
-    shapes, replied, ended, advance = [], [], [], Slots.advance
-    monkeypatch.setattr(Slots, "advance", lambda one, *both: shapes.append(both[1]) or advance(one, *both))
+    shapes, replied, ended = record_positions(monkeypatch), [], []
     expected, whole = undisturbed
 
     def stop(sample):
@@ -122,15 +126,15 @@ def test_after_a_restart_the_others_get_the_same_batches_and_no_reply_is_repeate
 
 
 def test_long_replies_are_encoded_in_pieces_and_less_memory_changes_nothing(policy, undisturbed, monkeypatch):
-    sizes, allocate = [], Slots.allocate
+    sizes, allocate = [], Slots.__init__
 
-    def allocating(slots, num_rows, width):
+    def allocating(slots, model, num_rows, width):
         sizes.append(num_rows)
         if num_rows > 2:
             raise MemoryError
-        allocate(slots, num_rows, width)
+        allocate(slots, model, num_rows, width)
 
     monkeypatch.setattr("raft.rollout.decoding.slots.MAX_PIECE", 3)
-    monkeypatch.setattr(Slots, "allocate", allocating)
+    monkeypatch.setattr(Slots, "__init__", allocating)
     assert rows(play(policy, 4)) == undisturbed[0]
     assert sizes[-2:] == [4, 2]

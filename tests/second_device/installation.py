@@ -8,7 +8,7 @@ import torch.distributed as dist
 from torch.utils import checkpoint
 
 from tests.second_device.appearance import Appearance
-from tests.second_device.attention import varlen_attn
+from tests.second_device.attention import efficient_attention, varlen_attn
 from tests.second_device.graphs import DEFAULT_STREAM, Graph, Stream, capturing, set_stream
 from tests.second_device.places import (
     GPU,
@@ -120,6 +120,7 @@ def install() -> None:
     torch.cuda.CUDAGraph, torch.cuda.graph = Graph, capturing
     torch.cuda.nvtx.range_push = torch.cuda.nvtx.range_pop = lambda *arguments: None
     torch.nn.attention.varlen.varlen_attn = varlen_attn
+    torch.ops.aten._efficient_attention_forward = efficient_attention
     torch.cuda.nccl.version = lambda: (0, 0, 0)
     dist.ProcessGroupNCCL = _Nccl
     torch.serialization.register_package(

@@ -2,6 +2,8 @@
 
 import json
 import math
+from collections import ChainMap
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +19,8 @@ from raft.engine.engine import Engine
 from raft.engine.losses import next_token_loss
 from raft.rewards.models.reward_model import load_reward_model
 from raft.rewards.source import Candidate
-from raft.rollout.decoding import native_backend as sampler
-from raft.rollout.decoding.cuda_graphs import CudaGraphs
-from raft.rollout.generation import SamplingParams
+from raft.rollout.decoding.native_backend import NativeBackend
+from raft.rollout.generation import SamplingParams, uniforms_of
 from tests.conftest import build_tokenizer
 
 pytestmark = pytest.mark.skipif(not torch.cuda.is_available(), reason="no GPU, or RAFT_TEST_GPU is not 1")
@@ -65,33 +66,35 @@ def test_gradients_of_padded_rows_are_finite_at_every_width(wide_model: str, wid
     assert metrics["grad_norm"] > 0
 
 
+@pytest.mark.parametrize("window", [None, 12])
+@pytest.mark.parametrize("num_slots", [160, 48], ids=["batch", "stream"])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_cuda_graphs_sample_the_same_tokens(
-    wide_model: str, dtype: torch.dtype, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    from transformers import AutoModelForCausalLM, AutoTokenizer
+@torch.no_grad()
+def test_graphs_draw_the_tokens_of_a_plain_pass(wide_model, dtype, num_slots, window, capsys) -> None:
+    from transformers import AutoTokenizer, MistralForCausalLM
 
     tokenizer = AutoTokenizer.from_pretrained(wide_model)
-    model = AutoModelForCausalLM.from_pretrained(wide_model, dtype=dtype, attn_implementation="sdpa").cuda().eval()
-    prompts = [list(range(5, 5 + n)) for n in (3, 17, 40, 9)]
-    rows = [i for i in range(4) for _ in range(16)]
-    uniforms = torch.rand(len(rows), 40, generator=torch.Generator().manual_seed(0))
-
-    def sample(graphs: CudaGraphs | None) -> list[list[int]]:
-        responses = sampler.generate(
-            model, prompts, rows, uniforms, SamplingParams(max_tokens=40, temperature=0.7), tokenizer, graphs=graphs
-        )
-        return [response.tokens for response in responses]
-
-    graphs = CudaGraphs(model)
-    first, again = sample(graphs), sample(graphs)
-    assert any(captured is not None for captured in graphs._captured.values())
+    model = MistralForCausalLM.from_pretrained(wide_model, dtype=dtype, sliding_window=window).cuda().eval()
+    prompts = [list(range(5, 5 + n)) for n in (3, 17, 300, 9) for _ in range(40)]
+    keys, sampling = [[i] for i in range(160)], SamplingParams(max_tokens=40, max_tokens_from=1, temperature=0.7)
+    backend = NativeBackend(tokenizer)
+    with backend.sampling_from(nullcontext(model)):
+        assert backend.streams()
+        responses = ChainMap(*backend.stream(prompts, keys, sampling, {}, num_slots))
+        assert responses == ChainMap(*backend.stream(prompts, keys, sampling, {}, num_slots))
+    assert model.raft_has_graphs
     assert "CUDA graphs disabled" not in capsys.readouterr().err
-    monkeypatch.setattr(sampler, "can_graph", lambda model, cache: False)
-    eager = sample(None)
-    assert first == again
-    same = sum(a == b for a, b in zip(first, eager, strict=True))
-    assert same == len(rows) if dtype == torch.float32 else same > len(rows) / 2  # bf16 rounds differently
+
+    misses = []  # how far each random number lies outside its token's part of the cumulative distribution
+    for i, prompt in enumerate(prompts):
+        tokens = torch.tensor(responses[i].tokens, device="cuda")
+        logits = model(torch.tensor([prompt + responses[i].tokens], device="cuda")).logits[0, len(prompt) - 1 : -1]
+        probabilities = (logits.float() / 0.7).softmax(-1)
+        end = probabilities.cumsum(-1).gather(1, tokens[:, None])[:, 0]
+        start = end - probabilities.gather(1, tokens[:, None])[:, 0]
+        numbers = torch.from_numpy(uniforms_of(keys[i], sampling))[: len(tokens)].cuda()
+        misses.append((numbers - numbers.clamp(start, end)).abs())
+    assert torch.cat(misses).max() < (1e-4 if dtype == torch.float32 else 0.05)
 
 
 def test_an_offloaded_reward_model_is_on_the_gpu_only_while_it_scores(tiny_reward_model: str) -> None:

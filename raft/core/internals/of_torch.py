@@ -7,6 +7,7 @@
   published in 16 bits, so the copy loses nothing until the weights are trained. The product reads half as many bytes,
   which is what limits a decode step.
 * The CPU kernel of ``scaled_dot_product_attention`` also returns the normaliser of its softmax.
+* The GPU's memory-efficient attention takes a length for each row, also in fp32 and on cards without FlashAttention.
 * The settings of the GPU's allocator can be read and written.
 * cuDNN's attention kernel has a bug in its backward pass.
 * Tensor wrapper subclasses let a weight compute its values on demand (:class:`OnDemand`). The function that computes
@@ -44,7 +45,8 @@ def avoid_cudnn_attention() -> None:
 
     torch >= 2.11 prefers cuDNN on H100 and H200. Its backward pass returns NaN for masked rows whose length is 64
     modulo 128, if a query attends only to masked positions, as left padding does (pytorch issue 196678). This affects
-    about one step in 128. The loss of such a step is finite, but its gradient is not.
+    about one step in 128. The loss of such a step is finite, but its gradient is not. cuDNN also builds a plan for each
+    new shape, which decoding without CUDA graphs has at every token.
     """
     torch.backends.cuda.enable_cudnn_sdp(False)
 
@@ -70,6 +72,41 @@ def attention_with_mass(
     kernel = torch.ops.aten._scaled_dot_product_flash_attention_for_cpu
     output, log_sum_exp = kernel(query, key, value, attn_mask=mask, scale=scale)
     return output, log_sum_exp
+
+
+def attention_by_length(
+    query: torch.Tensor,
+    keys: torch.Tensor,
+    values: torch.Tensor,
+    rows: torch.Tensor,
+    offsets: torch.Tensor,
+    lengths: torch.Tensor,
+    max_length: int,
+    scale: float | None,
+) -> torch.Tensor:
+    """Compute attention on a GPU for one token in each of R rows, which reads only its own part of a flat KV cache.
+
+    Args:
+        query: (R, heads, size), as is the result.
+        keys, values: (tokens, key heads, size).
+        rows: (R + 1,), the numbers from 0 to R. This and the next two are int32.
+        offsets, lengths: (R + 1,) and (R,). Row i reads ``lengths[i]`` tokens from ``offsets[i]`` on.
+        max_length: a bound for ``lengths``.
+    """
+    from torch.nn.attention.varlen import varlen_attn
+
+    if query.dtype != torch.float32 and query.shape[2] <= 256 and torch.cuda.get_device_capability() >= (8, 0):
+        options: dict[str, Any] = {"scale": scale, "enable_gqa": True, "seqused_k": lengths}
+        output: Any = varlen_attn(query.contiguous(), keys, values, rows, offsets, 1, max_length, **options)
+        return output
+    # The memory-efficient kernel has no grouped heads, so the heads of a group become the queries of their key head.
+    group = query.shape[1] // keys.shape[1]
+    queries = query.unflatten(1, (-1, group)).transpose(1, 2).flatten(0, 1).contiguous()
+    output = torch.ops.aten._efficient_attention_forward(
+        queries[None], keys[None], values[None], None, rows * group, offsets, group, max_length, 0.0, 0,
+        scale=scale, seqlen_k=lengths,
+    )[0]  # fmt: skip
+    return output[0].unflatten(0, (-1, group)).transpose(1, 2).flatten(1, 2)
 
 
 def pack(weight: torch.Tensor) -> Any:

@@ -16,13 +16,13 @@ from raft.core import distributed
 from raft.core.internals.of_deepspeed import full_shape
 from raft.core.memory import device_memory, free_memory
 from raft.models.kv_cache import cache_bytes, measured_cache_bytes
-from raft.models.packed_attention import may_pack
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.cuda_graphs import ROWS_STEP
-from raft.rollout.decoding.slots import NUM_GROUPS
+from raft.rollout.decoding.slots import may_take_slots
+from raft.rollout.decoding.stream import NUM_GROUPS
 
 MAX_FILLED_FRACTION = 0.8  # of a GPU, while sampling; the rest is for fragmentation and errors of the estimate
 MAX_SLOTS = 1024
+ROWS_STEP = 32  # a GPU multiplies matrices in tiles, so the slots are rounded down to a multiple of N
 MAX_SLOTS_ON_CPU = 256
 BYTES_PER_LOGIT = 40  # a token is drawn from several copies of the logits in fp32, which top-p also sorts
 VLLM_MIN_CACHE_FRACTION = 0.1  # minimum fraction of a GPU that vLLM gets in addition to its weights
@@ -91,11 +91,11 @@ def num_slots(model: Any, room: GpuMemory, bytes_per_slot: int, *, num_samples: 
     """
     limit = min(MAX_SLOTS, max(1, room.spare // bytes_per_slot))
     if limit > ROWS_STEP:
-        limit -= limit % ROWS_STEP  # the buffers of a CUDA graph are rounded up to such a multiple
+        limit -= limit % ROWS_STEP
     if num_processes == 1:
         return limit
     per_rank = ceil(num_samples / num_processes)
-    if may_pack(model.config):  # a model that can run without padding can also use continuous batching
+    if may_take_slots(model.config):
         return min(limit, per_rank)
     # Other models sample in chunks of equal size: 300 responses per rank with a limit of 256 give 2 chunks of 150.
     num_batches = ceil(per_rank / limit)

@@ -7,8 +7,8 @@ All give the same results up to rounding. The model and the device decide which 
   cache, such as recurrent ones. :func:`decoder_kind` chooses the fastest that works.
 * :class:`LongRopeDecoder` is for responses that cross the original context of a model with LongRoPE.
 
-``raft.rollout.decoding.shared_prompts`` has two more decoders for several responses per prompt on a CPU, and
-``raft.rollout.decoding.cuda_graphs`` has the decoder for a GPU.
+``raft.rollout.decoding.shared_prompts`` has two more decoders for several responses per prompt on a CPU. A GPU uses
+these decoders only for models that cannot use ``raft.rollout.decoding.slots``.
 
 A *row* is one response in the batch. A constructor's ``rows`` lists the prompt that each row continues, such as
 [0, 0, 1, 1] for two responses to each of two prompts. In ``keep(rows)``, it lists the rows that stay in the batch.
@@ -18,7 +18,6 @@ Shapes: R rows, P prompts, L cache length, V vocabulary.
 
 import sys
 from collections.abc import Sequence
-from contextlib import AbstractContextManager
 from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
@@ -26,18 +25,15 @@ import torch
 from transformers import Cache
 
 from raft.core import distributed
-from raft.core.errors import UserError
 from raft.core.internals.of_transformers import (
     accepted_arguments,
-    attention_replaced,
     cache_argument,
     cache_of,
 )
 from raft.core.memory import is_out_of_memory
-from raft.models.kv_cache import expand_with_capacity
+from raft.models.kv_cache import expand_with_capacity, kv_heads
 from raft.rollout.decoding.prefill import prefill, prefill_by_length, reporting_progress, shared_prefix_length
 
-GROUPED = "raft_grouped_sdpa"  # the name under which transformers knows grouped_query_attention
 Prompts = Sequence[Sequence[int]]
 
 
@@ -106,55 +102,6 @@ def has_usual_heads(config: Any, cache: Cache) -> bool:
     shapes = {tuple(tensor.shape[1::2]) for tensor in tensors}  # (heads, head size) of (rows, heads, tokens, head size)
     is_uniform = len(shapes) == 1 and len(layers) == config.num_hidden_layers
     return is_uniform and shapes == {kv_heads(config)} and not getattr(config, "alibi", False)
-
-
-def kv_heads(config: Any) -> tuple[int, int]:
-    """Number of key-value heads and their size."""
-    heads = getattr(config, "num_key_value_heads", None) or config.num_attention_heads
-    return heads, getattr(config, "head_dim", None) or config.hidden_size // config.num_attention_heads
-
-
-def grouped_query_attention(
-    module: torch.nn.Module,
-    query: torch.Tensor,
-    key: torch.Tensor,
-    value: torch.Tensor,
-    attention_mask: torch.Tensor | None,
-    scaling: float | None = None,
-    **options: Any,
-) -> tuple[torch.Tensor, None]:
-    """Grouped-query attention for T new tokens per row, usually one, without copying the KV cache.
-
-    The query heads of a group become the queries of their key head. Copying the KV cache once per query head would
-    instead take seven times the memory traffic, for groups of three heads.
-
-    Args:
-        query: (R, heads, T, size).
-        key, value: (R, key heads, L, size).
-        attention_mask: (R, 1, T, L), additive.
-
-    Returns:
-        (R, T, heads, size).
-    """
-    rows, heads, length, size = query.shape
-    groups = query.reshape(rows, key.shape[1], -1, size)
-    if length > 1 and attention_mask is not None:
-        attention_mask = attention_mask.repeat(1, 1, heads // key.shape[1], 1)
-    output = torch.nn.functional.scaled_dot_product_attention(groups, key, value, attention_mask, scale=scaling)
-    return output.reshape(rows, heads, length, output.shape[-1]).transpose(1, 2), None
-
-
-def grouped_attention(model: Any) -> AbstractContextManager[None]:
-    """Run a model with :func:`grouped_query_attention` within this context."""
-    return attention_replaced(model.config, GROUPED, grouped_query_attention)
-
-
-def check_drawn(largest: int, num_ids: int) -> None:
-    """Raise UserError if the ``largest`` sampled ID is ``num_ids`` or more, as it is after non-finite logits."""
-    if largest >= num_ids:
-        raise UserError(
-            "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
-        )
 
 
 class UnpaddedRows:

@@ -12,8 +12,6 @@ Shapes: R rows (responses), V vocabulary.
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import partial
-from itertools import takewhile
 from typing import Any
 
 import numpy as np
@@ -24,29 +22,21 @@ from raft.core.internals.of_peft import merged_copies, merged_experts
 from raft.core.internals.of_torch import Fp16Cache, packed_weights
 from raft.core.memory import half_after_oom, is_out_of_memory
 from raft.data.chat.markup import end_tokens
-from raft.data.chat.tokenizing import vocabulary_size
-from raft.functional.sampling import draw_tokens, likeliest_tokens
-from raft.models.config_json import crosses_rope_switch, has_full_attention, rope_switch
+from raft.models.config_json import crosses_rope_switch, rope_switch
 from raft.models.kv_cache import has_kv_cache
 from raft.rollout.decoding.backend_config import BackendConfig
-from raft.rollout.decoding.cuda_graphs import CudaGraphDecoder, CudaGraphs, can_graph
-from raft.rollout.decoding.decoders import Decoder, EagerDecoder, LongRopeDecoder, check_drawn, decoder_kind
-from raft.rollout.decoding.prefill import prefill
+from raft.rollout.decoding.decoders import Decoder, EagerDecoder, LongRopeDecoder, decoder_kind
+from raft.rollout.decoding.drawing import Drawing, Request
+from raft.rollout.decoding.prefill import Prompts, prefill
 from raft.rollout.decoding.shared_prompts import BranchingDecoder, SharedPromptDecoder, can_share_prompts
-from raft.rollout.decoding.slots import Stream, takes_slots
+from raft.rollout.decoding.slots import Slots, slots_for, takes_slots
+from raft.rollout.decoding.stream import Stream
 from raft.rollout.generation import (
-    LONG_RESPONSE,
-    NUM_ALTERNATIVES,
     Backend,
     GeneratedResponse,
     SamplingParams,
-    StopStrings,
-    likeliest_exits,
     uniforms_of,
 )
-
-NO_TOKEN = -1  # the response has ended
-SYNC_EVERY = {False: 1, True: 8}  # uses CUDA -> decode steps between host syncs, each of which stalls the GPU
 
 
 class NativeBackend(Backend):
@@ -64,8 +54,6 @@ class NativeBackend(Backend):
         self._merges_experts = merges or merges_experts
         self._fp16_cache = Fp16Cache() if merges else None  # weight copies that later rollouts reuse
         self._model: Any = None
-        self._graphs: CudaGraphs | None = None
-        self._takes_slots: dict[bool, bool] = {}  # whether a sliding window is ignored -> the answer of streams()
 
     @property
     def model(self) -> Any:
@@ -80,11 +68,11 @@ class NativeBackend(Backend):
             merged_experts(model) if self._merges_experts else nullcontext(),
             packed_weights(model, fp16_cache=self._fp16_cache),  # weight layouts for faster matmuls on a CPU
         ):
-            self._model, self._graphs = model, CudaGraphs(model)
+            self._model = model
             try:
                 yield
             finally:
-                self._model = self._graphs = None
+                self._model = None
 
     def generate(
         self,
@@ -115,8 +103,7 @@ class NativeBackend(Backend):
                 sampling,
                 self._tokenizer,
                 on_tokens,
-                self._graphs,
-                on_step=self.on_step,
+                on_token=self.on_token,
                 limits=[sampling.limit(key) for key in random_keys],
                 on_ended=(lambda i, response: on_ended(random_keys[i], response)) if on_ended else None,
                 notes_exits=self.notes_exits,
@@ -124,25 +111,15 @@ class NativeBackend(Backend):
         except (MemoryError, RuntimeError) as error:
             if len(rows) == 1 or not is_out_of_memory(error):
                 raise
-        self._halve(len(rows))  # outside the except block, whose traceback keeps the tensors alive
+        self.max_rows = half_after_oom(len(rows), "responses")  # after except, whose traceback holds the tensors
         return self.generate(prompts, rows, random_keys, sampling, on_tokens)
-
-    def _halve(self, num_rows: int) -> None:
-        """Free the decoding buffers after an OOM, which a smaller batch would otherwise reuse, and halve the batch."""
-        self._graphs = CudaGraphs(self._model)
-        self.max_rows = half_after_oom(num_rows, "responses")
 
     def end_tokens(self, sampling: SamplingParams) -> list[int]:
         return end_tokens(self._tokenizer, self._model, sampling.stop)
 
-    def streams(self, length: int | None = None) -> bool:
-        """See :class:`Backend`. The answer comes from a self-test of the model in slots, and is cached."""
-        config = self._model.config
-        # A sliding window rules out slots, unless it covers a whole row, such as a window of 4,096 for 1,000 tokens.
-        ignores_window = length is not None and not has_full_attention(config) and has_full_attention(config, length)
-        if ignores_window not in self._takes_slots:
-            self._takes_slots[ignores_window] = takes_slots(self._model, length if ignores_window else None)
-        return self._takes_slots[ignores_window]
+    def streams(self) -> bool:
+        """See :class:`Backend`. The answer comes from a self-test of the model in slots."""
+        return takes_slots(self._model)
 
     def stream(
         self,
@@ -159,23 +136,27 @@ class NativeBackend(Backend):
             yield from self._stream_in_batches(prompts, random_keys, sampling, known, num_slots, on_tokens)
             return
         known = dict(known)
-        stream: Stream | None
         while len(known) < len(prompts):
             size = min(num_slots, self.max_rows, len(prompts))
+            requests = (
+                Request.seeded(i, prompt, key, sampling, known[i].tokens if i in known else None)
+                for i, (prompt, key) in enumerate(zip(prompts, random_keys, strict=True))
+            )
             try:
-                stream = Stream(
-                    self._model, self._tokenizer, prompts, random_keys, sampling, known, size, self.notes_exits
-                )
-                for ended in stream:
-                    on_tokens(len(ended) + stream.num_sampling)
+                for ended in self._stream(prompts, sampling, size, on_tokens).responses(requests):
                     known |= ended
                     yield ended
                 return
             except (MemoryError, RuntimeError) as error:
                 if size == 1 or not is_out_of_memory(error):
                     raise
-            stream = None  # frees the KV cache that did not fit
-            self._halve(size)
+            self.max_rows = half_after_oom(size, "responses")
+
+    def _stream(
+        self, prompts: Prompts, sampling: SamplingParams, size: int, on_tokens: Callable[[int], None]
+    ) -> Stream:
+        drawing = Drawing(self._model, self._tokenizer, sampling, size, on_tokens, self.notes_exits)
+        return Stream(self._model, slots_for(self._model, prompts, size, sampling.max_tokens), drawing)
 
 
 def load_backend(
@@ -215,8 +196,7 @@ def generate(
     sampling: SamplingParams,
     tokenizer: Any,
     on_tokens: Callable[[int], None] = lambda num_tokens: None,
-    graphs: CudaGraphs | None = None,
-    on_step: Callable[[torch.Tensor], object] | None = None,
+    on_token: Callable[[int], object] | None = None,
     limits: Sequence[int] | None = None,
     on_ended: Callable[[int, GeneratedResponse], None] | None = None,
     notes_exits: bool = False,
@@ -231,10 +211,9 @@ def generate(
         sampling: temperature, limits and stop strings.
         tokenizer: defines the end tokens (:func:`raft.data.chat.markup.end_tokens`) and finds stop strings.
         on_tokens: called every few steps with the number of new tokens.
-        graphs: CUDA graphs of earlier calls with this model, to reuse.
-        on_step: called with the tokens of each step, (len(rows),) on the device, ``NO_TOKEN`` for ended responses.
+        on_token: called with each token of the first response.
         limits: maximum length of each response; None: ``sampling.max_tokens`` for all.
-        on_ended: called with the index in ``rows`` and the response, for each response that ends before the others.
+        on_ended: called with the index in ``rows`` and the response, as soon as a response has ended.
         notes_exits: whether to record likely alternative tokens (see :class:`raft.rollout.generation.Exit`).
 
     Returns:
@@ -243,122 +222,52 @@ def generate(
     Raises:
         UserError: if the logits are not finite.
     """
-    device = model.get_input_embeddings().weight.device
-    end_ids = end_tokens(tokenizer, model, sampling.stop)
-    end_tensor, uniforms = torch.tensor(end_ids, device=device), uniforms.to(device)
-    logits, decoder = _start(model, prompts, torch.tensor(rows, device=device), sampling, tokenizer, graphs)
-    num_ids = min(logits.shape[-1], vocabulary_size(tokenizer))  # the logits may be padded
-    draw = partial(draw_tokens, temperature=sampling.temperature, top_p=sampling.top_p, top_k=sampling.top_k)
-
-    # These tensors stay on the device, to avoid host syncs.
-    drawn = torch.full((len(rows), sampling.max_tokens), NO_TOKEN, device=device)  # the tokens of all responses
-    max_lengths = torch.tensor(limits or [sampling.max_tokens] * len(rows), device=device)
-    active = torch.arange(len(rows), device=device)  # for each row of the decoder, the index of its response
-    running = torch.ones(len(rows), dtype=torch.bool, device=device)  # and whether that response is unfinished
-    alternatives = _Alternatives(drawn, num_ids) if notes_exits else None
-    stops = StopStrings(tokenizer, sampling.stop)
-    stopped = set[int]()  # the responses that a stop string has ended
-    reported = set[int]()  # the responses already passed to on_ended
-    num_counted = 0  # the tokens already passed to on_tokens
-
-    for step in range(sampling.max_tokens):
-        # 1. Sample one token per row.
-        if step < sampling.min_tokens:
-            logits[:, end_tensor] = -torch.inf
-        tokens = draw(logits[:, :num_ids], uniforms[active, step])
-        drawn[active, step] = tokens.where(running, NO_TOKEN)
-        if alternatives and step < LONG_RESPONSE:
-            alternatives.add(step, active, logits[:, :num_ids], tokens)
-
-        # 2. End responses at an end token, a stop string or their length limit.
-        running = running & (tokens[:, None] != end_tensor).all(1)
-        if sampling.stop:
-            has_stopped = _record_stops(stops, drawn[:, : step + 1], active, running, stopped)
-            running = running & ~has_stopped
-        running = running & (max_lengths[active] > step + 1)
-        if on_step:
-            on_step(drawn[:, step])
-        if step == sampling.max_tokens - 1:
-            break
-
-        # 3. Every few steps, sync with the host: report progress and ended responses, and drop finished rows.
-        if step % SYNC_EVERY[device.type == "cuda"] == 0:
-            num_drawn, num_running = _counts(drawn, running, num_ids)
-            on_tokens(num_drawn - num_counted)
-            num_counted = num_drawn
-            if num_running == 0:
-                break
-            if on_ended and num_running < len(rows) - len(reported):
-                for i in sorted({*active[~running].tolist()} - reported):
-                    reported.add(i)
-                    on_ended(i, _response(drawn[i].tolist(), end_ids, i in stopped))
-            if num_running <= decoder.compacts_below * len(running):
-                running_rows = running.nonzero().flatten()
-                decoder.keep(running_rows)
-                tokens, active, running = tokens[running_rows], active[running_rows], running[running_rows]
-
-        # 4. Run the model. NaN logits give the invalid token ``num_ids``, for which _counts raises at the next sync.
-        logits = decoder.step(tokens.clamp(max=num_ids - 1))
-
-    num_drawn, _ = _counts(drawn, running, num_ids)
-    on_tokens(num_drawn - num_counted)
-    responses = [_response(row, end_ids, i in stopped) for i, row in enumerate(drawn.tolist())]
-    return alternatives.with_exits(responses) if alternatives else responses
+    limits = limits or [sampling.max_tokens] * len(rows)
+    requests = [
+        Request(i, prompts[row], numbers, limit, sampling.min_tokens, on_token=None if i else on_token)
+        for i, (row, numbers, limit) in enumerate(zip(rows, uniforms.numpy(force=True), limits, strict=True))
+    ]
+    drawing = Drawing(model, tokenizer, sampling, len(rows), on_tokens, notes_exits)
+    width = max(map(len, prompts)) + sampling.max_tokens
+    if prefers_slots(model, width):
+        looks = Stream(model, Slots(model, len(rows), width), drawing).responses(requests)
+    else:
+        logits, decoder = _start(model, prompts, drawing.rows.new_tensor(rows), sampling, tokenizer)
+        drawing.start(range(len(rows)), requests, logits)
+        looks = _decode(decoder, drawing)
+        del logits
+    responses: dict[int, GeneratedResponse] = {}
+    for ended in looks:
+        responses |= ended
+        if on_ended:
+            for i, response in ended.items():
+                on_ended(i, response)
+    return [responses[i] for i in range(len(rows))]
 
 
-def _record_stops(
-    stops: StopStrings, drawn: torch.Tensor, active: torch.Tensor, running: torch.Tensor, stopped: set[int]
-) -> torch.Tensor:
-    """Return a mask (R,) of the running rows that have just completed a stop string. Also update ``stopped``.
-
-    Args:
-        drawn: the tokens so far of all responses.
-        active: for each row, the index of its response in ``drawn``. ``stopped`` holds such indices.
-    """
-    has_stopped = torch.zeros_like(running)
-    tails = drawn[active, -stops.window :].tolist()
-    for row, (response, is_running, tail) in enumerate(zip(active.tolist(), running.tolist(), tails, strict=True)):
-        if is_running and stops.is_reached(tail):
-            stopped.add(response)
-            has_stopped[row] = True
-    return has_stopped
+def prefers_slots(model: Any, width: int) -> bool:
+    """Whether a fixed batch is decoded in slots. A CPU is faster with decoders in which equal responses share a row."""
+    is_on_gpu = model.get_input_embeddings().weight.is_cuda
+    return is_on_gpu and not crosses_rope_switch(model.config, width) and takes_slots(model)
 
 
-class _Alternatives:
-    """The likeliest tokens of a batch's first decode steps, which stay on the device until the batch has ended."""
-
-    def __init__(self, drawn: torch.Tensor, num_ids: int) -> None:
-        self._tokens = drawn.new_zeros(*drawn[:, :LONG_RESPONSE].shape, 1 + min(NUM_ALTERNATIVES, num_ids))
-        self._logprobs = torch.zeros_like(self._tokens, dtype=torch.float32)
-
-    def add(self, step: int, active: torch.Tensor, logits: torch.Tensor, drawn: torch.Tensor) -> None:
-        """Record the top tokens of one decode step for the ``active`` responses."""
-        self._tokens[active, step], self._logprobs[active, step] = likeliest_tokens(logits, drawn, NUM_ALTERNATIVES)
-
-    def with_exits(self, responses: list[GeneratedResponse]) -> list[GeneratedResponse]:
-        """Set ``exits`` on the finished responses."""
-        for response, tokens, logprobs in zip(responses, self._tokens.cpu(), self._logprobs.cpu(), strict=True):
-            length = len(response.tokens)
-            by_position = zip(tokens[:length].tolist(), logprobs[:length].tolist(), strict=True)
-            steps = (dict(zip(top_tokens, top_logprobs, strict=True)) for top_tokens, top_logprobs in by_position)
-            response.exits = likeliest_exits(response.tokens, steps)
-        return responses
-
-
-def _counts(drawn: torch.Tensor, running: torch.Tensor, num_ids: int) -> tuple[int, int]:
-    """Count sampled tokens and unfinished responses, with a single host sync. Raise UserError for an invalid token."""
-    num_drawn, num_running, largest = torch.stack([(drawn != NO_TOKEN).sum(), running.sum(), drawn.max()]).tolist()
-    check_drawn(largest, num_ids)
-    return num_drawn, num_running
+def _decode(decoder: Decoder, drawing: Drawing) -> Iterator[dict[int, GeneratedResponse]]:
+    """Decode a fixed batch whose first tokens are drawn. Yield the responses that have ended at each look."""
+    while True:
+        yield {request.number: response for request, response in drawing.look()}
+        running = [row for row, request in enumerate(drawing.requests) if request]
+        if not running:
+            return
+        if len(running) <= decoder.compacts_below * len(drawing.requests):
+            decoder.keep(drawing.rows.new_tensor(running))
+            drawing.keep(running)
+        size = len(drawing.requests)
+        for _ in range(drawing.steps_until_look):
+            drawing.draw(drawing.rows[:size], decoder.step(drawing.last_tokens[:size].clone()))
 
 
 def _start(
-    model: Any,
-    prompts: Sequence[Sequence[int]],
-    rows: torch.Tensor,
-    sampling: SamplingParams,
-    tokenizer: Any,
-    graphs: CudaGraphs | None,
+    model: Any, prompts: Prompts, rows: torch.Tensor, sampling: SamplingParams, tokenizer: Any
 ) -> tuple[torch.Tensor, Decoder]:
     """Run the prefill. Return the logits (R, V) of every row's first token, and a decoder for the later tokens."""
     # Two kinds of model have decoders that run their own prefill.
@@ -372,19 +281,9 @@ def _start(
 
     # All other models share one prefill, and then get the fastest decoder that the model and the device allow.
     logits, cache, mask = prefill(model, prompts, tokenizer.pad_token_id, length)
-    if can_graph(model, cache):
-        return logits[rows], CudaGraphDecoder(graphs or CudaGraphs(model), cache, rows, mask, sampling.max_tokens)
     shares_prompts = len(rows) > 1 and can_share_prompts(model, length)
     decoder_class = SharedPromptDecoder if shares_prompts else EagerDecoder
     kv_decoder = decoder_class(model, cache, rows, mask, sampling.max_tokens)
     if len(rows) > len(prompts) and rows.is_cpu:  # responses to one prompt share a row until their tokens differ
         return logits[rows], BranchingDecoder(kv_decoder, rows)
     return logits[rows], kv_decoder
-
-
-def _response(row: Sequence[int], end_ids: Sequence[int], is_stopped: bool) -> GeneratedResponse:
-    """Convert a row of tokens, padded with ``NO_TOKEN``. ``is_stopped``: a stop string has ended the response."""
-    tokens = list(takewhile(lambda token: token != NO_TOKEN, row))
-    if is_stopped:
-        return GeneratedResponse(tokens, "stop")
-    return GeneratedResponse(tokens, "eos" if tokens[-1] in end_ids else "length")

@@ -84,8 +84,7 @@ def rollout(
     """
     total = len(prompts) * num_samples
     draw = Draw(seed, purpose, iteration, first_id, attempt, numbers=numbers)
-    length = max(map(len, prompts), default=0) + sampling.max_tokens
-    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams(length)))
+    streams = may_stream and total > rollout_batch_size and all(distributed.all_gather(backend.streams()))
     chunk_size = 1 if streams else rollout_batch_size
     chunks = plan_chunks([len(prompt) for prompt in prompts], num_samples, chunk_size)
     with (

@@ -17,7 +17,6 @@ key head, D head size.
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
 from functools import partial
 from itertools import count
 from typing import Any
@@ -32,11 +31,15 @@ from raft.models.kv_cache import PreallocatedLayer, is_plain_kv
 from raft.models.packed_attention import can_pack, describe_difference, ordinary_tokens, passes_self_test
 from raft.rollout.decoding.decoders import Decoder, has_usual_heads
 from raft.rollout.decoding.prefill import prefill
+from raft.rollout.decoding.slot_attention import MAX_PADDING
 
 SHARED_PROMPTS = "raft_shared_prompts"  # the name under which transformers knows the attention function
 _EMPTY_SEAT = -1  # a seat without a row
-_MAX_PADDING = 256  # padding tokens per band; attending to them takes about as long as one more kernel call
 _CAN_SHARE: WeakKeyDictionary[Any, bool] = WeakKeyDictionary()  # the result of each model's self-test
+
+WithPrompts = Callable[[torch.Tensor, torch.Tensor, torch.Tensor, float | None], torch.Tensor]
+"""Completes a layer's attention, (R, 1, H * G, D). It takes the queries (R, H * G, 1, D), the outputs (R, H, G, D) and
+the log-sum-exp of their attention to the rows' own tokens, and the scaling."""
 
 
 class SharedPromptDecoder:
@@ -58,7 +61,15 @@ class SharedPromptDecoder:
     def step(self, tokens: torch.Tensor) -> torch.Tensor:
         """See :class:`Decoder`."""
         self._position = self._position + 1
-        with self._prompts.replacing_attention(self._model, self._owner.tolist()):
+        with_prompts = self._prompts.for_step(self._owner.tolist())
+
+        def attention(
+            module: Any, query: Any, key: Any, value: Any, *_: Any, scaling: float | None = None, **options: Any
+        ) -> tuple[torch.Tensor, None]:
+            grouped = query.reshape(len(query), key.shape[1], -1, query.shape[3])
+            return with_prompts(query, *attention_with_mass(grouped, key, value, None, scaling), scaling), None
+
+        with attention_replaced(self._model.config, SHARED_PROMPTS, attention):
             return self._model(
                 input_ids=tokens[:, None],
                 position_ids=self._position[:, None],
@@ -146,7 +157,7 @@ class _Band:
 
 
 def _split_into_bands(lengths: Mapping[int, int]) -> list[_Band]:
-    """Divide prompts into bands, given their lengths by number. A band has at most ``_MAX_PADDING`` padding tokens.
+    """Divide prompts into bands, given their lengths by number. A band has at most ``MAX_PADDING`` padding tokens.
 
     The lengths 500, 400 and 300 give the bands [500, 400] and [300], since one band would need 100 + 200 of padding.
     """
@@ -154,7 +165,7 @@ def _split_into_bands(lengths: Mapping[int, int]) -> list[_Band]:
     for number in sorted(lengths, key=lambda i: -lengths[i]):
         if bands:
             padding += lengths[bands[-1][0]] - lengths[number]  # a band's first prompt is its longest
-        if bands and padding <= _MAX_PADDING:
+        if bands and padding <= MAX_PADDING:
             bands[-1].append(number)
         else:
             bands.append([number])
@@ -191,22 +202,15 @@ class PromptAttention:
         self._bands, self._owners = [band for band in self._bands if band.lengths], []
         self._pending = {numbers: cache for numbers, cache in self._pending.items() if not needed.isdisjoint(numbers)}
 
-    def replacing_attention(
-        self, model: Any, owners: Sequence[int], response_mask: torch.Tensor | None = None
-    ) -> AbstractContextManager[None]:
-        """Replace the attention of a model for one decode step.
-
-        Args:
-            owners: the prompt that each row continues.
-            response_mask: (R, 1, 1, T), additive, if the responses have different lengths.
-        """
+    def for_step(self, owners: Sequence[int]) -> WithPrompts:
+        """Return the attention to the prompts for one decode step. ``owners`` is the prompt that each row continues."""
         while self._pending:
             numbers, cache = self._pending.popitem()
             self._move_into_bands(numbers, cache().layers)
         if self._owners != owners:
             self._owners = [*owners]
             self._arrange(torch.tensor(owners))
-        return attention_replaced(model.config, SHARED_PROMPTS, partial(self._attend, count(), response_mask))
+        return partial(self._attend, count())
 
     def _move_into_bands(self, prompt_numbers: range, layers: list[Any]) -> None:
         """Move a prefill's KV cache into its bands layer by layer, so that memory never holds both."""
@@ -238,22 +242,14 @@ class PromptAttention:
     def _attend(
         self,
         layers: Iterator[int],
-        response_mask: torch.Tensor | None,
-        module: torch.nn.Module,
         query: torch.Tensor,
-        key: torch.Tensor,
-        value: torch.Tensor,
-        attention_mask: torch.Tensor | None,
-        scaling: float | None = None,
-        **options: Any,
-    ) -> tuple[torch.Tensor, None]:
-        """Attend with queries (R, H * G, 1, D) to the prompts and to each row's own cache (R, H, T, D), and merge.
-
-        ``layers`` is a counter: the model calls this once per layer, in order.
-        """
+        response_output: torch.Tensor,
+        response_lse: torch.Tensor,
+        scaling: float | None,
+    ) -> torch.Tensor:
+        """See ``WithPrompts``. ``layers`` is a counter: the model calls its attention once per layer, in order."""
         layer, (num_rows, num_heads, _, size) = next(layers), query.shape
-        query = query.reshape(num_rows, key.shape[1], -1, size)
-        response_output, response_lse = attention_with_mass(query, key, value, response_mask, scaling)
+        query = query.reshape(num_rows, response_output.shape[1], -1, size)
 
         # Move the queries to their seats, attend to the prompts band by band, and move the results back to the rows.
         seated = query.flatten(0, 1).index_select(0, self._to_seats).split(self._sizes)
@@ -266,7 +262,7 @@ class PromptAttention:
         # A softmax over both parts weights each part's output by its share of the exponentiated scores.
         # The prompt's share is sigmoid(prompt_lse - response_lse).
         joined = response_output.float().lerp_(prompt_output.float(), (prompt_lse - response_lse).sigmoid_()[..., None])
-        return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1), None
+        return joined.to(query.dtype).reshape(num_rows, 1, num_heads, -1)
 
 
 Branch = tuple[int, int]

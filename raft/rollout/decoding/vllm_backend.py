@@ -25,7 +25,6 @@ import torch.distributed as dist
 from raft.core import distributed
 from raft.core.config import ModelConfig
 from raft.core.errors import UserError
-from raft.core.internals.of_peft import routed_experts
 from raft.core.internals.of_transformers import as_in_files, unwrapped
 from raft.data.chat.markup import end_tokens
 from raft.data.chat.tokenizing import vocabulary_size
@@ -36,7 +35,14 @@ from raft.models.export_check import checked_names
 from raft.models.sharding import full_weights
 from raft.rollout.decoding.backend_config import BackendConfig, refuse_for_vllm
 from raft.rollout.decoding.vllm_process import FLAG, NATIVE, VLLM, check_vllm, import_vllm, start_vllm
-from raft.rollout.generation import NUM_ALTERNATIVES, Backend, GeneratedResponse, SamplingParams, Step, likeliest_exits
+from raft.rollout.generation import (
+    LONG_RESPONSE,
+    NUM_ALTERNATIVES,
+    Backend,
+    GeneratedResponse,
+    SamplingParams,
+    likeliest_exits,
+)
 
 MAX_BIASED = 1024  # maximum token IDs in a request's logit_bias, which keeps vLLM from sampling padding IDs
 REQUESTS_PER_SLOT = 16  # limits the size of one call to vLLM, which cannot be interrupted
@@ -121,25 +127,27 @@ class VllmBackend(Backend):
             if self._with_logprobs:
                 response.logprobs = [output.logprobs[i][token].logprob for i, token in enumerate(response.tokens)]
             if self.notes_exits:  # exits are likely tokens that the response did not sample
-                response.exits = likeliest_exits(response.tokens, self._top_tokens(output, sampling))
+                response.exits = likeliest_exits(*self._top_tokens(output, sampling))
         on_tokens(sum(len(response.tokens) for response in responses))
         return responses
 
-    def _top_tokens(self, output: Any, sampling: SamplingParams) -> Iterator[Step]:
-        """Yield the log-probabilities of the sampled token and the top tokens at each position.
+    def _top_tokens(self, output: Any, sampling: SamplingParams) -> tuple[np.ndarray, np.ndarray]:
+        """Tabulate the sampled token and the top tokens at each position, for :func:`likeliest_exits`.
 
         vLLM also lists tokens that could not be sampled: padding IDs, and EOS before ``min_tokens``. These are removed.
         """
-        ends = self.end_tokens(sampling)
-        for position, (drawn, top) in enumerate(zip(output.token_ids, output.logprobs, strict=True)):
-            masked_ends = ends if position < sampling.min_tokens else ()
-            allowed = (token for token in top if token not in masked_ends and token not in self._padding_ids)
-            yield {token: top[token].logprob for token in (drawn, *allowed)}
+        ends, shape = self.end_tokens(sampling), (min(len(output.token_ids), LONG_RESPONSE), 1 + NUM_ALTERNATIVES)
+        tokens, logprobs = np.zeros(shape, np.int64), np.full(shape, -np.inf)
+        for position, (drawn, top) in enumerate(zip(output.token_ids[:LONG_RESPONSE], output.logprobs, strict=False)):
+            excluded = (drawn, *ends) if position < sampling.min_tokens else (drawn,)
+            row = [drawn, *(token for token in top if token not in excluded and token not in self._padding_ids)]
+            tokens[position, : len(row)], logprobs[position, : len(row)] = row, [top[token].logprob for token in row]
+        return tokens, logprobs
 
     def end_tokens(self, sampling: SamplingParams) -> list[int]:
         return end_tokens(self._tokenizer, self._end_settings, sampling.stop)
 
-    def streams(self, length: int | None = None) -> bool:
+    def streams(self) -> bool:
         return True
 
     def stream(
@@ -214,9 +222,9 @@ class VllmBackend(Backend):
         # Send all weights, or only the base if the adapter goes separately. Such a base is sent only at the first sync.
         self._wake("weights")
         if not self._keeps_base:
-            weights = merged_weights(module, base_only=bool(self._adapter_folder))
-            if routed_experts(module):  # vLLM expects the checkpoint's layout, often one tensor per expert
-                weights = checked_names(unwrapped(module), as_in_files(unwrapped(module), weights))
+            # vLLM expects the names and the layout of the model's files, such as one tensor per expert.
+            weights = as_in_files(unwrapped(module), merged_weights(module, base_only=bool(self._adapter_folder)))
+            weights = checked_names(unwrapped(module), weights)
             with VLLM.active():  # ZeRO-3 gathers each weight on training's CUDA stream
                 self._llm.collective_rpc("reload_weights", kwargs={"weights_iterator": VLLM.from_host(weights)})
         self._num_syncs += 1

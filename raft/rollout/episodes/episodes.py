@@ -31,7 +31,7 @@ from raft.data.chat.tool_calls import Call, schemas_of
 from raft.data.messages import PREFILL, Message
 from raft.models.config_json import crosses_rope_switch
 from raft.rollout.decoding.rollout import Chunk, in_sample_order, plan_chunks, share_of_rank, shared_chunks
-from raft.rollout.decoding.slots import TurnSlots
+from raft.rollout.decoding.turn_slots import TurnSlots
 from raft.rollout.discards import REJECTED, UNREAD, abort_reason, warn_of_aborted
 from raft.rollout.episodes.agent import Agent, Session, StartAgain
 from raft.rollout.generation import Backend, SamplingParams

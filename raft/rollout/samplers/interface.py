@@ -284,7 +284,7 @@ class TurnSampler(Protocol):
     """A sampler of the turns of several episodes, to which new turns can be added while others are being sampled.
 
     :class:`Rounds` works with any sampler, by sending the whole conversation for every turn.
-    ``raft.rollout.decoding.slots.TurnSlots`` keeps each conversation's KV cache instead.
+    ``raft.rollout.decoding.turn_slots.TurnSlots`` keeps each conversation's KV cache instead.
 
     Attributes:
         is_busy: whether a requested turn has not ended.

@@ -26,7 +26,6 @@ from raft.data.chat.templates import ConversationTemplate
 from raft.data.chat.tool_calls import schemas_of
 from raft.data.messages import PREFILL
 from raft.data.tokens.prefix_tree import common_prefix_length
-from raft.rollout.decoding.native_backend import NO_TOKEN
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.generation import (
     Backend,
@@ -204,7 +203,7 @@ class ModelSampler(Sampler):
 
         with (
             self.running(_width(conversations, params), len(conversations)) as running,
-            patched(running.backend, {"on_step": stream.add_first_row if stream else None}),
+            patched(running.backend, {"on_token": stream.add if stream else None}),
         ):
             responses = running.backend.generate(contexts, context_indices, draw.keys, rest_params, draw.on_tokens)
         responses[0].tokens[:0] = beginning
@@ -306,12 +305,6 @@ class TextStream:
             text, _ = sampled_texts(self._tokenizer, self.tokens, self._tail)
             text = text.rstrip(INCOMPLETE)  # the bytes of a character that is not complete yet
             self._show(text[: self._num_safe_characters(text)].strip())
-
-    def add_first_row(self, tokens: Any) -> None:
-        """Add the first row's token of a decode step, unless that row has ended. This serves as ``Backend.on_step``."""
-        token = int(tokens[0])
-        if token != NO_TOKEN:
-            self.add(token)
 
     def _show(self, text: str) -> None:
         """Pass on the characters that ``text``, the whole response so far, adds to those already shown."""

@@ -519,9 +519,9 @@ def _die() -> None:
 
 
 def test_stopped_while_responses_are_in_slots(run, whole, tmp_path, monkeypatch):
-    from raft.rollout.decoding import slots
+    from raft.rollout.decoding import drawing
 
-    counted(monkeypatch, slots, "draw_tokens", 6, lambda: signal.raise_signal(signal.SIGTERM))
+    counted(monkeypatch, drawing, "draw_tokens", 6, lambda: signal.raise_signal(signal.SIGTERM))
     assert run() == 143
     assert run("--resume") == 0
     assert differences(whole, tmp_path / "run") == []

@@ -15,7 +15,7 @@ from raft.cli.main import main
 from raft.rewards.source import RewardSource
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
-from raft.rollout.decoding.slots import Stream
+from raft.rollout.decoding.stream import Stream
 from raft.rollout.generation import SamplingParams
 from raft.rollout.samplers.endpoint import Endpoint
 from raft.runs.files import read_jsonl
@@ -73,15 +73,15 @@ def work_after_sampling(monkeypatch):
 
 def watch_steps(monkeypatch, watch):
     """Call a function with the number of responses that have ended, after each step of the slots."""
-    steps = Stream.__iter__
+    steps = Stream.responses
 
-    def watched(stream):
+    def watched(stream, requests):
         count = 0
-        for ended in steps(stream):
+        for ended in steps(stream, requests):
             yield ended
             watch(count := count + len(ended))
 
-    monkeypatch.setattr(Stream, "__iter__", watched)
+    monkeypatch.setattr(Stream, "responses", watched)
 
 
 @pytest.mark.parametrize(
