@@ -71,7 +71,6 @@ from raft.rollout.samples import POLICY, Sample, first_tries, read_samples, rewa
 REFERENCE = "reference"  # the name of the sketches among a row's values
 _INITIAL_LENGTH_KEY = "initial_length"  # the key in ``Progress.memory``
 _BATCHES_PER_EXCHANGE = 4  # per rank, between two exchanges of sketches; this limits duplicates in memory
-_LOGITS_PER_SLICE = 2**23  # the most logits to process together, which limits temporary tensors
 _MAX_ROUNDING_KL = 0.01  # nats per token; bf16 causes about 0.001
 
 
@@ -295,7 +294,7 @@ def _logprob_and_kl(logits: torch.Tensor, batch: Batch) -> torch.Tensor:
     """Map logits (batch, targets, vocabulary) to each target's log-probability as sampled, and KL at temperature 1."""
     has_sampling_settings = any(name in batch.values for name in NEUTRAL_SETTINGS)  # such as a temperature
     if has_sampling_settings:
-        return in_slices(_sampled_logprob_and_kl, logits, batch, _LOGITS_PER_SLICE)
+        return in_slices(_sampled_logprob_and_kl, logits, batch)
     return torch.stack(logprob_and_kl(logits, batch.at_targets(REFERENCE)), -1)
 
 
@@ -365,7 +364,7 @@ def compute_sketches(model: Any, batching: Batching, rows: Sequence[TokenRow], p
         return sketch(logits, batch.targets, batch.position_ids[:, batch.columns])
 
     batch = batching.collate([rows[i] for i in part]).to(next(model.parameters()).device)
-    values = read_outputs(model, batch, partial(in_slices, reader, max_logits=_LOGITS_PER_SLICE))
+    values = read_outputs(model, batch, partial(in_slices, reader))
     # The batch packs several rows into one sequence. For each predicting position (``columns``), find the row that
     # its target, the next token, belongs to (``owners``); -1 where there is no target.
     row_indices = batch.owners[:, batch.columns + 1].where(batch.targets >= 0, -1)

@@ -138,6 +138,7 @@ class Engine:
         elif self.zero_stage < 3:
             fuse_adapters(model)  # a faster forward pass for LoRA in fp32
         model.to(distributed.device())
+        self._modules = [*model.modules()]
         self.trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
 
         if self.zero_stage > 0:  # ZeRO allocates its whole bucket, 1 GB in bf16, even for a small adapter
@@ -284,7 +285,8 @@ class Engine:
         totals = Totals()
         fp32_sums = precision.GradientSums(self.trained if self._sums_gradients else ())  # () turns the sums off
         loss_fn = with_router_loss(loss_fn, self.module)
-        self.deepspeed.train()
+        if not all(module.training for module in self._modules):  # train() takes as long as a small batch
+            self.deepspeed.train()
         with self.context():
             for i, batch in enumerate(micro_batches):
                 is_last = i == len(micro_batches) - 1

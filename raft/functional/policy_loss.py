@@ -63,7 +63,7 @@ def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor)
     # A token's priority is its log-probability plus exponential noise; the C highest are kept, the target always.
     # Each position reads V consecutive values of one fixed array of noise, starting at its offset. The prime 7919 gives
     # neighbouring positions distant offsets.
-    noise_windows = _noise(2 * vocab_size).to(logits.device).unfold(0, vocab_size, 1)
+    noise_windows = _noise(2 * vocab_size, logits.device).unfold(0, vocab_size, 1)
     offsets = (targets + 7919 * positions) % vocab_size
     logprobs = torch.log_softmax(logits.float(), -1).clamp_(min=_MIN_LOGPROB)
     priorities = noise_windows[offsets].add_(logprobs).scatter_(-1, targets[..., None], torch.inf)
@@ -74,8 +74,8 @@ def sketch(logits: torch.Tensor, targets: torch.Tensor, positions: torch.Tensor)
 
 
 @cache
-def _noise(size: int) -> torch.Tensor:
-    return torch.empty(size, device="cpu").exponential_(generator=torch.Generator().manual_seed(0))
+def _noise(size: int, device: torch.device) -> torch.Tensor:
+    return torch.empty(size, device="cpu").exponential_(generator=torch.Generator().manual_seed(0)).to(device)
 
 
 def logprob_and_kl(logits: torch.Tensor, sketches: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:

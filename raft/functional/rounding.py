@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from torch.nn.functional import linear
 
 BF16_STEP, FP16_STEP = 1 << 16, 1 << 13  # the step of each format, counted in steps of fp32
 NUM_LANDMARKS = 16
@@ -137,3 +138,42 @@ class _FrozenProduct(torch.autograd.Function):
         rows_need_grad, _, addend_needs_grad = ctx.needs_input_grad
         rows_gradient = gradient @ ctx.weights().to(gradient.dtype) if rows_need_grad else None
         return rows_gradient, None, gradient if addend_needs_grad else None
+
+
+def lora_linear(
+    inputs: torch.Tensor,
+    weight: torch.Tensor,
+    down: torch.Tensor,
+    up: torch.Tensor,
+    scaling: float,
+    bias: torch.Tensor | None,
+) -> torch.Tensor:
+    """Compute :func:`frozen_linear` with the addend ``scaling * inputs @ down.T @ up.T``, as one node of autograd.
+
+    A GPU finishes a small batch faster than the host can launch it, and separate nodes take twice as many operators.
+    """
+    outputs: torch.Tensor = _LoraProduct.apply(inputs, weight, down, up, scaling)
+    return outputs if bias is None else outputs + bias
+
+
+class _LoraProduct(torch.autograd.Function):
+    @staticmethod
+    def forward(
+        ctx: Any, inputs: torch.Tensor, weight: torch.Tensor, down: torch.Tensor, up: torch.Tensor, scaling: float
+    ) -> torch.Tensor:
+        rows = inputs.reshape(-1, inputs.shape[-1])
+        low_rank = linear(rows, down).mul_(scaling)
+        ctx.save_for_backward(rows, low_rank, weight, down, up)
+        ctx.scaling = scaling
+        outputs = inputs.new_empty(*inputs.shape[:-1], len(weight))  # not a view, so that a caller may change it
+        torch.mm(low_rank, up.T, out=outputs.view(len(rows), -1)).addmm_(rows, weight.T)
+        return outputs
+
+    @staticmethod
+    def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
+        rows, low_rank, weight, down, up = ctx.saved_tensors
+        flat, inputs_gradient = gradient.reshape(len(rows), -1), None
+        low_gradient = flat.mm(up).mul_(ctx.scaling)
+        if ctx.needs_input_grad[0]:
+            inputs_gradient = low_gradient.mm(down).addmm_(flat, weight).view(*gradient.shape[:-1], -1)
+        return inputs_gradient, None, low_gradient.T.mm(rows), flat.T.mm(low_rank), None

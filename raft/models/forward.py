@@ -32,6 +32,8 @@ from raft.runs.journal import flatten_units, map_units
 
 RESPONSE_POSITION = "response_position"  # the name of a per-token value: a token's index within its response
 TARGETS_AT_ONCE = 64  # positions per slice, because a whole batch of distributions in fp32 would be large
+# By device. A GPU would finish small slices faster than the host launches them. A plan sets "meta" to one of the two.
+LOGITS_PER_SLICE = {"cpu": 2**23, "cuda": 2**26, "meta": 2**23}
 _NUM_RECORDED = 8  # the likeliest tokens that Predictions keeps for each position
 _MAX_LOG_PERPLEXITY = 50.0  # avoids an overflow
 
@@ -255,10 +257,10 @@ def response_logprobs(
 
 
 def in_slices(
-    reader: Callable[[torch.Tensor, Batch], torch.Tensor], logits: torch.Tensor, batch: Batch, max_logits: int = 1 << 26
+    reader: Callable[[torch.Tensor, Batch], torch.Tensor], logits: torch.Tensor, batch: Batch
 ) -> torch.Tensor:
     """Apply ``reader`` to a few columns at a time, since its fp32 copies take several times the logits' memory."""
-    size = max(1, max_logits // logits[:, 0].numel())
+    size = max(1, LOGITS_PER_SLICE[logits.device.type] // logits[:, 0].numel())
     parts = zip(logits.split(size, 1), batch.columns.split(size), strict=True)
     return torch.cat([reader(part, replace(batch, columns=columns)) for part, columns in parts], 1)
 

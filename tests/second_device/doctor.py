@@ -35,6 +35,10 @@ def faults():
         is_self_test = scaling == 0.1
         return attend(query, key, value if is_self_test else value.detach(), paths, scaling)
 
+    def replay_without_attention(graph, replay=Graph.replay):
+        graph.steps = [step for step in graph.steps if "attention" not in str(step[0])]
+        replay(graph)
+
     def restore_wrongly_on_gpu(layer):
         return layer.values * (layer.scale.flip(0) if layer.values.is_cuda else layer.scale)
 
@@ -46,7 +50,7 @@ def faults():
     return {
         "padded rows": patch("raft.engine.engine.Engine.accumulate", side_effect=RuntimeError("no kernel image")),
         "packed rows": patch.object(packed_attention, "varlen_attend", lose_gradient_of_values),
-        "CUDA graphs": patch.object(Graph, "replay"),
+        "CUDA graphs": patch.object(Graph, "replay", replay_without_attention),
         "bf16 updates": patch("raft.engine.precision.dither_master_weights"),
         "LoRA": patch.object(of_peft, "_merged_weight", lambda layer: layer.base_layer.weight),
         "LoRA 8-bit": patch.object(Linear8bit, "weight", property(restore_wrongly_on_gpu)),

@@ -113,9 +113,17 @@ def reduce_in_small_buckets(engine: Any, num_elements: int = UNSHARDED_BUCKET) -
     gradients of a small model. A gradient that is larger than ``num_elements`` gets a bucket of its own.
     """
     engine.allreduce_gradients = partial(engine.allreduce_gradients, bucket_size=num_elements)
-    if engine.world_size == 1:
-        # One process has nothing to average, but DeepSpeed would still copy the gradients to the buckets and back.
-        engine._reduce_non_expert_gradients = lambda *arguments, **options: None
+    if engine.world_size > 1:
+        return
+    # One process has nothing to average, but DeepSpeed would still copy the gradients to the buckets and back.
+    trained = [weight for weight in engine.module.parameters() if weight.requires_grad]
+
+    def fill_missing_gradients() -> None:
+        for weight in trained:
+            if weight.grad is None:  # as with several ranks, so that Adam treats an unused weight alike
+                weight.grad = torch.zeros_like(weight)
+
+    engine.allreduce_gradients = fill_missing_gradients
 
 
 def enable_overflow_check(optimizer: Any) -> None:
@@ -136,7 +144,7 @@ def step_all_weights_together(optimizer: Any) -> None:
     def step() -> None:
         (weights,), (masters,) = optimizer.fp16_groups, optimizer.fp32_groups
         gradients = [torch.empty_like(master) for master in masters]
-        torch._foreach_copy_(gradients, [torch.zeros_like(w) if w.grad is None else w.grad for w in weights])
+        torch._foreach_copy_(gradients, [weight.grad for weight in weights])
         norm = float(torch.nn.utils.get_total_norm(gradients))  # the same on all ranks, which have averaged them
         if not math.isfinite(norm):
             optimizer._skip_invalid_grad_norm()

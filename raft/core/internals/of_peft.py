@@ -32,7 +32,7 @@ from raft.core.internals.of_deepspeed import full_shape, is_partitioned
 from raft.core.internals.of_torch import Fp16Cache, Product, is_packable, linear_with, pack, packed_linear
 from raft.core.internals.of_transformers import wants_hub_kernels
 from raft.core.internals.patching import hidden_package, patched
-from raft.functional.rounding import frozen_linear, narrow
+from raft.functional.rounding import frozen_linear, lora_linear, narrow
 
 QUANTIZED_LAYERS = {"Linear4bit", "Ragged4bit", "Linear8bit", "QuantizedWithUpdate"}
 # These classes compute a matrix product and nothing else. Their subclasses may not, such as the routers of some
@@ -78,11 +78,24 @@ def _adapted_forward(layer: Any, inputs: torch.Tensor) -> Any:
     """Compute the outputs of a layer's active adapters, and let the base layer add them to its own."""
     addend = None
     if not layer.disable_adapters and not layer.merged:
-        outputs = [_adapter_output(layer, name, inputs) for name in _active_adapters(layer)]
+        names = _active_adapters(layer)
+        if len(names) == 1 and (matrices := _plain_matrices(layer, names[0], inputs.dtype)):
+            return lora_linear(inputs, *matrices, layer.scaling[names[0]], layer.base_layer.bias)
+        outputs = [_adapter_output(layer, name, inputs) for name in names]
         if outputs:
             addend = sum(outputs[1:], outputs[0]).to(inputs.dtype)
     # Call the module and not its forward method, because its hooks gather its weights under ZeRO-3.
     return layer.base_layer(inputs, addend)
+
+
+def _plain_matrices(layer: Any, name: str, dtype: torch.dtype) -> tuple[Any, Any, Any] | None:
+    """Return the matrices of the base, A and B, or None unless they are all that the layer needs, and are unsharded."""
+    base, down, up = layer.base_layer, layer.lora_A[name], layer.lora_B[name]
+    if type(base) is not nn.Linear or layer.lora_variant or layer.lora_bias[name]:
+        return None
+    matrices = base.weight, down.weight, up.weight
+    is_ready = all(matrix.dtype == dtype and not is_partitioned(matrix) for matrix in matrices)
+    return matrices if is_ready and type(layer.lora_dropout[name]) is nn.Identity else None
 
 
 def _active_adapters(layer: Any) -> list[str]:

@@ -197,6 +197,7 @@ class Drawing:
         ended, num_sampled = dict[int, Request](), 0
         for row, request in used.items():
             length = stopped.get(row, lengths[row])
+            assert length > request.length, "the device did not run its decode steps"  # the caller would wait forever
             if request.on_token:
                 for token in self._tokens[row, request.length : length].tolist():
                     request.on_token(token)

@@ -36,7 +36,7 @@ from raft.core.errors import UserError
 from raft.core.internals.of_transformers import import_remote_code, without_downloaded_kernels
 from raft.core.internals.patching import patched
 from raft.engine.build import stored_16bit_dtype
-from raft.models import packed_attention
+from raft.models import forward, packed_attention
 from raft.models.adapter_loading import load_merged_config
 from raft.models.adapter_settings import is_adapter
 from raft.models.auto import has_saved_score_head
@@ -411,6 +411,7 @@ def counting(*, on_gpu: bool = False) -> Iterator[LiveBytes]:
             kernel_tests = dict.fromkeys(("varlen_runs_on", "is_varlen_proven"), lambda *_: True)
             stack.enter_context(patched(packed_attention, kernel_tests))
             stack.enter_context(patched(kernels, {"varlen_attn": _varlen_attn}))
+            stack.enter_context(patched(forward, {"LOGITS_PER_SLICE": {"meta": forward.LOGITS_PER_SLICE["cuda"]}}))
         yield stack.enter_context(LiveBytes(0 if on_gpu else MMAP_THRESHOLD))
 
 
