@@ -49,6 +49,7 @@ from raft.models.config_json import (
     describe_positions,
     trained_positions,
 )
+from raft.models.fused_norms import fuse_norms
 from raft.models.model_files import check_weights, main_dtype, tensors_of_model
 from raft.models.on_disk import as_stored, into_memory, is_on_demand, widen_on_demand
 from raft.models.pretrained import MODEL_FLAG, load_config, load_pretrained
@@ -190,6 +191,8 @@ def _prepare(model: Any, report: dict[str, Any], name: str) -> None:
     keep_4bit_layout(model)
     if (attention := attention_name(model.config)).startswith("flash_attention"):
         wrap_flash_attention(attention)
+    if torch.cuda.is_available():
+        fuse_norms(model)
 
     # Store the facts that the module's docstring lists.
     model.raft_missing = sorted(report["missing_keys"])

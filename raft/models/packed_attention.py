@@ -297,7 +297,7 @@ def _varlen_error(heads: Sequence[tuple[int, int]], dtype: torch.dtype, device: 
 
 
 class NoKernel(RuntimeError):
-    """The device has no kernel for a fast path. Any warning about it has already been printed."""
+    """A fast path has no kernel for this device or model. Any warning about it has already been printed."""
 
 
 def ordinary_tokens(model: Any, rows: Sequence[Sequence[int]]) -> list[list[int]]:

@@ -9,7 +9,7 @@ Shapes: S slots, R rows, T tokens per row, V vocabulary.
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import groupby
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -22,7 +22,7 @@ from raft.core.internals.of_transformers import attention_name, attention_replac
 from raft.core.internals.patching import patched
 from raft.data.tokens.batching import pad_left
 from raft.models.kv_cache import has_kv_cache, kv_heads
-from raft.models.packed_attention import describe_difference, may_pack, ordinary_tokens, passes_self_test
+from raft.models.packed_attention import NoKernel, describe_difference, may_pack, ordinary_tokens, passes_self_test
 from raft.rollout.decoding.decoders import has_usual_heads
 from raft.rollout.decoding.prefill import Encoded, Prompts, prefill
 from raft.rollout.decoding.shared_prompts import PromptAttention, can_share_prompts
@@ -148,7 +148,7 @@ class Slots:
             layer = next(layers)
             layer.keys[rows[:, None], :, columns] = key.transpose(1, 2)
             layer.values[rows[:, None], :, columns] = value.transpose(1, 2)
-            return attend(query, layer, scaling), None
+            return attend(query, layer, scaling).contiguous(), None
 
         with attention_replaced(self._model.config, SLOT_ATTENTION, attention):
             output = self._model(input_ids=tokens, position_ids=positions, use_cache=False, logits_to_keep=1)
@@ -214,13 +214,14 @@ def takes_slots(model: Any) -> bool:
     """Whether a language model in eval mode gives the same logits in slots as in a plain pass. Tested once."""
     by_device, device = _TAKES_SLOTS.setdefault(model, {}), model.get_input_embeddings().weight.device
     if device not in by_device:
-        by_device[device] = may_take_slots(model.config) and has_kv_cache(model) and _passes_test(model)
+        is_candidate = may_take_slots(model.config) and has_kv_cache(model)
+        by_device[device] = is_candidate and passes_self_test(model, "sampling in slots", partial(_difference, model))
     return by_device[device]
 
 
 @torch.no_grad()
-def _passes_test(model: Any) -> bool:
-    """Compute the logits after the last token of two texts in three ways: a decode step, extend(), and a plain pass."""
+def _difference(model: Any) -> str:
+    """Compare the logits after two texts from a decode step, and from extend(), with those of a plain pass."""
     texts, config = ordinary_tokens(model, [[4, 5, 6, 7, 8], [9, 10]]), model.config.get_text_config()
     # A short window shows whether slots apply it to the same layers as the model's masks. FlashAttention has no masks.
     has_masked_window = getattr(config, "sliding_window", None) and attention_name(model.config) == "sdpa"
@@ -228,16 +229,11 @@ def _passes_test(model: Any) -> bool:
         group = PrefillGroup(model, [text[:-1] for text in texts])
         logits, cache, _ = group.encoded
         if not has_usual_heads(config, cache):
-            return False
-
-        def test() -> str:
-            slots = Slots(model, len(texts), 8)
-            slots.put([0, 1], group, [0, 1], is_replay=False)
-            tokens, positions = torch.tensor([(text[-1], len(text) - 1) for text in texts], device=logits.device).T
-            stepped = slots.step(tokens, positions, positions > 0)
-            extended = slots.extend([0, 1], [texts[0][:], texts[1][1:]], [0, 1])
-            outputs = (model(input_ids=tokens.new_tensor([text]), use_cache=False) for text in texts)
-            plain = torch.stack([output.logits[0, -1] for output in outputs])
-            return describe_difference(stepped, plain) or describe_difference(extended, plain)
-
-        return passes_self_test(model, "sampling in slots", test)
+            raise NoKernel("slots need heads of one shape")
+        slots = Slots(model, len(texts), 8)
+        slots.put([0, 1], group, [0, 1], is_replay=False)
+        tokens, positions = torch.tensor([(text[-1], len(text) - 1) for text in texts], device=logits.device).T
+        stepped = slots.step(tokens, positions, positions > 0)
+        extended = slots.extend([0, 1], [texts[0], texts[1][1:]], [0, 1])
+        plain = torch.stack([model(input_ids=tokens.new_tensor([x]), use_cache=False).logits[0, -1] for x in texts])
+    return describe_difference(stepped, plain) or describe_difference(extended, plain)
