@@ -192,6 +192,8 @@ def test_every_phase_starts_with_an_existing_function(place: tuple[str, str, str
 
 SMALLER = [
     ("speed/counts.py", "MICRO_BATCH = 1024,", "MICRO_BATCH = 256,"),
+    ("speed/host.py", "Shape(16, 28,", "Shape(16, 1,"),
+    ("speed/host.py", "default=1024", "default=16"),
     ("speed/plan.py", '"num_hidden_layers": 10', '"num_hidden_layers": 2'),
 ]
 """Sizes that no flag sets: the file, its text, and the text in the copy."""

@@ -1,7 +1,7 @@
 import pytest
 import torch
 
-from raft.functional.rounding import NUM_LANDMARKS, dither, evenly_spaced, narrow
+from raft.functional.rounding import NUM_LANDMARKS, dither, evenly_spaced, lora_linear, narrow
 
 
 def normal(seed=0):
@@ -56,3 +56,15 @@ def test_fp16_keeps_a_tenth_of_its_own_step_and_changes_nothing_else():
     assert {*rounded[:100_000].tolist()} == {-1.5, -(1.5 + 1 / 1024)}
     assert (rounded[:100_000] != -1.5).float().mean() == pytest.approx(0.1, abs=0.005)
     assert torch.equal(rounded[100_000:], kept)
+
+
+@pytest.mark.parametrize("inputs_need_grad", [False, True])
+def test_a_lora_product_has_the_value_and_the_gradients_of_its_formula(inputs_need_grad):
+    generator = torch.Generator().manual_seed(0)
+    shapes = (3, 2, 5), (4, 5), (2, 5), (4, 2), (4,)
+    inputs, weight, down, up, bias = (torch.randn(shape, generator=generator).double() for shape in shapes)
+    inputs = inputs.transpose(0, 1)  # not contiguous
+    trained = [tensor.requires_grad_() for tensor in (down, up, inputs)[: 2 + inputs_need_grad]]
+    outputs = lora_linear(inputs, weight, down, up, 0.7, bias), inputs @ (weight + 0.7 * up @ down).T + bias
+    torch.testing.assert_close(*outputs)
+    torch.testing.assert_close(*(torch.autograd.grad(output.square().sum(), trained) for output in outputs))

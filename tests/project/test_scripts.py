@@ -675,3 +675,15 @@ def test_a_gpu_node_names_the_command_that_mends_torch_for_cpus(repository):
     (repository.root / "setup.py").write_text("# newer\n")
     assert repository.run("run_finetune.sh").returncode == 0  # an update on the login node keeps that build
     assert "+cpu" not in repository.log.read_text()
+
+
+def test_a_login_node_replaces_torch_by_the_build_for_old_drivers(repository):
+    assert repository.run("run_finetune.sh").returncode == 0
+    (repository.venv / "lib/python3.14/site-packages/torch-2.16.0.dist-info").mkdir(parents=True)
+    repository.log.unlink()
+    refused = repository.run("run_finetune.sh", RAFT_TORCH="cu126")
+    assert (refused.returncode, repository.done()) == (1, [])
+    assert "set_up.sh cu126" in refused.stderr
+    assert repository.run("set_up.sh", "cu126", BUILD="torch==2.14.1+cu126").returncode == 0
+    assert repository.done()[:2] == ["uninstall --yes torch", "pip torch==2.14.1+cu126"]
+    assert repository.run("run_finetune.sh", RAFT_TORCH="cu126").returncode == 0
