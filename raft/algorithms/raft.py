@@ -50,7 +50,7 @@ from raft.core.config import TrainingConfig, require
 from raft.core.errors import UserError
 from raft.core.memory import halve_on_oom
 from raft.core.progress import tqdm
-from raft.data.tokens.batching import Batch, Batching, measuring_groups
+from raft.data.tokens.batching import Batch, Batching, measuring_groups, measuring_limit
 from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, TokenRow, with_sampling_settings
 from raft.engine.engine import Engine
 from raft.engine.loop import count_steps
@@ -317,7 +317,7 @@ def _with_reference_sketches(run: OnPolicyRun, rows: Sequence[TokenRow]) -> list
     num_workers = sum(ranks_have_copy) or len(ranks_have_copy)
     rank = distributed.rank()
     is_worker = rank < num_workers
-    batches = measuring_groups(rows, batching)  # indices of rows
+    batches = measuring_groups(rows, batching, min(distributed.all_gather(measuring_limit())))  # indices of rows
 
     sketched_rows = [*rows]
     with (

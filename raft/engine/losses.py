@@ -24,7 +24,7 @@ from raft.core.config import PreferenceLossConfig
 from raft.core.internals.of_deepspeed import full_shape, is_partitioned
 from raft.core.internals.of_peft import has_patched_tokens
 from raft.core.internals.patching import patched
-from raft.core.memory import halve_on_oom
+from raft.core.memory import device_memory, free_memory, halve_on_oom
 from raft.data.tokens.batching import Batch, Batching, measuring_limit, shard_rows
 from raft.data.tokens.token_rows import NEUTRAL_SETTINGS, PreferencePair, TokenRow
 from raft.engine.engine import Engine
@@ -327,10 +327,13 @@ def evaluation_batches(
 ) -> list[Any]:
     """Collate this rank's micro-batches of a data set, grouping similar rows.
 
-    The limits are those of training. A GPU exceeds them for short rows, unless memory has required a limit of tokens.
+    The limits are those of training. If every GPU has a quarter of its memory free, and training has no limit of
+    tokens, the batches are sized to fill a GPU instead. All ranks must call this together.
     """
-    if distributed.device().type == "cuda" and not max_tokens:
-        micro_batch_size, max_tokens = len(rows), measuring_limit()
+    if (device := distributed.device()).type == "cuda" and not max_tokens:
+        has_room = 4 * free_memory(device, 1) >= device_memory(device, 1)
+        if limit := min(distributed.all_gather(measuring_limit() if has_room else 0)):
+            micro_batch_size, max_tokens = len(rows), limit
     return micro_batches(rows, range(len(rows)), batching, micro_batch_size=micro_batch_size, max_tokens=max_tokens)
 
 

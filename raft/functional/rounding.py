@@ -166,14 +166,14 @@ class _LoraProduct(torch.autograd.Function):
         ctx.save_for_backward(rows, low_rank, weight, down, up)
         ctx.scaling = scaling
         outputs = inputs.new_empty(*inputs.shape[:-1], len(weight))  # not a view, so that a caller may change it
-        torch.mm(low_rank, up.T, out=outputs.view(len(rows), -1)).addmm_(rows, weight.T)
+        torch.mm(low_rank, up.T, out=outputs.view(len(rows), len(weight))).addmm_(rows, weight.T)
         return outputs
 
     @staticmethod
     def backward(ctx: Any, gradient: torch.Tensor) -> tuple[torch.Tensor | None, ...]:
         rows, low_rank, weight, down, up = ctx.saved_tensors
-        flat, inputs_gradient = gradient.reshape(len(rows), -1), None
+        flat, inputs_gradient = gradient.reshape(len(rows), len(weight)), None
         low_gradient = flat.mm(up).mul_(ctx.scaling)
         if ctx.needs_input_grad[0]:
-            inputs_gradient = low_gradient.mm(down).addmm_(flat, weight).view(*gradient.shape[:-1], -1)
+            inputs_gradient = low_gradient.mm(down).addmm_(flat, weight).view(*gradient.shape[:-1], rows.shape[1])
         return inputs_gradient, None, low_gradient.T.mm(rows), flat.T.mm(low_rank), None

@@ -21,7 +21,7 @@ from raft.core.internals.of_torch import packed_weights
 from raft.core.internals.of_transformers import accepted_arguments, attention_name, unwrapped
 from raft.core.internals.patching import patched
 from raft.core.memory import halve_on_oom, is_out_of_memory
-from raft.data.tokens.batching import Batch, Batching, collate, measuring_groups
+from raft.data.tokens.batching import Batch, Batching, collate, measuring_groups, measuring_limit
 from raft.data.tokens.token_rows import TokenRow, pack
 from raft.functional.logprobs import entropy, kl_divergence, logprobs_without, token_logprobs, top_k_kl
 from raft.models.config_json import rope_switch
@@ -439,7 +439,7 @@ def rounding_kl(record: Predictions, model: Any, rows: Sequence[TokenRow], batch
 def _response_logits(model: Any, rows: Sequence[TokenRow], batching: Batching) -> Iterator[torch.Tensor]:
     """Yield the logits (tokens, vocabulary) that predict the response tokens, in slices and always in one order."""
     device = next(model.parameters()).device
-    for group in measuring_groups(rows, batching):
+    for group in measuring_groups(rows, batching, measuring_limit()):
         batch = batching.collate([rows[i] for i in group]).to(device)
         yield from _target_slices(*target_logits(model, batch))
 

@@ -58,10 +58,10 @@ def test_fp16_keeps_a_tenth_of_its_own_step_and_changes_nothing_else():
     assert torch.equal(rounded[100_000:], kept)
 
 
-@pytest.mark.parametrize("inputs_need_grad", [False, True])
-def test_a_lora_product_has_the_value_and_the_gradients_of_its_formula(inputs_need_grad):
+@pytest.mark.parametrize(("num_rows", "inputs_need_grad"), [(3, False), (3, True), (0, True)])  # 0: an idle expert
+def test_a_lora_product_has_the_value_and_the_gradients_of_its_formula(num_rows, inputs_need_grad):
     generator = torch.Generator().manual_seed(0)
-    shapes = (3, 2, 5), (4, 5), (2, 5), (4, 2), (4,)
+    shapes = (num_rows, 2, 5), (4, 5), (2, 5), (4, 2), (4,)
     inputs, weight, down, up, bias = (torch.randn(shape, generator=generator).double() for shape in shapes)
     inputs = inputs.transpose(0, 1)  # not contiguous
     trained = [tensor.requires_grad_() for tensor in (down, up, inputs)[: 2 + inputs_need_grad]]

@@ -2,6 +2,7 @@
 
 import gc
 import os
+from collections import ChainMap
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -134,6 +135,26 @@ def test_a_short_row_does_not_read_the_width_of_a_long_one(backend, model, monke
     with backend.sampling_from(nullcontext(model)):
         list(backend.stream(prompts, [[i] for i in range(4)], SamplingParams(max_tokens=2, min_tokens=2), {}, 4))
     assert shapes == [(1, 401), (2, 11), (1, 391)] * model.config.num_hidden_layers  # rows, tokens
+
+
+@pytest.mark.parametrize("steps_per_look", [1, 3])
+def test_replays_of_stopped_responses_occupy_the_same_slots(backend, model, steps_per_look, monkeypatch):
+    assert slots.takes_slots(model)
+    monkeypatch.setitem(STEPS_PER_LOOK, "cpu", steps_per_look)
+    steps, step = [], slots.Slots.step
+    monkeypatch.setattr(slots.Slots, "step", lambda *inputs: steps.append(inputs[3].tolist()) or step(*inputs))
+
+    def stream(known):
+        steps.clear()
+        with backend.sampling_from(nullcontext(model)):
+            ended = backend.stream(PROMPTS, [[i] for i in range(14)], replace(SAMPLING, stop=("e", "t")), known, 6)
+            return dict(ChainMap(*ended)), [*steps]
+
+    responses, expected = stream({})
+    known = {i: one for i, one in responses.items() if (len(one.tokens), one.finish_reason) == (1, "stop")}
+    assert known
+    others, found = stream(known)
+    assert (others | known, found) == (responses, expected)
 
 
 def test_vllm_gets_enough_requests_to_stay_full(tiny_model, model):

@@ -18,6 +18,7 @@ from raft.data.tokens.batching import (
     SoftLimit,
     batching_for_pairs,
     measuring_groups,
+    measuring_limit,
     num_tokens,
     padded,
     shard_rows,
@@ -119,7 +120,7 @@ def test_no_batch_of_several_rows_exceeds_a_limit(are_pairs):
 
 
 def test_a_measurement_counts_a_shared_beginning_once():
-    assert measuring_groups(ROWS, PACKED) == [[*range(8)]]
+    assert measuring_groups(ROWS, PACKED, measuring_limit()) == [[*range(8)]]
 
 
 @pytest.fixture

@@ -586,13 +586,16 @@ def _fill_to_limits(
 
 
 def measuring_limit() -> SoftLimit:
-    """Return the tokens per batch of a forward pass without gradients. The limit changes only speed and rounding."""
+    """Return the tokens per batch of a forward pass without gradients, which change only speed and rounding.
+
+    The ranks may have different cards. If they divide batches among themselves, they must agree on the lowest limit.
+    """
     device = distributed.device()
     multiple = max(1, device_memory(device, 1) >> 33) if device.type == "cuda" else 1
     return SoftLimit(min(multiple * MEASURING_TOKENS, MAX_MEASURING_TOKENS))
 
 
-def measuring_groups(rows: Sequence[Any], batching: Batching) -> list[list[int]]:
-    """Group row indices into batches for forward passes without gradients, under :func:`measuring_limit`."""
-    parts, limit = batching.split_long_from_short(rows, range(len(rows))), measuring_limit()
+def measuring_groups(rows: Sequence[Any], batching: Batching, limit: int) -> list[list[int]]:
+    """Group row indices into batches for forward passes without gradients, under a :func:`measuring_limit`."""
+    parts = batching.split_long_from_short(rows, range(len(rows)))
     return [batch for part in parts for batch in _fill_to_limits(rows, part, batching, len(rows), limit)]

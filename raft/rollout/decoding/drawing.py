@@ -83,7 +83,7 @@ class Drawing:
         requests: the request in each row; None for a free row.
         rows: (R,), the numbers of the rows.
         last_tokens: (R,), the newest token of each row.
-        is_running: (R,), whether a row draws another token.
+        is_used: (R,), whether a row has a request. Its response may have ended since the last look.
     """
 
     def __init__(
@@ -105,8 +105,8 @@ class Drawing:
 
         self._counts = self.rows.new_zeros(num_rows, 5)
         self._prompt_lengths, self._limits, self._min_lengths, self._lengths, self.last_tokens = self._counts.T
-        self._flags = torch.zeros(num_rows, 3, dtype=torch.bool, device=device)
-        self.is_running, self._is_replay, self._has_failed = self._flags.T
+        self._flags = torch.zeros(num_rows, 4, dtype=torch.bool, device=device)
+        self.is_used, self._is_running, self._is_replay, self._has_failed = self._flags.T
         # A row that has ended keeps writing to the column after its last token, so each table has one more column.
         self._tokens = self.rows.new_zeros(num_rows, sampling.max_tokens + 1)
         self._uniforms = torch.zeros_like(self._tokens, dtype=torch.float32)
@@ -138,7 +138,7 @@ class Drawing:
             uniforms[i, : len(request.uniforms)] = request.uniforms
             tokens[i, : len(request.known or ())] = request.known or ()
         counts = [(len(request.prompt), request.limit, request.min_tokens, 0, 0) for request in requests]
-        flags = [(True, request.known is not None, False) for request in requests]
+        flags = [(True, True, request.known is not None, False) for request in requests]
 
         index = self.rows.new_tensor(rows)
         self._counts[index], self._flags[index] = self._counts.new_tensor(counts), self._flags.new_tensor(flags)
@@ -151,7 +151,7 @@ class Drawing:
         Args:
             logits: (len(rows), V), which this may overwrite; None if all running rows are replays.
         """
-        lengths, is_running, is_replay = self._lengths[rows], self.is_running[rows], self._is_replay[rows]
+        lengths, is_running, is_replay = self._lengths[rows], self._is_running[rows], self._is_replay[rows]
         tokens = self._tokens[rows, lengths]
         if logits is not None:
             tokens = tokens.where(is_replay, self._sample(rows, lengths, logits))
@@ -159,7 +159,7 @@ class Drawing:
         self.last_tokens[rows] = tokens
         self._lengths[rows] = lengths = lengths + is_running
         is_end = (tokens[:, None] == self._end_tensor).any(1) & ~is_replay
-        self.is_running[rows] = is_running & ~is_end & (lengths < self._limits[rows])
+        self._is_running[rows] = is_running & ~is_end & (lengths < self._limits[rows])
 
     def _sample(self, rows: torch.Tensor, lengths: torch.Tensor, logits: torch.Tensor) -> torch.Tensor:
         """Sample a token for each row, and note the likeliest alternatives."""
@@ -173,7 +173,7 @@ class Drawing:
             logits, uniforms, temperature=sampling.temperature, top_p=sampling.top_p, top_k=sampling.top_k
         )
         is_invalid = tokens == logits.shape[1]
-        self._has_failed[rows] |= is_invalid & self.is_running[rows] & ~self._is_replay[rows]
+        self._has_failed[rows] |= is_invalid & self._is_running[rows] & ~self._is_replay[rows]
         tokens = tokens.masked_fill(is_invalid, 0)
         if self._num_noted and (rows.is_cuda or lengths.min() < self._num_noted):
             top_tokens, logprobs = likeliest_tokens(logits, tokens, NUM_ALTERNATIVES)
@@ -187,7 +187,7 @@ class Drawing:
         Raises:
             UserError: if the logits of a response were not finite.
         """
-        lengths, is_running, has_failed = torch.stack([self._lengths, self.is_running, self._has_failed]).tolist()
+        lengths, is_running, has_failed = torch.stack([self._lengths, self._is_running, self._has_failed]).tolist()
         if any(has_failed):
             raise UserError(
                 "the policy's logits are NaN or infinite. Did training diverge, or does the model need --dtype fp32?"
@@ -228,7 +228,7 @@ class Drawing:
     def _collect(self, ended: dict[int, Request], stopped: dict[int, int]) -> list[tuple[Request, GeneratedResponse]]:
         """Stop these rows, and copy their responses to the host."""
         rows, longest = self.rows.new_tensor([*ended]), max(request.length for request in ended.values())
-        self.is_running[rows] = False
+        self._flags[rows] = False
         tables = (self._tokens, self._top_tokens, self._top_logprobs)
         all_tokens, top_tokens, logprobs = (table[rows, :longest].cpu().numpy() for table in tables)
         responses = []
@@ -245,5 +245,5 @@ class Drawing:
         index = self.rows.new_tensor(rows)
         for table in (self._counts, self._flags, self._tokens, self._uniforms, self._top_tokens, self._top_logprobs):
             table[: len(rows)] = table[index]
-        self.is_running[len(rows) :] = False
+        self._flags[len(rows) :] = False
         self.requests = [self.requests[row] for row in rows]

@@ -91,16 +91,16 @@ class Slots:
                 for buffer in (layer.keys, layer.values):
                     buffer[targets, :, :num_filled] = buffer[sources, :, :num_filled]
 
-    def step(self, tokens: torch.Tensor, positions: torch.Tensor, is_running: torch.Tensor) -> torch.Tensor:
+    def step(self, tokens: torch.Tensor, positions: torch.Tensor, is_used: torch.Tensor) -> torch.Tensor:
         """Write a token (R,) at its position in each of the first R slots, and return the logits (R, V) of the next.
 
-        A slot that is not running reads almost nothing. Its logits, and the column that it writes, are meaningless.
+        A slot that is not in use reads almost nothing. Its logits, and the column that it writes, are meaningless.
         """
         columns = self._columns(positions)
-        ends = columns * is_running + 1
+        ends = columns * is_used + 1
         layouts = {layer.window: layer for layer in self.layers}
         attend = self._attention({window: Lengths(ends, layer) for window, layer in layouts.items()})
-        rows, position_ids = self._rows[: len(tokens)], positions * is_running
+        rows, position_ids = self._rows[: len(tokens)], positions * is_used
         return self._logits(tokens[:, None], position_ids[:, None], rows, columns[:, None], attend)
 
     def _columns(self, positions: torch.Tensor) -> torch.Tensor:
@@ -145,14 +145,19 @@ class Slots:
         def attention(
             module: Any, query: Any, key: Any, value: Any, *_: Any, scaling: float | None = None, **options: Any
         ) -> tuple[torch.Tensor, None]:
+            if options.get("softcap") is not None or options.get("s_aux") is not None:
+                raise NoKernel("slots cannot cap attention scores, or add sinks")
             layer = next(layers)
             layer.keys[rows[:, None], :, columns] = key.transpose(1, 2)
             layer.values[rows[:, None], :, columns] = value.transpose(1, 2)
             return attend(query, layer, scaling).contiguous(), None
 
+        # Nothing reads this mask. Without one, a model such as GPT-2 would search the tokens for padding on the host.
+        mask = self.layers[0].keys.new_empty(len(tokens), 1, tokens.shape[1], 1)
         with attention_replaced(self._model.config, SLOT_ATTENTION, attention):
-            output = self._model(input_ids=tokens, position_ids=positions, use_cache=False, logits_to_keep=1)
-        return output.logits[:, -1]
+            return self._model(
+                input_ids=tokens, attention_mask=mask, position_ids=positions, use_cache=False, logits_to_keep=1
+            ).logits[:, -1]
 
 
 class _SharingSlots(Slots):

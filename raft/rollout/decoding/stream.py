@@ -64,7 +64,7 @@ class SlotBatch:
 
     def _step(self, size: int) -> None:
         drawing = self.drawing
-        logits = self.slots.step(drawing.last_tokens[:size], drawing.positions(size), drawing.is_running[:size])
+        logits = self.slots.step(drawing.last_tokens[:size], drawing.positions(size), drawing.is_used[:size])
         drawing.draw(drawing.rows[:size], logits)
 
     def shrink(self, used: Sequence[int]) -> list[int]:

@@ -13,6 +13,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from raft.cli.main import main
 from raft.rewards.source import RewardSource
+from raft.rollout.decoding.drawing import Drawing
 from raft.rollout.decoding.native_backend import NativeBackend
 from raft.rollout.decoding.rollout import rollout
 from raft.rollout.decoding.stream import Stream
@@ -166,9 +167,10 @@ def test_an_error_beside_the_sampler_is_reported_as_usual(far, capsys):
     assert "400" in capsys.readouterr().err
 
 
-def test_within_one_batch_a_response_is_reported_before_longer_ones_end(tiny_model):
+def test_within_one_batch_a_response_is_reported_before_longer_ones_end(tiny_model, monkeypatch):
     backend, events = NativeBackend(AutoTokenizer.from_pretrained(tiny_model)), []
-    backend.on_step = lambda tokens: events.append(None)
+    draw = Drawing.draw
+    monkeypatch.setattr(Drawing, "draw", lambda *step: events.append(None) or draw(*step))
     options = {"num_samples": 4, "rollout_batch_size": 99, "seed": 0, "iteration": 1, "first_id": 7}
     with backend.sampling_from(nullcontext(AutoModelForCausalLM.from_pretrained(tiny_model).eval())):
         params = SamplingParams(max_tokens=30, stop=("e", "a"))
