@@ -70,7 +70,9 @@ class SamplingConfig(Group):
         1.0, "Nucleus sampling: keep the smallest token set with this probability mass; 1 disables top-p.", gt=0, le=1
     )
     top_k: int = argument(0, "Sample from the top_k most likely tokens; 0 disables top-k.", ge=0)
-    output_min_length: int = argument(1, "Minimum response length in tokens; EOS is masked until then.")
+    output_min_length: int = argument(
+        1, "Minimum response length in tokens, unless a stop string ends it; EOS is masked until then."
+    )
     output_max_length: int = argument(
         64,
         "Maximum response length in tokens, EOS included. Set it with tools.",
