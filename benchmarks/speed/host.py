@@ -67,7 +67,7 @@ def decoding(model: Any, num_slots: int, *, notes_exits: bool) -> str:
     """Time all but the decode steps of a stream whose slots stay full, with eight responses to each prompt."""
     backend, run, step_seconds = NativeBackend(number_tokenizer(THIN.vocab_size)), CudaGraphs.run, list[float]()
     backend.notes_exits = notes_exits
-    numbers, logits = range(8 * num_slots), torch.randn(num_slots, THIN.vocab_size)
+    numbers, logits = range(12 * num_slots), torch.randn(num_slots, THIN.vocab_size)
     logits[:, model.config.eos_token_id] = -torch.inf
     prompts = [random_tokens(8, seed=number // 8) for number in numbers]
 
@@ -83,10 +83,10 @@ def decoding(model: Any, num_slots: int, *, notes_exits: bool) -> str:
         patch.dict(STEPS_PER_LOOK, cpu=STEPS_PER_LOOK["cuda"]),
     ):
         looks = backend.stream(prompts, [[number] for number in numbers], SAMPLING, {}, num_slots)
-        list(islice(looks, 8 * NUM_REPEATS))  # until responses end at a steady rate
+        list(islice(looks, 64))  # until responses end at a steady rate
         step_seconds.clear()
         start = time.process_time()
-        list(islice(looks, 8 * NUM_REPEATS))
+        list(islice(looks, 192))
         return f"{1000 * (time.process_time() - start - sum(step_seconds)) / len(step_seconds):.1f} ms"
 
 
