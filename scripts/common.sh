@@ -110,9 +110,14 @@ has_torch() {
 
 has_cpu_torch() { has_torch +cpu; }
 
+has_needless_cu126() {
+    local build
+    has_torch +cu126 && build="$("$PYTHON" -m raft.core.devices 2>/dev/null)" && [ -z "$build" ]
+}
+
 lacks_gpu_torch() {
     case "${RAFT_TORCH:-}" in
-        gpu) has_cpu_torch ;;
+        gpu) has_cpu_torch || { [ -n "${RAFT_REPLACES_TORCH:-}" ] && has_needless_cu126; } ;;
         cu126) has_torch && ! has_torch +cu126 ;;
         *) false ;;
     esac
@@ -157,8 +162,8 @@ use_active_environment() {
     fi
     if [[ "$lacking" == *torch* && "${RAFT_TORCH:-$ACCELERATOR}" = cpu ]]; then
         install=" --extra-index-url $CPU_TORCH_INDEX"
-    elif [[ "$lacking" == *torch* ]] && has_accelerator; then
-        install="$("$candidate" -m raft.core.devices)" || true # it has printed why no build fits
+    elif [[ "$lacking" == *torch* ]] && { [ "${RAFT_TORCH:-}" = cu126 ] || has_accelerator; }; then
+        install="$(RAFT_TORCH="${RAFT_TORCH:-}" "$candidate" -m raft.core.devices)" || true # it has printed why no build fits
         if [ -n "$install" ]; then install=" $install" pins=""; fi # that build is older than the tested torch
     fi
     say "the active environment $prefix lacks these packages:"

@@ -98,7 +98,7 @@ def main() -> None:
     torch.set_num_threads(1)
     distributed.initialize()
     model = random_model(THIN, torch.float32, torch.device("cpu"))
-    print(f"a decode step of {num_slots} slots: {decoding(model, num_slots, notes_exits=False)}")
+    print(f"between the decode steps of {num_slots} slots, per step: {decoding(model, num_slots, notes_exits=False)}")
     print(f"the same with branches: {decoding(model, num_slots, notes_exits=True)}")
     with TemporaryDirectory() as folder:
         for part in (model, number_tokenizer(THIN.vocab_size)):

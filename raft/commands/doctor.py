@@ -222,8 +222,8 @@ def _device() -> Iterator[Finding]:
     from raft.core.devices import has_native_bf16
 
     dtype = "native bf16" if has_native_bf16() else "no native bf16, so --dtype auto is fp32"
-    if fault := gpu.problem():  # if torch sees no GPU at all, runs still work on the CPU
-        yield Finding("device", "fail" if torch.cuda.is_available() else "warn", fault)
+    if fault := gpu.problem():
+        yield Finding("device", "fail" if gpu.problem_is_fatal() else "warn", fault)
     elif torch.cuda.is_available():
         gpus = [torch.cuda.get_device_properties(i) for i in range(torch.cuda.device_count())]
         names = ", ".join(f"{card.name} with {card.total_memory / GIB:.0f} GiB" for card in gpus)

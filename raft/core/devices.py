@@ -255,15 +255,25 @@ def check_usable() -> None:
     import torch
 
     fault = problem()
-    if fault and torch.cuda.is_available():
-        raise UserError(fault)
-    if not fault or "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH")):
-        return
-    # A cluster's image may have nvidia-smi on nodes without a GPU, and a job may have been given none of a node's GPUs.
-    if (gpus := find_gpus()).driver is None or "No devices" in gpus.fault:
+    if fault and problem_is_fatal():
+        cpu_note = "" if torch.cuda.is_available() else "the GPU cannot be used (RAFT_TORCH=cpu chooses the CPU): "
+        raise UserError(cpu_note + fault)
+    if fault and not _wants_cpu():
         warn_once(f"no GPU is used: {fault}")
-    else:
-        raise UserError(f"the GPU cannot be used (RAFT_TORCH=cpu chooses the CPU): {fault}")
+
+
+def problem_is_fatal() -> bool:
+    """Whether a :func:`problem` stops a command, which would otherwise fail on the GPU or leave it idle."""
+    import torch
+
+    if torch.cuda.is_available():
+        return True
+    # A cluster's image may have nvidia-smi on nodes without a GPU, and a job may have been given none of a node's GPUs.
+    return not _wants_cpu() and (gpus := find_gpus()).driver is not None and "No devices" not in gpus.fault
+
+
+def _wants_cpu() -> bool:
+    return "cpu" in (os.environ.get("DS_ACCELERATOR"), os.environ.get("RAFT_TORCH"))
 
 
 def describe(num_processes: int) -> str:

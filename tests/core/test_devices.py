@@ -79,13 +79,13 @@ def test_the_scripts_learn_the_build_that_fits_without_any_package(machine, driv
     assert (done.returncode, (done.stdout + done.stderr).strip().partition(": choose")[0]) == (code, expected)
 
 
-def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch, capsys):
+def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, tiny_model, tiny_reward_model, monkeypatch, capsys):
     machine("550.54.15", "8.0")
     monkeypatch.setattr("torch.version.cuda", "13.0")
     text = (
         f"torch is built for CUDA 13.0, which needs driver 580, found 550. Run: {sys.executable} -m pip install {CU126}"
     )
-    assert next(doctor._device()) == doctor.Finding("device", "warn", text)
+    assert next(doctor._device()) == doctor.Finding("device", "fail", text)
     monkeypatch.setattr("torch.distributed.is_initialized", lambda: False)
     monkeypatch.setattr("torch.distributed.init_process_group", lambda *_, **__: None)
     command = ["sft", "--dataset_path", "raft:reviews", "--model_name_or_path", "tests", "--dtype", "fp32"]
@@ -93,6 +93,9 @@ def test_an_old_driver_is_named_by_the_doctor_and_by_a_run(machine, monkeypatch,
     printed = capsys.readouterr()
     assert f"error: the GPU cannot be used (RAFT_TORCH=cpu chooses the CPU): {text}" in printed.err
     assert "device: CPU" not in printed.out
+    for other in (["chat", tiny_model], ["serve-reward", "--reward", tiny_reward_model]):
+        assert main(other) == 2
+        assert text in capsys.readouterr().err
     monkeypatch.setenv("RAFT_TORCH", "cpu")
     assert main(command) == 2  # tests is not a model
     assert "device: CPU, 1 thread; dtype: fp32" in capsys.readouterr().out

@@ -687,3 +687,7 @@ def test_a_login_node_replaces_torch_by_the_build_for_old_drivers(repository):
     assert repository.run("set_up.sh", "cu126", BUILD="torch==2.14.1+cu126").returncode == 0
     assert repository.done()[:2] == ["uninstall --yes torch", "pip torch==2.14.1+cu126"]
     assert repository.run("run_finetune.sh", RAFT_TORCH="cu126").returncode == 0
+    repository.log.unlink()
+    assert repository.run("set_up.sh", "gpu", BUILD="torch==2.14.1+cu126").returncode == 0  # on a node that needs it
+    assert repository.run("set_up.sh", "gpu").returncode == 0
+    assert [line.split()[0] for line in repository.done()] == ["uninstall", "pip"]

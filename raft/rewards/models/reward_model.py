@@ -19,7 +19,7 @@ import torch
 
 from raft.core import distributed, hub, text_files
 from raft.core.config import ModelConfig
-from raft.core.devices import Dtype, resolve_dtype
+from raft.core.devices import Dtype, check_usable, resolve_dtype
 from raft.core.errors import UserError
 from raft.core.internals.of_torch import packed_weights
 from raft.core.memory import halve_on_oom, is_out_of_memory
@@ -281,6 +281,7 @@ def load_reward_model(
     Raises:
         UserError: if it cannot be loaded, is not a reward model, does not match its contract or fails the self-test.
     """
+    check_usable()
     handwritten_fields = _handwritten_fields(contract_file, path)
     contract = _read_contract(path, contract_file, is_partial=handwritten_fields is not None)
 

@@ -65,7 +65,7 @@ class Responder:
         # ``equip`` adds the schemas of tools to the messages, if a caller sets it. ``tuple`` changes no message.
         self.equip: Callable[[Sequence[Message]], Sequence[Message]] = tuple
         self.streams = True  # a caller turns this off if the answer's tool calls must be parsed before they are shown
-        self._started = ExitStack()  # keeps the backend running for good, so that all answers share CUDA graphs
+        self._started = ExitStack()  # keeps the backend running for good, so that all answers share its packed weights
         if template:
             context = max_context_length(model.config)
             running = ReadyBackend(NativeBackend(template.tokenizer), batch_size=1)

@@ -18,7 +18,7 @@ from transformers import AutoModelForCausalLM
 
 from raft.core import distributed
 from raft.core.config import ModelConfig
-from raft.core.devices import resolve_dtype
+from raft.core.devices import check_usable, resolve_dtype
 from raft.core.errors import UserError
 from raft.core.terminal import warn_once, without_passwords
 from raft.data.chat.markup import end_tokens
@@ -154,6 +154,7 @@ def load_model(source: Source, loading: LoadingConfig) -> Any:
     Raises:
         UserError: if it cannot be loaded, or is not a language model.
     """
+    check_usable()
     config, dtype = source.config(loading), DTYPES[resolve_dtype(loading.dtype)]
     if source.base is not None:  # an adapter, which is merged into its base
         model = load_merged(config, AutoModelForCausalLM, base=source.base, dtype=dtype)
