@@ -1,6 +1,6 @@
 """Time the work that the host does while a GPU would wait for it. This needs no GPU.
 
-    python -m benchmarks.speed.host
+    python benchmarks/speed/host.py
 
 The model has 28 layers, but is so thin that its arithmetic costs almost nothing. In sampling, the decode step itself is
 not timed, since a GPU replays it as one CUDA graph. The prefill is timed, with its calls of the model.
